@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 
 import wavelet
 from wavelet.report.progress import Bar
-from wavelet.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, significant
 
 BATCH, LENGTH = 16, 64
 TURN = 6

@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import wavelet
 from wavelet.report.progress import Bar
-from wavelet.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, significant
 
 BATCH, SMALL, WIDTH, LONGEST, PADDING = 16, 4, 128, 1024, 0
 POOL = 25

@@ -18,9 +18,9 @@ settings.register_profile("short", max_examples=40, deadline=None, derandomize=T
 settings.register_profile("long", max_examples=20_000, deadline=None)
 settings.load_profile("short")  # before pytest reads --hypothesis-profile
 
-from wavelet import measure
 from wavelet.bench import launch
 from wavelet.devices import cpu
+from wavelet.engine import autotune
 
 from .processes import forked_worker
 
@@ -62,7 +62,7 @@ def forked_workers(monkeypatch):
 @pytest.fixture(autouse=True)
 def _quick_choice(monkeypatch):
     """``waves="auto"`` measures for six seconds; which number it takes is no test's business."""
-    monkeypatch.setattr(measure.compare, "__defaults__", (0.02, *measure.compare.__defaults__[1:]))
+    monkeypatch.setattr(autotune.compare, "__defaults__", (0.02, *autotune.compare.__defaults__[1:]))
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import nn
 
-from wavelet.updates import optimizer as optimizers
+from wavelet.replicas import optimizer as optimizers
 
 from .models import loss as cross_entropy_of
 

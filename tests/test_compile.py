@@ -8,7 +8,7 @@ from torch import nn
 from torch._dynamo import eval_frame
 
 import wavelet
-from wavelet.waves.replica import check_model
+from wavelet.replicas.replica import check_model
 
 from . import oracle
 from .models import batches, loss, mlp, trained_weights

@@ -263,7 +263,7 @@ def test_ctrl_c_around_any_lock():
                 engine.step(batch)
             engine.drain()
         except KeyboardInterrupt:
-            assert not [wave for wave in engine._waves.waves if wave.thread.is_alive()], place
+            assert not [wave for wave in engine.runtime._waves.waves if wave.thread.is_alive()], place
         else:
             break
         finally:
@@ -276,9 +276,9 @@ def test_a_lock_that_ctrl_c_has_left_taken_ends_nothing():
     """As it can in any `with` from Python 3.14 on."""
     _, _, engine = make(timeout=2)
     engine.step(batches(1)[0])
-    engine._turns._lock.acquire()
+    engine.runtime._turns._lock.acquire()
     engine.close()
-    assert not [wave for wave in engine._waves.waves if wave.thread.is_alive()]
+    assert not [wave for wave in engine.runtime._waves.waves if wave.thread.is_alive()]
 
 
 def test_a_wave_that_sleeps_for_ever_is_named():
@@ -307,7 +307,7 @@ def test_slow_user_code_between_steps_is_no_lack_of_progress():
     with engine:
         for batch in batches(3):
             engine.step(batch)
-            engine._turns._moved -= 100  # seconds that the user's code took
+            engine.runtime._turns._moved -= 100  # seconds that the user's code took
 
 
 def test_two_engines_one_after_the_other():
@@ -322,7 +322,7 @@ def test_an_engine_that_is_forgotten_ends_its_threads():
     _, _, engine = make()
     engine.step(batches(1)[0])
     engine.drain()
-    threads = [wave.thread for wave in engine._waves.waves]
+    threads = [wave.thread for wave in engine.runtime._waves.waves]
     del engine
     for thread in threads:
         thread.join(10)
@@ -375,7 +375,7 @@ def test_an_engine_that_is_collected_in_one_of_its_waves_says_what_is_lost():
     try:
         _, engine = make_held(hold)
         engine.itself = engine
-        threads = [wave.thread for wave in engine._waves.waves]
+        threads = [wave.thread for wave in engine.runtime._waves.waves]
         with pytest.warns(UserWarning, match="was dropped without close.., and its last batches are lost"):
             del engine
             forgotten.set()
@@ -464,7 +464,7 @@ def test_a_fork_in_another_thread_does_not_lend_the_baton():
         thread = threading.Thread(target=fork)
         thread.start()
         while thread.is_alive():
-            lent.append(engine._turns._lent)
+            lent.append(engine.runtime._turns._lent)
         value = loss(model, batch)
         value.register_hook(lambda gradient: time.sleep(0.05))
         return value

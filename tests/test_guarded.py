@@ -97,9 +97,9 @@ def test_what_tells_of_a_tensor_alone_waits_for_nothing():
             parameter.requires_grad_(True)
         torch.nn.utils.clip_grad_norm_(face.model.parameters(), 1.0)  # left over from the plain loop
         face.optimizer.zero_grad()
-        assert face.engine._life.running
+        assert face.engine.runtime._life.running
         repr(face.model[0].weight)
-        assert not face.engine._life.running
+        assert not face.engine.runtime._life.running
 
 
 def test_a_backward_and_a_step_left_in_the_loop_are_told():
@@ -147,7 +147,7 @@ def test_the_thread_that_trained_has_ended():
         thread.start()
         thread.join()
         face.model.state_dict()
-        assert not face.engine._life.running
+        assert not face.engine.runtime._life.running
 
 
 def test_two_threads_in_one_engine():
@@ -215,7 +215,7 @@ def test_buffers_and_parameters_that_are_replaced_while_waves_train():
         face.model.weight = nn.Parameter(torch.ones(4, 8))
         with pytest.raises(ValueError, match="replaced by others: make a new engine"):
             face.engine.drain()
-        face.engine._life.end()
+        face.engine.runtime._life.end()
 
 
 class Recurrent(nn.Module):

@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pack_sequence
 from transformers import BatchEncoding
 
 import wavelet
-from wavelet.parts import Samples, joined
+from wavelet.microbatches.samples import Samples, joined
 
 from .exchange.ranks import run
 from .faces import small
@@ -173,7 +173,9 @@ class Names(list):
 def test_some_samples_of_lists_of_any_kind():
     x, _ = batches(1, size=64)[0]
     names = Names(map(str, range(64)), "en")
-    some = wavelet.parts.Samples().some({"x": x, "names": names, "pairs": tuple(zip(names, names, strict=True))}, 32)
+    some = wavelet.microbatches.samples.Samples().some(
+        {"x": x, "names": names, "pairs": tuple(zip(names, names, strict=True))}, 32
+    )
     assert some.samples == len(some.batch["x"]) == len(some.batch["names"]) == len(some.batch["pairs"]) == 30
     assert torch.equal(some.batch["x"], x[[int(name) for name in some.batch["names"]]])
 

@@ -4,7 +4,7 @@ import io
 
 from rich.console import Console
 
-from wavelet.tables import Table, show
+from wavelet.text.tables import Table, show
 
 
 def rendered(width):

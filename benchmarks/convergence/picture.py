@@ -20,7 +20,7 @@ from convergence.runs import Case, Store
 from convergence.summary import Rule, paired, rules
 from convergence.training import CONSTANT_UNTIL
 from convergence.verdict import judge
-from wavelet.arguments import AUTO_RESYNC
+from wavelet.training.arguments import AUTO_RESYNC
 
 __all__ = ["draw_drifts", "draw_losses"]
 

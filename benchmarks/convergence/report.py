@@ -14,9 +14,9 @@ from convergence.runs import BATCHES, CASES, JOBS, SEEDS, TUNING_SEED, Case, Sto
 from convergence.summary import Drift, Row, drifts, plain_equals, rows
 from convergence.training import CONSTANT_UNTIL, EVALUATE_AT, RISING_SHARE
 from convergence.verdict import SHARE, STANDARD_ERRORS, Verdict
-from wavelet.arguments import AUTO_RESYNC
 from wavelet.report.machine import machine, versions
 from wavelet.report.outputfile import SCHEMA_VERSION, finite
+from wavelet.training.arguments import AUTO_RESYNC
 
 __all__ = ["tables", "tuned_cases", "write_readme", "write_results"]
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from wavelet.arguments import AUTO_RESYNC
+from wavelet.training.arguments import AUTO_RESYNC
 
 
 @dataclass(frozen=True)

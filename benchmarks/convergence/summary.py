@@ -9,7 +9,7 @@ from statistics import fmean, stdev
 from convergence.runs import SEEDS, Case, Record, Store, best_rate
 from convergence.training import CONSTANT_UNTIL, EVALUATE_AT
 from convergence.verdict import SHARE, Verdict, judge
-from wavelet.arguments import AUTO_RESYNC
+from wavelet.training.arguments import AUTO_RESYNC
 
 __all__ = ["Drift", "Row", "Rule", "drifts", "paired", "plain_equals", "rows", "rules"]
 

@@ -33,10 +33,10 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 
 import wavelet
 from wavelet.bench.hosts import Hosts
+from wavelet.exchange.fsdp import send_both_ways
 from wavelet.report.machine import machine, versions
 from wavelet.report.progress import Bar
-from wavelet.tables import Table, as_text, significant
-from wavelet.waves.sharded import send_both_ways
+from wavelet.text.tables import Table, as_text, significant
 
 WIDTH, LENGTH, BATCH, VOCABULARY = 256, 64, 32, 256
 SIZES = (1, 4, 2, 8, 1, 4)

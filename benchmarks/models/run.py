@@ -27,11 +27,11 @@ import torch
 from torch import Tensor, nn
 
 import wavelet
-from wavelet.forward import split_result
-from wavelet.parts import Samples
+from wavelet.microbatches.samples import Samples
 from wavelet.report.machine import machine, versions
 from wavelet.report.progress import Bar
-from wavelet.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, significant
+from wavelet.training.loss import split_result
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 

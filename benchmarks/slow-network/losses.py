@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 import wavelet
 from wavelet.jobs.characters import char_gpt
-from wavelet.tables import Table, as_text
+from wavelet.text.tables import Table, as_text
 
 
 def loss_after(steps: int, seed: int, exchange: str) -> float:

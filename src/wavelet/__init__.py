@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from wavelet import exchange
+from wavelet._version import __version__
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.engine import Wavelet
+from wavelet.engine.measure import profile
 from wavelet.exchange import ExchangeError
 from wavelet.jobs.balanced import BalancedBatches
 from wavelet.jobs.job import Job
 from wavelet.jobs.position import LoaderPosition
-from wavelet.measure import profile
 from wavelet.memory.plan import BudgetError, Plan
 from wavelet.memory.plan import make_plan as plan
 from wavelet.memory.profile import Profile
-from wavelet.step import LostBatchError, Step
+from wavelet.training.step import LostBatchError, Step
 from wavelet.waves.turns import NoProgressError
 
 __all__ = [
@@ -35,5 +36,3 @@ __all__ = [
     "plan",
     "profile",
 ]
-
-__version__ = "0.1.0"

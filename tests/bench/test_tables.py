@@ -8,7 +8,7 @@ from rich.console import Console
 from wavelet.bench.systems import choose_systems_over_ranks
 from wavelet.bench.tables import about_columns, results_table
 from wavelet.bench.verdict import make_rows
-from wavelet.tables import as_text, show
+from wavelet.text.tables import as_text, show
 
 from .test_verdict import BLOCKS, COMPILED_1, COMPILED_2, PLAIN_2, RATES, made_up
 

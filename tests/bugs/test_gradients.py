@@ -78,14 +78,14 @@ def test_fairscale_368_a_weight_frozen_amid_an_accumulation(rule):
         for batch in data[:6]:
             engine.step(batch)
         engine.drain()
-        before = [copy.deepcopy(engine._rule.weights[wave][0].detach()) for wave in range(2)]
+        before = [copy.deepcopy(engine.runtime._rule.weights[wave][0].detach()) for wave in range(2)]
         model[0].weight.requires_grad_(False)
         for batch in data[6:]:
             engine.step(batch)
         engine.drain()
-        after = [weights[0].detach() for weights in engine._rule.weights]
+        after = [weights[0].detach() for weights in engine.runtime._rule.weights]
     if rule in ("delayed", "predicted"):  # there is one such weight, which both waves have now
-        before = [before[engine._rule.newest]] * 2
+        before = [before[engine.runtime._rule.newest]] * 2
     assert_same(after, before)
 
 

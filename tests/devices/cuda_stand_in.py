@@ -306,7 +306,7 @@ class Watch(TorchDispatchMode):
 def install(patch):
     """Let engines run on a machine that this makes, as long as ``patch``, a MonkeyPatch, holds."""
     made = Machine()
-    patch.setattr("wavelet.updates.optimizer.FUSED_ON_CPU", ())
+    patch.setattr("wavelet.replicas.optimizer.FUSED_ON_CPU", ())
 
     def record_stream(tensor, stream):
         made.record(tensor, stream)
@@ -334,7 +334,7 @@ def install(patch):
             return getattr(threading, name)
 
     patch.setattr("wavelet.waves.turns.threading", Threading())
-    patch.setattr("wavelet.making.make_device", Cuda)
+    patch.setattr("wavelet.replicas.making.make_device", Cuda)
     patch.setattr("wavelet.memory.heap.torch", Torch())
     for module in ("recorders", "blocks"):
         patch.setattr(f"wavelet.memory.{module}.record_heap", GpuHeapRecord)

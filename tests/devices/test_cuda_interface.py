@@ -138,7 +138,7 @@ def test_drains_and_what_the_user_does_after_them(machine, rule):
             assert step.loss > 0
             with torch.no_grad():
                 model[0].weight.mul_(0.5)
-                engine._face.model(batches(1)[0][0])
+                engine.runtime._face.model(batches(1)[0][0])
         if number == 8:
             engine.flush()
 
@@ -161,7 +161,7 @@ def test_a_state_taken_while_waves_run(machine, rule):
 def test_an_optimizer_loaded_while_waves_run(machine, rule):
     def each(number, engine, step):
         if number in (4, 5):
-            engine._face.optimizer.load_state_dict(saved)
+            engine.runtime._face.optimizer.load_state_dict(saved)
 
     model = mlp(depth=1)
     other = mlp(depth=1)
@@ -199,7 +199,7 @@ def test_batches_are_held_until_the_device_is_done_with_them(machine, finished):
 
     def each(number, engine, step):
         step.wait()
-        held.append(max(len(kept) for kept in engine._device._kept))
+        held.append(max(len(kept) for kept in engine.runtime._device._kept))
 
     assert train(machine, mlp(depth=1), each=each, streams="separate") == []
     assert max(held) == (0 if finished else 2)
@@ -355,10 +355,10 @@ def test_what_happened_is_timed_by_the_device(machine):
             for number, batch in enumerate(batches(10, size=6)):
                 if number == 6:
                     engine.drain()
-                    events = engine._memory.record()
+                    events = engine.runtime.memory.record()
                 engine.step(batch)
             engine.drain()
-            engine._memory.stop_recording()
+            engine.runtime.memory.stop_recording()
     assert len(events) > 20
     assert all(event.seconds * 1000 == pytest.approx(round(event.seconds * 1000)) for event in events), "in launches"
     assert events[-1].seconds > 0.1
@@ -374,9 +374,9 @@ def test_the_plan_counts_what_cublas_keeps_for_each_thread(machine, monkeypatch)
 
 def test_choosing_the_number_of_waves_leaves_no_memory_behind(machine, monkeypatch):
     left = []
-    monkeypatch.setattr("wavelet.measure.SECONDS_TO_COMPARE", 0.01)
-    monkeypatch.setattr("wavelet.measure.ROUNDS", 1)
-    monkeypatch.setattr("wavelet.measure.make_device", lambda device, waves: Cuda(device, waves, "auto"))
+    monkeypatch.setattr("wavelet.engine.autotune.SECONDS_TO_COMPARE", 0.01)
+    monkeypatch.setattr("wavelet.engine.autotune.ROUNDS", 1)
+    monkeypatch.setattr("wavelet.engine.autotune.make_device", lambda device, waves: Cuda(device, waves, "auto"))
     machine.cuda.empty_cache = lambda: left.append(machine.memory["all"].allocated)
     model = mlp(depth=1)
     with machine.on(machine.default):
@@ -422,7 +422,7 @@ def test_buffers_are_copied_together(machine):
     copies = []
 
     def each(number, engine, step):
-        engine._life.wait_until_idle()
+        engine.runtime._life.wait_until_idle()
         copies.append(machine.names["aten::_foreach_copy_"])
 
     data = [(inputs, None) for inputs, _ in batches(6)]
@@ -443,7 +443,7 @@ def test_a_drain_and_the_batch_after_it_launch_few_kernels_and_rarely_wait(machi
                     engine.drain()
                 before = machine.names.copy()
                 engine.step(batch)
-                engine._life.wait_until_idle()
+                engine.runtime._life.wait_until_idle()
                 launched.append(machine.names - before)
             before = machine.names.copy()
             engine.drain()

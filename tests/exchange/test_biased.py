@@ -36,9 +36,9 @@ def slow(rank, size):
 
     with wavelet.Wavelet(net, sgd(net.parameters()), loss, waves=1, exchange=exchange) as engine:
         for number, batch in enumerate(models.batches(45 if rank == 0 else 34, seed=rank)):
-            before = engine._exchange._trajectories[0].period
+            before = engine.runtime.exchange._trajectories[0].period
             engine.step(batch)
-            if engine._exchange._trajectories[0].period > before:
+            if engine.runtime.exchange._trajectories[0].period > before:
                 seen.append(number + 1)
         state = engine.state_dict()["exchange"]["notes"]
     return seen, state["own"]

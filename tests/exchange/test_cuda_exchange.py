@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 import wavelet
 from wavelet.exchange import BMUF, AllReduce, DreamDDP, LocalSGD, buckets, partial_sync
-from wavelet.updates import optimizer as optimizer_module
+from wavelet.replicas import optimizer as optimizer_module
 
 from .. import models, oracle
 from ..devices import cuda_stand_in

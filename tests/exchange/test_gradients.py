@@ -176,7 +176,7 @@ def last_part(rank, size, update):
 
     def waiting(ready):
         def wait(_):
-            exchange, is_last = engine._exchange, engine._waves[1].thread is threading.current_thread()
+            exchange, is_last = engine.runtime.exchange, engine.runtime._waves[1].thread is threading.current_thread()
             flight = exchange._leaving[1]
             if is_last and exchange._order is not None:  # the first exchange learns it
                 until(lambda: ready(exchange._setting, flight))
@@ -289,7 +289,7 @@ def train_a_branch(rank, size):
             engine.step((x, y, rank))
         engine.drain()
         place = [name for name, _ in model.named_parameters()].index("right.weight")
-        return engine._rule.weights[0][place].detach().clone()
+        return engine.runtime._rule.weights[0][place].detach().clone()
 
 
 def test_a_prediction_has_what_another_rank_has_trained():

@@ -106,7 +106,7 @@ def measured(rank, size):
         for batch in models.batches(40, seed=rank):
             engine.step(batch)
         engine.drain()  # or one rank may have learned less yet
-        exchange = engine._exchange
+        exchange = engine.runtime.exchange
         plan = exchange.schedule(max(exchange._times), tuple(exchange._trained)).plan
         learned = max(exchange._times)
     return plan, learned, models.trained_weights(net)

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import wavelet
-from wavelet import measure
+from wavelet.engine import autotune
 
 from .. import models
 from .ranks import run
@@ -73,7 +73,7 @@ def test_all_ranks_update_with_the_mean_of_the_rates_of_those_with_data():
 
 def choose(rank, size):
     """`waves="auto"` measures with the first batch, which rank 1 never has."""
-    measure.compare.__defaults__ = (0.02, *measure.compare.__defaults__[1:])  # quickly
+    autotune.compare.__defaults__ = (0.02, *autotune.compare.__defaults__[1:])  # quickly
     model, optimizer, _ = make()
     with wavelet.Wavelet(model, optimizer, loss, waves="auto") as engine:
         for batch in data(0) if rank == 0 else ():

@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 import wavelet
-from wavelet.memory import memory
 from wavelet.memory.plan import SMALL_BYTES, chain_of
 from wavelet.memory.search import best_interlock
+from wavelet.replicas import memory
 
 from ..models import assert_same, batches, conv, loss, mlp, trained_weights
 from ..pairs import pairwise
@@ -409,7 +409,7 @@ def test_an_interruption_while_auto_measures_ends_the_engine(monkeypatch):
     def interrupted(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("wavelet.measure.choose_waves", interrupted)
+    monkeypatch.setattr("wavelet.engine.wavelet.choose_waves", interrupted)
     engine = engine_of(conv(), waves="auto")
     with pytest.raises(KeyboardInterrupt):
         engine.step(batches(1, image=True)[0])
@@ -426,14 +426,16 @@ def test_a_forward_that_fails_while_it_is_studied_leaves_the_replica_as_it_was()
         return loss(model, batch)
 
     def forwards():
-        return [vars(module).get("forward") for wave in engine._waves.waves for module in wave.replica.modules]
+        return [vars(module).get("forward") for wave in engine.runtime._waves.waves for module in wave.replica.modules]
 
     model = mlp()
     with wavelet.Wavelet(model, sgd(model), failing, budget="1.5x") as engine:
         for batch in batches(6):
             if engine.plan is None:
                 before = [
-                    vars(module).get("forward") for wave in engine._waves.waves for module in wave.replica.modules
+                    vars(module).get("forward")
+                    for wave in engine.runtime._waves.waves
+                    for module in wave.replica.modules
                 ]
                 fails = True
                 with pytest.raises(KeyError):
@@ -444,7 +446,7 @@ def test_a_forward_that_fails_while_it_is_studied_leaves_the_replica_as_it_was()
 
 
 def test_what_a_budget_does_not_bound_is_said_once(monkeypatch):
-    monkeypatch.setattr("wavelet.memory.memory.allocator_in_use", lambda: "glibc")
+    monkeypatch.setattr("wavelet.replicas.memory.allocator_in_use", lambda: "glibc")
     memory._warn_of_glibc.cache_clear()
     with pytest.warns(UserWarning, match="WAVELET_CPU_ALLOCATOR=pool") as caught:
         for _ in range(2):

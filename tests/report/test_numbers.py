@@ -2,7 +2,7 @@
 
 import pytest
 
-from wavelet.tables import count, mebibytes, ratio, significant
+from wavelet.text.tables import count, mebibytes, ratio, significant
 
 
 @pytest.mark.parametrize(

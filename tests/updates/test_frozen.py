@@ -27,7 +27,7 @@ def adapted():
 
 
 def storages(engine):
-    return [{parameter.data_ptr() for parameter in wave} for wave in engine._rule.weights]
+    return [{parameter.data_ptr() for parameter in wave} for wave in engine.runtime._rule.weights]
 
 
 @pytest.mark.parametrize("update", ["predicted", "neighbour", "delayed"])
@@ -39,7 +39,7 @@ def test_frozen_weights_are_shared_until_they_are_trained(update):
         optimizer = sgd(model)
         with wavelet.Wavelet(model, optimizer, models.loss, waves=3, update=update) as engine:
             if not shares:
-                engine._rule.separate()
+                engine.runtime._rule.separate()
             frozen = list(model[0].parameters())
             first, *others = storages(engine)
             assert all(len(first & other) == (len(frozen) if shares else 0) for other in others)
@@ -86,7 +86,7 @@ def test_what_the_user_writes_into_a_frozen_weight_reaches_all_waves():
         for batch in models.batches(3):
             engine.step(batch)
         engine.drain()
-        for replica in (wave.replica.model for wave in engine._waves.waves):
+        for replica in (wave.replica.model for wave in engine.runtime._waves.waves):
             assert torch.equal(replica[0].weight, torch.full_like(replica[0].weight, 0.5))
 
 
@@ -122,7 +122,7 @@ def test_a_moving_average_is_the_plain_loops(update, waves):
             with wavelet.Wavelet(model, optimizer, models.loss, **options) as engine:
                 for batch in models.batches(9):
                     engine.step(batch)
-                assert engine._life.running
+                assert engine.runtime._life.running
         else:
             for batch in models.batches(9):
                 optimizer.zero_grad()

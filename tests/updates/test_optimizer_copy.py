@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 import wavelet
-from wavelet.updates import OptimizerCopy
+from wavelet.replicas.optimizer import OptimizerCopy
 
 from ..models import assert_same, batches, loss, trained_weights
 from ..oracle import Serial

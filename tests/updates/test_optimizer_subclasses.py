@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 import wavelet
-from wavelet.updates import OptimizerCopy
+from wavelet.replicas.optimizer import OptimizerCopy
 
 from ..models import assert_same, batches, loss, trained_weights
 from ..oracle import Serial

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from wavelet.measure import rate_times_curvature
+from wavelet.engine.measure import rate_times_curvature
 from wavelet.updates import RULES
 from wavelet.updates.stability import contraction, largest_stable
 

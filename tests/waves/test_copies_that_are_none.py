@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import wavelet
-from wavelet.waves.replica import make_replicas
+from wavelet.replicas.replica import make_replicas
 
 from ..models import assert_same, batches, loss, mlp, trained_weights
 from ..oracle import Serial
@@ -176,7 +176,7 @@ def test_replicas_are_freed_with_the_engine():
     for batch in batches(4):
         engine.step(batch)
     engine.close()
-    replicas = [weakref.ref(wave.replica.model) for wave in engine._waves.waves]
+    replicas = [weakref.ref(wave.replica.model) for wave in engine.runtime._waves.waves]
     del engine
     gc.collect()
     assert [replica() for replica in replicas] == [None, None]

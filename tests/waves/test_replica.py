@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parametrizations, prune
 
 import wavelet
-from wavelet.waves.replica import make_replicas
+from wavelet.replicas.replica import make_replicas
 
 from .. import oracle
 from ..models import assert_same, batches, loss, mlp, trained_weights

@@ -11,7 +11,7 @@ from wavelet.bench.rounds import Plan, Results
 from wavelet.bench.systems import System
 from wavelet.bench.verdict import Row, geometric_means, judge, judge_ranks, make_rows
 from wavelet.report.progress import Bar
-from wavelet.tables import Table, mebibytes, ratio, significant
+from wavelet.text.tables import Table, mebibytes, ratio, significant
 
 _SECTIONS: dict[bool, tuple[Callable[[System], bool], ...]] = {
     False: (lambda system: not system.compile, lambda system: system.compile),

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from wavelet.checkpoints.contents import Contents, Found, is_stateful
 from wavelet.checkpoints.folder import Folder
 from wavelet.checkpoints.ranks import CheckpointError, Ranks, reason
-from wavelet.life import quiet_before_fork
+from wavelet.training.fork import quiet_before_fork
 
 
 class Loaded(NamedTuple):

@@ -11,7 +11,6 @@ import numpy
 import torch
 from torch import Tensor
 
-from wavelet import saving
 from wavelet.checkpoints.outline import check, flatten, keys_in, packed, rebuild, unpacked
 from wavelet.checkpoints.ranks import CheckpointError, Ranks
 from wavelet.engine import Wavelet
@@ -163,13 +162,13 @@ def kind_and_state(part: Any, num_ranks: int) -> tuple[str, Any]:
         ValueError: the engine exchanges among other ranks than those that save.
     """
     if isinstance(part, Wavelet):
-        state, num_exchanging = saving.live_state(part), part._exchange.num_ranks
+        state, num_exchanging = part.runtime.live_state(), part.runtime.exchange.num_ranks
         if num_exchanging not in (1, num_ranks):
             raise ValueError(
                 f"the engine exchanges among {num_exchanging} ranks, and these checkpoints are of {num_ranks}: give "
                 "both the same group."
             )
-        return "engine" if num_exchanging == num_ranks and part._exchange.alike else "stateful", state
+        return "engine" if num_exchanging == num_ranks and part.runtime.exchange.alike else "stateful", state
     return ("stateful", part.state_dict()) if is_stateful(part) else ("value", part)
 
 

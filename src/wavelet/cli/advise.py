@@ -25,7 +25,7 @@ from wavelet.cli.options import (
     set_threads,
 )
 from wavelet.report.progress import Bar
-from wavelet.tables import Table, mebibytes, ratio, show, significant
+from wavelet.text.tables import Table, mebibytes, ratio, show, significant
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job
@@ -93,7 +93,7 @@ def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
     """
     import torch
 
-    from wavelet.measure import rate_times_curvature
+    from wavelet.engine.measure import rate_times_curvature
     from wavelet.updates.stability import largest_stable
 
     group = job.optimizer.param_groups[0]
@@ -128,7 +128,7 @@ def judge(rates: dict[Any, float]) -> tuple[Any, float, str]:
 
 def _measure(job: Job, seconds: float, systems: Sequence[Any] = tuple(NAMES)) -> dict[Any, float]:
     """Samples a second of each."""
-    from wavelet.measure import ROUNDS, compare
+    from wavelet.engine.autotune import ROUNDS, compare
 
     done = itertools.count(1)
     making = {system: make for system, make in _systems(job).items() if system in systems}

@@ -47,7 +47,7 @@ from wavelet.devices.allocator import INSTALL_TCMALLOC, environment, find_tcmall
 from wavelet.report.machine import available_cores, machine, versions
 from wavelet.report.progress import Bar
 from wavelet.simulation.cluster_file import bits_per_second
-from wavelet.tables import show
+from wavelet.text.tables import show
 
 _CALIBRATION_BATCHES = 10
 _SECONDS = 5.0

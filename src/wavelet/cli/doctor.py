@@ -19,7 +19,7 @@ from wavelet.devices.allocator import (
     standard_allocator,
 )
 from wavelet.report.machine import available_cores, machine, versions
-from wavelet.tables import Table, show
+from wavelet.text.tables import Table, show
 
 _MARKS = {"good": "✓", "advice": "!", "missing": "✗"}
 

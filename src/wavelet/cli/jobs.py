@@ -6,7 +6,7 @@ from typing import Any
 
 from wavelet.cli.options import Force, Json, json_file, load_job
 from wavelet.report.machine import versions
-from wavelet.tables import Table, count, show
+from wavelet.text.tables import Table, count, show
 
 
 def jobs(json: Json = None, force: Force = False) -> None:

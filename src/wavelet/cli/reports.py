@@ -13,16 +13,16 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from wavelet.cli.options import num_threads
-from wavelet.measure import first_samples, profile
+from wavelet.engine.measure import first_samples, profile
 from wavelet.memory.plan import Plan, make_plan, one_wave_bytes
 from wavelet.memory.profile import Profile
+from wavelet.replicas.recompute import blocks_of
 from wavelet.report.frontier import Point
 from wavelet.report.machine import machine, versions
 from wavelet.report.page import Page, render_page
 from wavelet.report.progress import Bar
 from wavelet.report.timeline import Span, predicted_spans
-from wavelet.tables import significant
-from wavelet.waves.recompute import blocks_of
+from wavelet.text.tables import significant
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job

@@ -208,7 +208,7 @@ class Saver:
 
     def _ends_here(self, last: int | None) -> bool:
         """Whether SIGTERM ends the run behind this batch. Behind ``last`` some ranks have no more, and it goes on."""
-        check = self._loop.engine._life.check
+        check = self._loop.engine.runtime.check
         ends = (last is None or self.num_batches <= last) and self._stop.is_behind(self.num_batches, check)
         if ends:
             self._end = None

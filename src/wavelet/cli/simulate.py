@@ -40,7 +40,7 @@ from wavelet.report.simulation import (
     rate_text,
     verdict,
 )
-from wavelet.tables import show
+from wavelet.text.tables import show
 
 if TYPE_CHECKING:
     from wavelet.memory.profile import Profile

@@ -37,7 +37,7 @@ from wavelet.cli.saving import Every, Keep, Resume, Save, Saver, check_saving, m
 from wavelet.cli.training import NUM_FINAL_LOSSES, Outcome, run
 from wavelet.memory.plan import BudgetError
 from wavelet.report.outputfile import OutputFile
-from wavelet.tables import Table, mebibytes, show, significant
+from wavelet.text.tables import Table, mebibytes, show, significant
 
 if TYPE_CHECKING:
     from wavelet import Wavelet
@@ -252,5 +252,6 @@ def _show_sending(engine: Wavelet) -> None:
     """Which layer goes when, where layers go at different times."""
     from wavelet.exchange.streaming import Streaming
 
-    if isinstance(engine._exchange, Streaming) and engine._exchange.plan is not None:
-        print(engine._exchange.plan)
+    exchange = engine.runtime.exchange
+    if isinstance(exchange, Streaming) and exchange.plan is not None:
+        print(exchange.plan)

@@ -14,7 +14,7 @@ from wavelet.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.jobs.position import LoaderPosition
 from wavelet.report.machine import peak_resident_bytes
 from wavelet.report.progress import Bar
-from wavelet.tables import significant
+from wavelet.text.tables import significant
 
 if TYPE_CHECKING:
     from wavelet.cli.saving import Saver
@@ -115,12 +115,12 @@ def _record(loop: WavesLoop, source: Iterator[Any], left: int | None, on_loss: A
     """Train some batches and give what the waves did meanwhile; nothing where there is no plan yet."""
     from wavelet.report.timeline import measured_spans
 
-    memory, plan = loop.engine._memory, loop.engine.plan
+    runtime, plan = loop.engine.runtime, loop.engine.plan
     if plan is None or left == 0:
         return [], 0
     loop.drain()
-    events = memory.record()
+    events = runtime.record()
     count = NUM_RECORDED if left is None else min(NUM_RECORDED, left)
     done, _ = drive(loop, source, count, behind=2 * plan.waves, on_loss=on_loss)
-    memory.stop_recording()
+    runtime.stop_recording()
     return measured_spans(events, num_waves=plan.waves, num_blocks=plan.profile.num_blocks), done

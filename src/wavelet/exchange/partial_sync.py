@@ -17,7 +17,7 @@ import numpy as np
 from torch import nn
 
 from wavelet.exchange.buckets import BUCKET_BYTES, Layout, Piece, cut
-from wavelet.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, significant
 
 Layers = tuple[int, ...]
 

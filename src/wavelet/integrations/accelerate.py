@@ -13,10 +13,10 @@ from accelerate import Accelerator
 from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
-from wavelet.arguments import Words
 from wavelet.engine import Wavelet
 from wavelet.integrations.tools import end, replaced, travelling_with
-from wavelet.step import Step
+from wavelet.training.arguments import Words
+from wavelet.training.step import Step
 
 
 class Waves:

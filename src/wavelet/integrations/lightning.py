@@ -17,12 +17,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torchmetrics import Metric, MetricCollection
 
-from wavelet.arguments import Words
 from wavelet.engine import Wavelet
 from wavelet.integrations.tools import NAME, check_options, end, is_trial, travelling_with
-from wavelet.step import Step
+from wavelet.replicas.hidden_state import plain_values, refuse_hidden_state
+from wavelet.training.arguments import Words
+from wavelet.training.step import Step
 from wavelet.updates import rule_named
-from wavelet.waves.hidden_state import plain_values, refuse_hidden_state
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

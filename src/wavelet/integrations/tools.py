@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from wavelet.engine import Wavelet
-from wavelet.saving import live_state
+from wavelet.replicas.runtime import ReplicaRuntime
 
 NAME = "wavelet"
 """Of the engine's state in the optimizer's."""
@@ -31,7 +31,7 @@ def travelling_with(optimizer: Optimizer, engine: Wavelet) -> Iterator[None]:
     def add(saved: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
         if saved is not optimizer:  # the waves' copies have the same hooks
             return None
-        own = live_state(engine)
+        own = engine.runtime.live_state()
         return {**state, NAME: own} if own["num_batches"] else None
 
     def take(loaded: Optimizer, state: dict[str, Any]) -> None:
@@ -87,13 +87,14 @@ def check_options(options: Mapping[str, Any], told: Mapping[str, str]) -> dict[s
 
 def is_trial(engine: Wavelet, model: nn.Module) -> bool:
     """Whether a loss with ``model`` is only there to be looked at, and not a part of the training."""
-    return not engine.waves or model not in (wave.replica.model for wave in engine._waves.waves)
+    assert isinstance(engine.runtime, ReplicaRuntime)
+    return not engine.runtime.trains(model)
 
 
 def last_norm(engine: Wavelet) -> float | None:
     """Of the gradient in the newest update, before clipping; all waves are idle."""
-    norm = engine._rule.optimizer_of(engine._rule.newest).grad_norm
-    return None if norm is None else norm.item()
+    assert isinstance(engine.runtime, ReplicaRuntime)
+    return engine.runtime.last_norm()
 
 
 def end(engine: Wavelet, error: BaseException | None = None) -> None:

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from transformers import Trainer, TrainerCallback
 
-from wavelet.arguments import Words
 from wavelet.engine import Wavelet
-from wavelet.forward import num_targets
 from wavelet.integrations.tools import check_options, end, is_trial, last_norm, replaced, travelling_with
+from wavelet.training.arguments import Words
+from wavelet.training.loss import num_targets
 from wavelet.updates import rule_named
 
 _TOLD = {

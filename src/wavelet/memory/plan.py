@@ -15,7 +15,7 @@ from wavelet.memory.interlock import Chain, Interlock, least_budget
 from wavelet.memory.profile import NO_CONTENTION, Contention, Profile, Timing, check_numbers, model_print, reading
 from wavelet.memory.search import MOST_WAVES, best_interlock
 from wavelet.memory.seconds import seconds_per_batch
-from wavelet.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, significant
 from wavelet.updates import rule_named
 
 SMALL_BYTES = 3 * 2**17

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from wavelet.devices import tensors_in
 from wavelet.memory.recorders import BlockBytes, BlockSeconds
-from wavelet.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, significant
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from wavelet.memory.plan import WORTH_A_WAVE
 from wavelet.report.style import Colours, axis, layout, plain, rounded
-from wavelet.tables import significant
+from wavelet.text.tables import significant
 
 MIB = 2**20
 

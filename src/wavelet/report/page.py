@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from wavelet.memory.plan import schedule_table
 from wavelet.memory.profile import block_table
+from wavelet.replicas.wave import wave_name
 from wavelet.report.frontier import Point, frontier_figure, gain_in_words
 from wavelet.report.style import DARK, LIGHT, Colours
 from wavelet.report.timeline import Span, opening_in_words, timeline_figure, views
-from wavelet.tables import significant
-from wavelet.waves.wave import wave_name
+from wavelet.text.tables import significant
 
 if TYPE_CHECKING:
     from wavelet.memory.plan import Plan

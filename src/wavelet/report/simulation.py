@@ -14,7 +14,7 @@ from wavelet.report.page import in_both_schemes, render
 from wavelet.report.style import Colours, axis, layout, plain, rounded
 from wavelet.simulation.cluster import Cluster
 from wavelet.simulation.comparison import NEARLY, Area, Outcome, areas
-from wavelet.tables import Table, significant
+from wavelet.text.tables import Table, significant
 
 _COLUMNS = ("strategy", "ms", "exposed", "waiting", "MB sent", "samples/s", "efficiency")
 

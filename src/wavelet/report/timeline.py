@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from wavelet.replicas.wave import wave_name
 from wavelet.report.style import Colours, axis, layout, plain, rounded
-from wavelet.tables import significant
-from wavelet.waves.wave import wave_name
+from wavelet.text.tables import significant
 
 if TYPE_CHECKING:
     from wavelet.memory.plan import Plan

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from wavelet.replicas.wave import wave_name
 from wavelet.report.timeline import Span, level_at, memory_curve
-from wavelet.waves.wave import wave_name
 
 if TYPE_CHECKING:
     from wavelet.memory.profile import Profile

@@ -1,8 +1,7 @@
-"""The four update rules behind one small `UpdateRule`."""
+"""What an update is made of: the rules as data, gradients, hyperparameters and the loss scale."""
 
 from __future__ import annotations
 
-from wavelet.updates.delayed import Delayed
 from wavelet.updates.hyper_parameters import (
     HyperParameters,
     Numbers,
@@ -11,23 +10,15 @@ from wavelet.updates.hyper_parameters import (
     same_value,
 )
 from wavelet.updates.loss_scale import LossScale
-from wavelet.updates.neighbour import Neighbour
-from wavelet.updates.optimizer import OptimizerCopy
-from wavelet.updates.predicted import Predicted
-from wavelet.updates.rounds import Rounds
-from wavelet.updates.rule import UpdateRule, UpdateSettings
+from wavelet.updates.rules import RULES, UpdateSettings, rule_named
 from wavelet.updates.several import Optimizers, kind, members, together
-from wavelet.updates.synchronous import Synchronous
 
 __all__ = [
     "RULES",
     "HyperParameters",
     "LossScale",
     "Numbers",
-    "OptimizerCopy",
     "Optimizers",
-    "Rounds",
-    "UpdateRule",
     "UpdateSettings",
     "changed_entries",
     "kind",
@@ -37,16 +28,3 @@ __all__ = [
     "same_value",
     "together",
 ]
-
-RULES: dict[str, type[UpdateRule]] = {rule.name: rule for rule in (Predicted, Synchronous, Neighbour, Delayed)}
-
-
-def rule_named(name: object) -> type[UpdateRule]:
-    """The rule that a user means.
-
-    Raises:
-        ValueError: there is none of this name.
-    """
-    if not isinstance(name, str) or name not in RULES:
-        raise ValueError(f"update={name!r} is not known: use one of {', '.join(map(repr, RULES))}.")
-    return RULES[name]

@@ -1,0 +1,197 @@
+"""Timing and profiling runtimes on copies of the model, to choose the number of waves."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import itertools
+import time
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from wavelet.devices import make_device, move
+from wavelet.devices.device import RandomState
+from wavelet.memory import Request
+from wavelet.memory.budget import Budget
+from wavelet.memory.plan import WORTH_A_WAVE, make_plan
+from wavelet.memory.profile import Profile, Smaller, Timing
+from wavelet.microbatches.samples import Part, Samples
+from wavelet.replicas.optimizer import OptimizerCopy
+from wavelet.replicas.replica import check_model, make_replicas
+from wavelet.replicas.runtime import ReplicaRuntime
+from wavelet.training.runtime import Runtime
+from wavelet.updates import RULES
+
+SECONDS_TO_COMPARE = 1.0
+ROUNDS = 3
+NUM_TIMED = 4
+"""Batches of which a profile takes the seconds."""
+NUM_BESIDE = 6
+"""Batches a wave by which it learns how waves slow each other down."""
+
+Make = Callable[..., ReplicaRuntime]
+
+
+def choose_waves(engine: Runtime, batch: Any) -> int:
+    """One or two waves for an engine that has not decided: by measuring both on copies with its first batch."""
+    options, request = engine.options, engine.options.request
+    model, optimizer, replicate = engine.model, engine.optimizer, options.replicate
+    settings, accumulate = options.settings, engine.accumulate
+    batch = move(batch, None, copy=True)  # a loss may write there
+    whole_rounds = RULES[engine.update].whole_rounds
+    try:
+        parts = Samples().divide(batch, 2) if whole_rounds and accumulate == 1 else [Part(batch, None)]
+    except ValueError as error:
+        warnings.warn(f"waves='auto' takes one wave: the batch cannot be divided among two, as {error}.", stacklevel=3)
+        return 1
+
+    def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> ReplicaRuntime:
+        alone = replace(
+            options,
+            settings=replace(settings, accumulate=accumulate, resync=None),
+            grad_scaler=copy.deepcopy(options.grad_scaler),
+            after_update=None,
+            request=request,
+            exchange=None,
+            chosen=False,
+        )
+        return ReplicaRuntime(model, optimizer, None, alone, count)
+
+    with untouched(model):
+        if request is None:
+            rates = compare({1: _maker(make, 1), 2: _maker(make, 2)}, model, optimizer, replicate, [batch])
+            return 2 if rates[2] > WORTH_A_WAVE * rates[1] else 1
+
+        def budgeted(model: nn.Module, optimizer: Optimizer, count: int) -> ReplicaRuntime:
+            return make(model, optimizer, count, replace(request, budget=Budget(ratio=count)))
+
+        if whole_rounds:  # both are measured with what each of two waves takes
+            batch, accumulate = parts[0].batch, 2
+        profiles: dict[int, Profile] = {}
+        for count in (1, 2):
+            profiles[count] = profile_with(budgeted, model, optimizer, replicate, batch, count, profiles)
+    assert request.budget is not None
+    whole = merged(profiles, None)
+    return make_plan(whole, request.budget, update=engine.update, accumulate=engine.accumulate).waves
+
+
+def compare(
+    systems: dict[Any, Callable[[nn.Module, Optimizer], Any]],
+    model: nn.Module,
+    optimizer: Optimizer,
+    replicate: Callable[[], nn.Module] | None,
+    batches: Sequence[Any],
+    seconds: float = SECONDS_TO_COMPARE,
+    on_round: Callable[[], None] = lambda: None,
+) -> dict[Any, float]:
+    """Batches a second of each system, in turn on copies: the median of some rounds.
+
+    Args:
+        systems: each makes, from a model and an optimizer, something with ``step(batch)`` and ``drain()`` that is left
+            as a context manager.
+        model: copied for each system.
+        optimizer: copied too.
+        replicate: for models that cannot be copied.
+        batches: gone through again and again.
+        seconds: of one round of one system.
+        on_round: called after each.
+    """
+    rates: dict[Any, list[float]] = {name: [] for name in systems}
+    for _ in range(ROUNDS):
+        for name, make in systems.items():
+            with make(*copies(model, optimizer, replicate)) as loop:
+                rates[name].append(_rate(loop, batches, seconds))
+            on_round()
+    return {name: sorted(found)[ROUNDS // 2] for name, found in rates.items()}
+
+
+def _maker(make: Make, count: int) -> Callable[[nn.Module, Optimizer], Any]:
+    return lambda model, optimizer: make(model, optimizer, count)
+
+
+def _rate(loop: Any, batches: Sequence[Any], seconds: float) -> float:
+    source = itertools.cycle(batches)
+    for batch in itertools.islice(source, 8):  # lazy state, caches, the first batches alone
+        loop.step(batch)
+    loop.drain()
+    start, count = time.perf_counter(), 0
+    while time.perf_counter() - start < seconds or count < 4:
+        loop.step(next(source))
+        count += 1
+    loop.drain()
+    return count / (time.perf_counter() - start)
+
+
+def profile_with(
+    make: Make,
+    model: nn.Module,
+    optimizer: Optimizer | None,
+    replicate: Any,
+    batch: Any,
+    count: int,
+    before: dict[int, Profile],
+) -> Profile:
+    """That of ``count`` waves, with the blocks of those ``before``."""
+    with make(*copies(model, optimizer, replicate), count) as engine:
+        study = engine.memory.study
+        for known in before.values():
+            study.cut(known.blocks)
+        study.num_timed, study.last = NUM_TIMED, study.last + NUM_TIMED
+        while engine.plan is None:
+            engine.step(batch)
+        for budget in (f"{count}x", "1x") if count > 1 else ():
+            engine.drain()
+            engine.memory.replan(budget)
+            events = engine.memory.record(every_edge=False)
+            for _ in range(NUM_BESIDE * count):
+                engine.step(batch)
+            engine.drain()
+            study.time(events, freely=budget != "1x", tightly=budget == "1x")
+        found: Profile = study.profile()
+        return found
+
+
+def merged(profiles: dict[int, Profile], smaller: Smaller | None) -> Profile:
+    """One profile with the timings of all, which have the same blocks; the bytes are the largest."""
+    first = profiles[min(profiles)]
+    timings: dict[int, Timing] = {}
+    bytes_ = first.bytes
+    for count, found in profiles.items():
+        timings[count] = found.timings[count]
+        bytes_ = bytes_.most(found.bytes)
+    return replace(first, timings=timings, bytes=bytes_, smaller=smaller)
+
+
+@contextmanager
+def untouched(model: nn.Module) -> Iterator[None]:
+    """Random state and the caller's threads are afterwards as before.
+
+    No warning of a budget, which no user gave.
+    """
+    device = make_device(check_model(model, num_waves=1), 1)
+    state = RandomState(device)
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", message="the model is one block|a budget bounds|a batch is divided")
+            yield
+    finally:
+        state.restore()
+        gc.collect()  # engines are cycles
+        device.give_back()  # what the copies have used: the allocator would keep it beside what training needs
+
+
+def copies(
+    model: nn.Module, optimizer: Optimizer | None, replicate: Callable[[], nn.Module] | None
+) -> tuple[nn.Module, Optimizer]:
+    fresh = make_replicas(model, 1, replicate)[0].model
+    own = list(fresh.parameters())
+    if optimizer is None:
+        return fresh, torch.optim.SGD(own, lr=1e-9)
+    return fresh, OptimizerCopy(optimizer, list(model.parameters()), own).optimizer

@@ -1,0 +1,130 @@
+"""Measuring on copies: what a step costs, and how curved the loss is; the user's objects stay as they are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet.devices import make_device, map_tensors, move, tensors_in
+from wavelet.devices.device import RandomState, autocasting
+from wavelet.engine import Wavelet
+from wavelet.engine.autotune import Make, copies, merged, profile_with, untouched
+from wavelet.exchange import Alone
+from wavelet.memory.profile import Profile, Smaller
+from wavelet.memory.request import block_names
+from wavelet.replicas.runtime import ReplicaRuntime
+from wavelet.training.arguments import LossFunction
+from wavelet.training.loss import split_result
+from wavelet.updates import Optimizers, together
+
+
+def profile(
+    model: nn.Module,
+    loss: LossFunction,
+    batch: Any,
+    *,
+    optimizer: Optimizers | None = None,
+    waves: Sequence[int] = (1, 2),
+    autocast: torch.dtype | None = None,
+    compile: bool = False,
+    replicate: Callable[[], nn.Module] | None = None,
+    blocks: Sequence[str | nn.Module] | None = None,
+) -> Profile:
+    """What one step of ``model`` with ``batch`` costs, block by block: in bytes, and in seconds among K waves.
+
+    Runs about 45 steps on copies of the model; the model, its optimizer and random state stay as they are.
+
+    Args:
+        model: on one device, CPU or CUDA.
+        loss: as for `wavelet.Wavelet`.
+        batch: of the largest size that will be trained.
+        optimizer: whose step is part of the turn, or a list; plain SGD if left out, which keeps no state.
+        waves: the numbers of waves to measure; 1 is what others are compared with.
+        autocast: as for `wavelet.Wavelet`.
+        compile: as for `wavelet.Wavelet`.
+        replicate: as for `wavelet.Wavelet`.
+        blocks: as for `wavelet.Wavelet`.
+
+    Raises:
+        ValueError: an argument makes no sense.
+    """
+    if not isinstance(waves, Sequence) or not waves or any(type(count) is not int or count < 1 for count in waves):
+        raise ValueError(f"waves={waves!r} makes no sense: give the numbers of waves to measure, such as (1, 2).")
+
+    def make(model: nn.Module, optimizer: Optimizer, count: int) -> ReplicaRuntime:
+        options: dict[str, Any] = {"autocast": autocast, "compile": compile, "replicate": replicate, "blocks": names}
+        options |= {"accumulate": count, "exchange": Alone()}  # each wave takes the whole batch
+        runtime = Wavelet(
+            model, optimizer, loss, waves=count, update="predicted", budget=f"{count}x", **options
+        ).runtime
+        assert isinstance(runtime, ReplicaRuntime)
+        return runtime
+
+    given = None if optimizer is None else together(optimizer)
+    names = block_names(model, blocks)
+    batch = move(batch, None, copy=True)  # a loss may write there
+    profiles: dict[int, Profile] = {}
+    with untouched(model):
+        for count in sorted(set(waves)):
+            profiles[count] = profile_with(make, model, given, replicate, batch, count, profiles)
+        smaller = _smaller(make, model, given, replicate, batch, profiles[min(profiles)].samples)
+    return merged(profiles, smaller)
+
+
+def rate_times_curvature(
+    model: nn.Module, optimizer: Optimizer, loss: LossFunction, batch: Any, autocast: torch.dtype | None = None
+) -> float:
+    """How far along a valley of the loss the optimizer's first step leads: 1 is to its floor, 2 as high up again.
+
+    From the gradients at both ends of that step, Δ·(g′ − g) / −Δ·g, on copies. For SGD that is its rate times the
+    curvature along the gradient. Across it the loss may be more curved.
+    """
+    with untouched(model):
+        fresh, own = copies(model, optimizer, None)
+        weights = [each for each in fresh.parameters() if each.requires_grad]
+        batch = move(batch, weights[0].device, copy=True)
+
+        def gradients() -> Tensor:
+            state = RandomState(make_device(weights[0].device, 1))
+            with autocasting(weights[0].device, autocast):
+                value, *_ = split_result(loss(fresh, batch))
+            value.backward()
+            state.restore()  # dropout drops the same
+            return flat([torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in weights])
+
+        def flat(tensors: Sequence[Tensor]) -> Tensor:
+            return torch.cat([each.detach().flatten().double() for each in tensors])
+
+        start, before = flat(weights), gradients()
+        own.step()
+        own.zero_grad()
+        step = flat(weights) - start
+        return float(step @ (gradients() - before) / -(step @ before))
+
+
+def _smaller(
+    make: Make, model: nn.Module, optimizer: Optimizer | None, replicate: Any, batch: Any, samples: int
+) -> Smaller | None:
+    """What half a batch holds; None for a batch that cannot be halved."""
+    half = samples // 2
+    smaller = first_samples(batch, half, samples)
+    if smaller is None:
+        return None
+    try:
+        with make(*copies(model, optimizer, replicate), 1) as engine:
+            while engine.plan is None:
+                engine.step(smaller)
+            return Smaller(half, engine.plan.profile.peak)
+    except Exception:  # a model may be made for one size
+        return None
+
+
+def first_samples(batch: Any, count: int, samples: int) -> Any:
+    """The first ``count`` of the ``samples`` in a batch; None where that is none, or a tensor is not cut by samples."""
+    if not count or any(tensor.dim() == 0 or len(tensor) != samples for tensor in tensors_in(batch)):
+        return None
+    return map_tensors(batch, lambda item: item[:count] if isinstance(item, Tensor) else item)

@@ -1,0 +1,1 @@
+"""The versions of stored formats, and the migrations between them."""

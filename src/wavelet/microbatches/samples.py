@@ -1,0 +1,298 @@
+"""A batch in parts: divided along its samples for the waves, and what they gave put together again."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import PackedSequence
+
+from wavelet.devices import map_tensors
+
+_MANY = 8
+"""Fields of one shape; a longer list of tensors may be a list of samples."""
+
+
+class Part(NamedTuple):
+    """Some samples of a batch.
+
+    Args:
+        batch: of the kind that the loss function takes.
+        samples: how many; None if that cannot be told, which only matters where a batch is divided.
+        numbers: which of a larger batch; None for all.
+        copies: those of its tensors that are not the loader's.
+    """
+
+    batch: Any
+    samples: int | None
+    numbers: Sequence[int] | None = None
+    copies: Sequence[Tensor] = ()
+
+
+class Samples:
+    """Where a batch has its samples: along the first dimension of tensors and arrays, and in lists beside them.
+
+    Containers of fields are mappings, dataclasses, named tuples, and lists and tuples of tensors; texts, flags and None
+    belong to all samples. A list within may hold fields or samples: sizes tell, and where they happen to agree, the
+    batches before.
+    """
+
+    def __init__(self) -> None:
+        self._places: dict[Any, _Places] = {}  # in each kind of batch
+
+    def share_out(self, batch: Any, count: int, *, least: int = 1) -> list[Part]:
+        """``count`` parts of as many samples, or one more in the first ones; `cut` is still to come for each.
+
+        The last ones are empty where the others would have fewer than ``least`` samples.
+
+        Raises:
+            ValueError: it cannot be told where the samples are; says why.
+        """
+        if count == 1:
+            return [Part(batch, self.count(batch))]
+        samples = self._find(batch)
+        if samples is None:
+            raise ValueError("it holds no samples that can be counted")
+        parts = [Part(batch, samples)]
+        if (used := min(count, samples // least)) > 1:
+            parts = [Part(batch, len(numbers), numbers) for numbers in shared_out(samples, used)]
+        return [*parts, *[Part(None, 0, ())] * (count - len(parts))]
+
+    def cut(self, part: Part) -> Part:
+        """The same part without the samples of others."""
+        if part.numbers is None:
+            return part
+        copies: list[Tensor] = []
+        return part._replace(batch=self._cut(part.batch, part.numbers, copies), copies=copies)
+
+    def divide(self, batch: Any, count: int) -> list[Part]:
+        """Such parts, cut. Raises as `share_out` does."""
+        return list(map(self.cut, self.share_out(batch, count)))
+
+    def some(self, batch: Any, most: int, *, uncommon: bool = True) -> Part:
+        """At most so many samples, from all over a batch that can be divided.
+
+        In fours, as samples that belong together are neighbours, or as far apart as two views of a whole batch; and of
+        many, if the number is to be ``uncommon``, 10, 14, 18, …, which is rarely a size of the model's.
+        """
+        samples = self._find(batch)
+        assert samples is not None
+        apart = 4 * -(-samples // most)
+        chosen = [number for number in range(samples) if number % apart < 4]
+        if len(chosen) >= 10 and uncommon:
+            del chosen[len(chosen) - (len(chosen) - 2) % 4 :]
+        return Part(self._cut(batch, chosen, []), len(chosen))
+
+    def count(self, batch: Any) -> int | None:
+        """How many there are in a batch that need not be divided; None if that cannot be told."""
+        try:
+            return self._find(batch)
+        except ValueError:
+            return None
+
+    def _cut(self, batch: Any, numbers: Sequence[int], copies: list[Tensor]) -> Any:
+        lists, chosen = set(_lists_of_samples(batch, self._places.get(_outline(batch)))), list(numbers)
+
+        def cut(value: Any) -> Any:
+            if isinstance(value, (list, tuple)):
+                return (tuple if isinstance(value, tuple) else list)(value[each] for each in chosen)
+            if isinstance(value, Tensor):
+                copies.append(value[chosen])
+                return copies[-1]
+            return value[chosen] if isinstance(value, numpy.ndarray) else value
+
+        return map_tensors(batch, cut, opens=lambda value: id(value) not in lists)
+
+    def _find(self, batch: Any) -> int | None:
+        kind = _outline(batch)
+        ways = _ways(batch, self._places.get(kind), outermost=True)
+        samples, places = next(iter(ways.items()))
+        if len(ways) > 1 or _is_in_doubt(places):
+            raise ValueError("it has a list that may hold samples, or fields of all samples")
+        self._places[kind] = places
+        return samples
+
+
+def shared_out(samples: int, count: int) -> list[list[int]]:
+    """The numbers of the samples in each of ``count`` parts: two neighbours go to each in turn, and the last singly.
+
+    So each part has some of all where a batch has its classes one after the other, or in turn. Samples that belong
+    together stay together, mostly, whether they are neighbours or come in two halves of the batch.
+    """
+    in_twos = samples - samples % (2 * count)
+    parts: list[list[int]] = [[] for _ in range(count)]
+    for number in range(samples):
+        parts[(number // 2 if number < in_twos else number) % count].append(number)
+    return parts
+
+
+# How a batch may be read: by the number of samples, where they are.
+
+_Places = Any
+"""Of a container of fields, a tuple with an entry each; else one of these:"""
+_WHOLE = None
+_CUT = "cut"
+_LISTED = "cut, as a list"
+_IN_DOUBT = "cut or opened"
+_Ways = dict[int | None, _Places]
+
+
+def _ways(value: Any, known: _Places, *, outermost: bool = False) -> _Ways:
+    """All ways to read a value, or the ``known`` one; of what belongs to all samples, there are None.
+
+    Raises:
+        ValueError: there is none.
+    """
+    if isinstance(value, (Tensor, numpy.ndarray)):
+        return {_length(value): _CUT}
+    if value is None or isinstance(value, (bool, str, bytes)):
+        return {None: _WHOLE}
+    fields = _fields(value)
+    if fields is None:
+        raise ValueError(f"it holds a {type(value).__name__}, which may belong to all of its samples together")
+    if not isinstance(value, (list, tuple)) or hasattr(value, "_fields"):
+        return _together(fields, known)
+    if outermost and any(isinstance(item, (Tensor, numpy.ndarray)) for item in fields):
+        if len(fields) > _MANY and len({item.shape for item in fields if isinstance(item, Tensor)}) == 1:
+            raise ValueError(f"it is a list of {len(fields)} tensors of one shape, which may be fields or samples")
+        return _together(fields, known)
+    if not _holds_tensors(value):
+        return {len(value): _LISTED}
+    cut: _Ways = {len(value): _LISTED} if len({_kind(item) for item in value}) == 1 else {}
+    if cut and known == _LISTED:
+        return cut
+    try:
+        opened = _together(fields, known)
+    except ValueError:
+        if cut:
+            return cut
+        raise
+    if isinstance(known, tuple):
+        return opened
+    return {**opened, **{samples: _IN_DOUBT if samples in opened else _LISTED for samples in cut}}
+
+
+def _together(fields: Sequence[Any], known: _Places) -> _Ways:
+    """The ways in which all fields have as many samples."""
+    each = known if isinstance(known, tuple) and len(known) == len(fields) else [None] * len(fields)
+    found = list(map(_ways, fields, each))
+    counted = [ways for ways in found if None not in ways]
+    common = [samples for samples in (counted[0] if counted else [None]) if all(samples in ways for ways in counted)]
+    if not common:
+        counts = " and ".join(dict.fromkeys(str(max(ways)) for ways in counted))  # type: ignore[type-var]
+        raise ValueError(f"its fields differ in how many samples they have ({counts})")
+    return {samples: tuple(ways.get(samples) for ways in found) for samples in common}
+
+
+def _length(value: Any) -> int:
+    if value.ndim == 0 or (isinstance(value, Tensor) and (value.layout != torch.strided or value.is_nested)):
+        raise ValueError("it holds a number, or a tensor that is not cut by samples")
+    if isinstance(value, Tensor) and value.requires_grad:
+        raise ValueError("it holds a tensor that requires a gradient, which each wave would write")
+    return len(value)
+
+
+def _kind(value: Any) -> Any:
+    """In which the samples of a list are alike, and fields mostly differ."""
+    if isinstance(value, (Tensor, numpy.ndarray)):
+        return value.dtype, value.ndim
+    return type(value), _kind(value[0]) if isinstance(value, (list, tuple)) and value else None
+
+
+def _holds_tensors(value: Any) -> bool:
+    return isinstance(value, (Tensor, numpy.ndarray)) or any(map(_holds_tensors, _fields(value) or ()))
+
+
+def _is_in_doubt(places: _Places) -> bool:
+    return any(map(_is_in_doubt, places)) if isinstance(places, tuple) else places == _IN_DOUBT
+
+
+def _lists_of_samples(value: Any, places: _Places) -> Iterator[int]:
+    """Their ids."""
+    if isinstance(places, tuple):
+        for field, place in zip(_fields(value) or (), places, strict=True):
+            yield from _lists_of_samples(field, place)
+    elif places == _LISTED:
+        yield id(value)
+
+
+def _outline(batch: Any) -> Any:
+    """In which batches of one kind are alike."""
+    return type(batch), *(batch if isinstance(batch, Mapping) else ())
+
+
+def _fields(value: Any) -> Sequence[Any] | None:
+    if isinstance(value, PackedSequence):
+        return None
+    if isinstance(value, Mapping):
+        return list(value.values())
+    if isinstance(value, (list, tuple)):
+        return value
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return [getattr(value, field.name) for field in dataclasses.fields(value)]
+    return None
+
+
+# What the parts gave.
+
+
+def joined(values: Sequence[Any], numbers: Sequence[Sequence[int]]) -> Any:
+    """What the parts of a batch gave, as one: tensors and lists with an entry a sample, in the order of the batch.
+
+    Of anything else but texts there is one value a part, whose mean or sum only the user can choose: in a list, or
+    stacked where they are tensors.
+
+    Args:
+        values: of each part.
+        numbers: of the samples of each part; none for what has no entry a sample.
+    """
+    if len(values) == 1:
+        return values[0]
+    samples = list(map(len, numbers))
+    leaves = [_leaves(value, count) for value, count in zip(values, samples, strict=True)]
+    if len({len(each) for each in leaves}) > 1:
+        return list(values)
+    in_parts = list(chain(*numbers))
+    order = sorted(range(len(in_parts)), key=in_parts.__getitem__)
+    together = (_joined(each, samples, order) for each in zip(*leaves, strict=True))
+    return map_tensors(values[0], lambda _: next(together), opens=lambda value: not _has_samples(value, samples[0]))
+
+
+def _leaves(value: Any, samples: int) -> list[Any]:
+    found: list[Any] = []
+
+    def keep(leaf: Any) -> Any:
+        found.append(leaf)
+        return leaf
+
+    map_tensors(value, keep, opens=lambda each: not _has_samples(each, samples))
+    return found
+
+
+def _has_samples(value: Any, samples: int) -> bool:
+    """Whether it is a list with an entry a sample, and not one of tensors with all of them."""
+    return (
+        isinstance(value, (list, tuple))
+        and not hasattr(value, "_fields")
+        and 0 < len(value) == samples
+        and not any(isinstance(item, Tensor) and item.dim() and len(item) == samples for item in value)
+    )
+
+
+def _joined(leaves: Sequence[Any], samples: Sequence[int], order: list[int]) -> Any:
+    first = leaves[0]
+    if isinstance(first, Tensor):
+        if len({leaf.shape[1:] for leaf in leaves}) > 1 or len({leaf.dim() for leaf in leaves}) > 1:
+            return list(leaves)
+        if order and first.dim() and all(len(leaf) == count for leaf, count in zip(leaves, samples, strict=True)):
+            return torch.cat(list(leaves))[order]
+        return torch.stack(list(leaves)) if len({leaf.shape for leaf in leaves}) == 1 else list(leaves)
+    if isinstance(first, (list, tuple)):
+        items = list(chain(*leaves))
+        return type(first)(items[place] for place in order)
+    return first if first is None or (isinstance(first, str) and leaves.count(first) == len(leaves)) else list(leaves)

@@ -1,0 +1,25 @@
+"""Planning how a model is sharded over ranks."""
+
+from wavelet.planning.sharding import (
+    COPIES,
+    MOST_CHOICES,
+    SLICES,
+    Shard,
+    ShardingPlan,
+    SlicedLinear,
+    gathered_as_one,
+    plan_sharding,
+    shard,
+)
+
+__all__ = [
+    "COPIES",
+    "MOST_CHOICES",
+    "SLICES",
+    "Shard",
+    "ShardingPlan",
+    "SlicedLinear",
+    "gathered_as_one",
+    "plan_sharding",
+    "shard",
+]

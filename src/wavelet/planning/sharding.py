@@ -1,0 +1,263 @@
+"""A model in shards: which blocks keep their weights from the forward to the backward, within a rank's memory.
+
+OSDP (Jiang et al., "OSDP: Optimal Sharded Data Parallel", IJCAI 2023) chooses for each operator between data
+parallelism, which sends 2(N−1)(α + S/(N·B)) a step, and shards, which send 3(N−1)(α + S/(N·B)) and hold less. FSDP2 has
+the first without a whole optimizer on each rank: it gathers a block's weights once, and keeps them for the backward.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from wavelet.exchange.fsdp import send_both_ways
+from wavelet.memory.budget import Budget
+from wavelet.memory.plan import BudgetError
+from wavelet.memory.profile import Profile, reading
+from wavelet.simulation.cluster import Link
+from wavelet.text.tables import Table, as_text, significant
+
+SLICES = (1, 2, 4, 8)
+"""In so many a linear layer may be gathered."""
+
+COPIES = 4
+"""Of the largest piece a rank holds so many: its weights, the next one's, its gradients, and these on their way."""
+
+MOST_CHOICES = 1000
+"""That are followed at once; where there are more, one that is nearly the best will do."""
+
+_LISTS = (nn.Sequential, nn.ModuleList)
+
+
+class Shard(NamedTuple):
+    """A block that is gathered as one.
+
+    Args:
+        name: the module's, as ``named_modules`` has it.
+        size: bytes of its weights.
+        slices: a linear layer is gathered in so many, one after the other.
+        stays: whether its weights stay from its forward to its backward; if not, they are gathered twice.
+    """
+
+    name: str
+    size: int
+    slices: int = 1
+    stays: bool = False
+
+    def seconds(self, ranks: int, link: Link) -> float:
+        """Of its exchanges in a step: weights are gathered once or twice, and gradients reduced."""
+        messages = (2 if self.stays else 3) * (ranks - 1) * self.slices if self.size else 0
+        return messages * link.seconds(self.size / self.slices / ranks)
+
+
+@dataclass(frozen=True)
+class ShardingPlan:
+    """What each rank gathers when.
+
+    Args:
+        ranks: N.
+        shards: the blocks; all other weights are gathered before the forward, and stay.
+        peak_bytes: the most that a rank holds, about.
+        seconds: that the exchanges of a step take.
+        most_seconds: that they would take if nothing stayed.
+    """
+
+    ranks: int
+    shards: tuple[Shard, ...]
+    peak_bytes: int
+    seconds: float
+    most_seconds: float
+
+    def to_json(self) -> dict[str, Any]:
+        """Plain values that `from_json` takes."""
+        return asdict(self) | {"shards": [shard._asdict() for shard in self.shards]}
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> ShardingPlan:
+        """The plan that `to_json` gave.
+
+        Raises:
+            ValueError: there are fields missing, or others.
+        """
+        with reading(fields, "ShardingPlan") as values:
+            return cls(**{**values, "shards": tuple(Shard(**shard) for shard in values["shards"])})
+
+    def __str__(self) -> str:
+        table = Table(f"Shards on {self.ranks} ranks", ("block", "MiB", "its weights"), numbers=("MiB",))
+        for shard in self.shards:
+            how = "stay for the backward" if shard.stays else "are gathered twice"
+            slices = f", in {shard.slices} slices" if shard.slices > 1 else ""
+            table.row(shard.name, f"{shard.size / 2**20:.2f}", how + slices)
+        now, most = (f"{significant(1e3 * seconds, 3)} ms" for seconds in (self.seconds, self.most_seconds))
+        return as_text(table) + (
+            f"A rank holds about {self.peak_bytes / 2**20:,.0f} MiB at most. The exchanges of a step take {now}, and "
+            f"{most} if all weights were gathered twice.\n"
+        )
+
+
+def plan_sharding(
+    model: nn.Module, profile: Profile, *, ranks: int, budget: str | int | Budget, link: Link
+) -> ShardingPlan:
+    """The fastest exchanges within a budget: which weights stay gathered, and which layers come in slices.
+
+    For a loop without waves. What is hidden behind computing is not counted.
+
+    Args:
+        model: not sharded yet.
+        profile: of it, with the batch of one rank.
+        ranks: N, at least 2.
+        budget: bytes of a rank, such as ``"2GiB"``.
+        link: between ranks.
+
+    Raises:
+        BudgetError: the model needs more; says how much.
+        ValueError: an argument makes no sense.
+    """
+    allowed = Budget.of(budget).bytes
+    if allowed is None:
+        raise ValueError("the budget is a ratio: give the bytes that a rank may hold, such as '2GiB'.")
+    if ranks < 2:
+        raise ValueError(f"ranks={ranks}: a model is sharded over 2 or more.")
+    used = [(name, module) for name, module in gathered_as_one(model) if any(path.get(name) for path in profile.paths)]
+    blocks = [(Shard(name, _size(module)), _is_plain_linear(module)) for name, module in used]
+    others = Shard("", _size(model) - sum(shard.size for shard, _ in blocks), stays=True)
+    held = profile.buffer_bytes + (profile.parameter_bytes + profile.optimizer_bytes) // ranks
+    held += _activations(profile) + (COPIES - 1) * others.size
+    plans, least = [], math.inf
+    for largest in {-(-shard.size // n) for shard, is_linear in blocks for n in (SLICES if is_linear else (1,))} or {0}:
+        cut = [_cut(shard, largest) if is_linear else shard for shard, is_linear in blocks]
+        if any(shard.size > shard.slices * largest for shard in cut):
+            continue
+        before = held + COPIES * largest
+        least = min(least, before)
+        if before <= allowed:
+            shards = _kept(cut, allowed - before, ranks, link)
+            stay = sum(shard.size for shard in shards if shard.stays)
+            seconds = sum(shard.seconds(ranks, link) for shard in (*shards, others))
+            plans.append(ShardingPlan(ranks, tuple(shards), before + stay, seconds, 0.0))
+    if not plans:
+        raise BudgetError(f"on {ranks} ranks each needs about {math.ceil(least / 2**20):,} MiB: allow as much.")
+    most = sum(shard.seconds(ranks, link) for shard in (*(shard for shard, _ in blocks), others))
+    return replace(min(plans, key=lambda plan: (plan.seconds, plan.peak_bytes)), most_seconds=most)
+
+
+def _cut(shard: Shard, largest: int) -> Shard:
+    """In the fewest slices that are no larger, or in the most there can be."""
+    return shard._replace(slices=next((n for n in SLICES if shard.size <= n * largest), SLICES[-1]))
+
+
+def _kept(shards: Sequence[Shard], room: int, ranks: int, link: Link) -> list[Shard]:
+    """Those stay that save the most seconds in ``room`` bytes."""
+    choices: list[tuple[int, float, tuple[int, ...]]] = [(0, 0.0, ())]  # larger ones save more
+    for number, shard in enumerate(shards):
+        saved = shard.seconds(ranks, link) - shard._replace(stays=True).seconds(ranks, link)
+        more = [(size + shard.size, seconds + saved, (*kept, number)) for size, seconds, kept in choices]
+        both = sorted(
+            [*choices, *(choice for choice in more if choice[0] <= room)], key=lambda each: (each[0], -each[1])
+        )
+        highest = accumulate((seconds for _, seconds, _ in both), max, initial=-1.0)
+        choices = [choice for choice, before in zip(both, highest, strict=False) if choice[1] > before]
+        if len(choices) > MOST_CHOICES:
+            choices = [*choices[: -1 : len(choices) // MOST_CHOICES + 1], choices[-1]]
+    return [shard._replace(stays=number in choices[-1][2]) for number, shard in enumerate(shards)]
+
+
+def _activations(profile: Profile) -> int:
+    """The most that a batch holds besides gradients that are finished, and so reduced."""
+    finished = accumulate(reversed(profile.bytes.gradients), initial=0)
+    return max(
+        *profile.bytes.rising, *(held - done for held, done in zip(profile.bytes.falling, finished, strict=False))
+    )
+
+
+def gathered_as_one(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """What may be gathered as one: the items of lists of modules, and linear layers beside these lists.
+
+    Weights that lie elsewhere too, as tied ones, stay with the rest of the model. So do those in a ``ModuleDict``, of
+    which each rank may use others.
+    """
+    places = [id(weight) for _, weight in model.named_parameters(remove_duplicate=False)]
+    for name, module in _blocks_in(model, ""):
+        own = [id(weight) for _, weight in module.named_parameters(remove_duplicate=False)]
+        if own and all(own.count(each) == places.count(each) for each in own):
+            yield name, module
+
+
+def _blocks_in(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]]:
+    for name, child in module.named_children():
+        is_item = isinstance(module, _LISTS) and not isinstance(child, (nn.ModuleList, nn.ModuleDict))
+        if is_item or _is_plain_linear(child):
+            yield prefix + name, child
+        elif not isinstance(child, nn.ModuleDict):
+            yield from _blocks_in(child, f"{prefix}{name}.")
+
+
+def _is_plain_linear(module: nn.Module) -> bool:
+    """Whether it does what ``nn.Linear`` does, and nothing else."""
+    return type(module) is nn.Linear and not (module._forward_hooks or module._forward_pre_hooks)
+
+
+def _size(module: nn.Module) -> int:
+    return sum(weight.numel() * weight.element_size() for weight in module.parameters())
+
+
+class SlicedLinear(nn.ModuleList):
+    """A linear layer as the sum of several, each with some of its in-features, so that they are gathered in turn.
+
+    Args:
+        whole: ``(…, in)`` → ``(…, out)``.
+        slices: how many.
+    """
+
+    def __init__(self, whole: nn.Linear, slices: int) -> None:
+        super().__init__()
+        for weight in whole.weight.detach().chunk(slices, 1):
+            part = nn.Linear(weight.shape[1], weight.shape[0], bias=False, device="meta")
+            part.weight = nn.Parameter(weight.clone(), requires_grad=whole.weight.requires_grad)
+            self.append(part)
+        self[0].bias = whole.bias
+
+    def forward(self, x: Tensor) -> Tensor:
+        first, *others = zip(self, x.split([part.in_features for part in self], -1), strict=True)
+        total: Tensor = first[0](first[1])
+        for part, piece in others:
+            total = total + part(piece)
+        return total
+
+
+def shard(model: nn.Module, plan: ShardingPlan, **options: Any) -> nn.Module:
+    """Shard a model in place by ``fully_shard``, and give it back; make its optimizer afterwards.
+
+    On CPUs weights and gradients then travel both ways at once, which gloo's own collectives do not manage.
+
+    A layer that comes in slices is a list of them from then on, ``head.0``, ``head.1`` and so on. All ranks must use
+    the same blocks for each batch.
+
+    Args:
+        model: that the plan was made for.
+        plan: of `plan_sharding`.
+        options: of ``fully_shard``, such as ``mesh`` and ``mp_policy``.
+
+    Raises:
+        ValueError: the plan was made for another model.
+    """
+    from torch.distributed.fsdp import fully_shard
+
+    there = dict(model.named_modules())
+    if any(each.name not in there or _size(there[each.name]) != each.size for each in plan.shards):
+        raise ValueError("the plan was made for another model: make one from a profile of this model.")
+    for each in plan.shards:
+        parts: Any = [model.get_submodule(each.name)]
+        if each.slices > 1:
+            parts = SlicedLinear(parts[0], each.slices)
+            model.set_submodule(each.name, parts)
+        for part in parts:
+            fully_shard(part, reshard_after_forward=not each.stays, **options)
+    fully_shard(model, **options)
+    send_both_ways(model)
+    return model

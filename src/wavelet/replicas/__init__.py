@@ -1,0 +1,1 @@
+"""The runtime of the asynchronous rules: a model replica per wave, optimizer copies and the tensor guard."""

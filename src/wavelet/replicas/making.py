@@ -1,0 +1,70 @@
+"""What trains: the device, the waves and all that they share, made once it is known how many waves there are."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from wavelet.devices import Device, make_device
+from wavelet.exchange import Exchange
+from wavelet.exchange.fsdp import is_sharded
+from wavelet.replicas.face import Face
+from wavelet.replicas.forward import Forward
+from wavelet.replicas.memory import Memory
+from wavelet.replicas.replica import check_model, make_replicas
+from wavelet.replicas.rules import IMPLEMENTATIONS
+from wavelet.replicas.rules.rule import UpdateRule
+from wavelet.replicas.sharded import in_shards
+from wavelet.replicas.wave import WaveGroup
+from wavelet.training.arguments import Options
+from wavelet.training.meeting import meet_ranks
+from wavelet.updates import LossScale
+from wavelet.waves.model_state import BufferSlots
+
+
+class Machinery(NamedTuple):
+    """What an engine trains with."""
+
+    device: Device
+    exchange: Exchange
+    rule: UpdateRule
+    waves: WaveGroup
+    forward: Forward
+    memory: Memory
+
+
+def make_machinery(options: Options, face: Face, num_waves: int) -> Machinery:
+    """Meet the other ranks, and make as many waves; where the number was left to us, as many as rank 0 has.
+
+    Raises:
+        ValueError: the model cannot run in waves, or the ranks differ.
+    """
+    model = face.model
+    where = check_model(model, num_waves=num_waves)
+    exchange = meet_ranks(options, model, face.optimizer, where, num_waves)
+    num_waves = exchange.of_first(num_waves) if options.chosen else num_waves
+    bounded = options.request is not None
+    device = make_device(where, num_waves, options.streams, bounded=bounded)
+    replicas = make_replicas(model, num_waves, options.replicate, compile=options.compile)
+    if sharded := is_sharded(model):
+        replicas = in_shards(replicas, options.timeout)
+        device.forwards_wait = False  # while one wave waits for weights, another can compute
+    buffers = BufferSlots(model).clone()
+    make_rule = IMPLEMENTATIONS[options.update]
+    rule = make_rule(
+        [replica.parameters for replica in replicas],
+        face.parameters,
+        face.optimizer,
+        options.settings.among(num_waves),
+        LossScale.of(options.grad_scaler, num_waves),
+        device,
+    )
+    rule.exchange = exchange
+    if (after_update := options.after_update) is not None:
+        rule.after_update = lambda wave: after_update(replicas[wave].model)
+    elif not sharded:  # what is gathered has its place in memory
+        rule.share_frozen()
+    face.attach(rule, buffers)
+    waves = WaveGroup(replicas, rule, device, options.timeout)
+    exchange.attach(waves.setting(rule, device, buffers, bounded=bounded))
+    forward = Forward(options.loss, options.autocast, device, buffers, face, exchange, weighs=make_rule.whole_rounds)
+    return Machinery(device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device))

@@ -1,0 +1,1 @@
+"""What both runtimes share: checked options, the loss function's result, and the handle of a step."""

@@ -1,0 +1,53 @@
+"""What the engine returns for a batch: its loss, its other outputs and the gradient norm."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import Any
+
+
+class LostBatchError(RuntimeError):
+    """The batch was in flight when the engine failed or was left by an exception; its update never happened."""
+
+
+class Step(ABC):
+    """The result of ``engine.step(batch)`` or ``engine.backward(batch)``.
+
+    By default all work is done when the call returns. Under an asynchronous rule only the forward is, and `loss`,
+    `grad_norm` and `wait` raise `LostBatchError` if the backward or the update then fails.
+
+    Attributes:
+        number: the batch's number, from 0.
+    """
+
+    number: int
+
+    @property
+    @abstractmethod
+    def loss(self) -> float:
+        """The loss of the whole batch, not scaled; ``nan`` where the model gave that."""
+
+    @property
+    @abstractmethod
+    def outputs(self) -> Mapping[str, Any]:
+        """The other entries of the mapping that the loss function returned, detached; empty for a plain loss.
+
+        They have the order and shape that the whole batch would give, with zeros where padding was trimmed. If a batch
+        was split without a passed check (``microbatches=N``, or ``update="predicted"``), an entry that has no value per
+        sample, such as an accuracy, has one value per microbatch.
+        """
+
+    @property
+    @abstractmethod
+    def grad_norm(self) -> float | None:
+        """The gradient norm before clipping; None without ``clip_grad_norm``, or if no update followed the batch."""
+
+    @property
+    @abstractmethod
+    def done(self) -> bool:
+        """Whether `wait` would return at once."""
+
+    @abstractmethod
+    def wait(self) -> None:
+        """Return when the batch's backward is done, and the update too if one follows it."""

@@ -1,0 +1,79 @@
+"""The update rules as data: what the options, the memory planner and the integrations need to know about them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+
+class Held(NamedTuple):
+    """How many of each a rule holds between turns: all weights, an optimizer's state, a gradient for each weight."""
+
+    weights: int
+    states: int
+    gradients: int
+
+
+@dataclass(frozen=True)
+class UpdateSettings:
+    """What all rules share.
+
+    Args:
+        accumulate: batches for one update.
+        clip_grad_norm: largest norm of the gradient that the optimizer uses; infinite to know it alone.
+        resync: updates of its own after which a wave averages with its predecessor; None for never.
+    """
+
+    accumulate: int = 1
+    clip_grad_norm: float | None = None
+    resync: int | None = None
+
+    def among(self, waves: int) -> UpdateSettings:
+        """Those for this number of waves: one has no predecessor."""
+        return self if waves > 1 else replace(self, resync=None)
+
+
+class Rule(NamedTuple):
+    """The properties of an update rule.
+
+    Args:
+        name: the value of ``update=``.
+        holds: what it stores, given the number of waves and the number of accumulated batches.
+        whole_rounds: whether an update uses the weighted gradients of all waves, rather than those of one wave.
+        shares_weights: whether all waves read the same weights, and so wait for each update.
+    """
+
+    name: str
+    holds: Callable[[int, int], Held]
+    whole_rounds: bool = False
+    shares_weights: bool = False
+
+
+RULES = {
+    rule.name: rule
+    for rule in (
+        Rule(
+            "predicted", lambda waves, batches: Held(waves, min(waves, 2), int(waves * batches > 1)), whole_rounds=True
+        ),
+        Rule(
+            "synchronous",
+            lambda waves, batches: Held(1, 1, int(waves * batches > 1)),
+            whole_rounds=True,
+            shares_weights=True,
+        ),
+        Rule("neighbour", lambda waves, batches: Held(waves, waves, waves * (batches > 1) + waves - 1)),
+        Rule("delayed", lambda waves, batches: Held(waves, 1, waves * (batches > 1))),
+    )
+}
+
+
+def rule_named(name: object) -> Rule:
+    """The rule that a user means.
+
+    Raises:
+        ValueError: there is none of this name.
+    """
+    if not isinstance(name, str) or name not in RULES:
+        raise ValueError(f"update={name!r} is not known: use one of {', '.join(map(repr, RULES))}.")
+    return RULES[name]
