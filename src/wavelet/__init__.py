@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from wavelet import exchange
+from wavelet import _moved, exchange
 from wavelet._version import __version__
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.engine import Wavelet
@@ -36,3 +36,5 @@ __all__ = [
     "plan",
     "profile",
 ]
+
+_moved.install()

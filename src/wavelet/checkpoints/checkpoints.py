@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from wavelet.checkpoints.contents import Contents, Found, is_stateful
 from wavelet.checkpoints.folder import Folder
 from wavelet.checkpoints.ranks import CheckpointError, Ranks, reason
+from wavelet.formats.versions import NewerFormatError
 from wavelet.training.fork import quiet_before_fork
 
 
@@ -30,6 +31,10 @@ class Loaded(NamedTuple):
     step: int
     values: dict[str, Any]
     num_ranks: int
+
+
+class _NewerCheckpointError(NewerFormatError, CheckpointError):
+    """A checkpoint that cannot be read because a newer Wavelet wrote it."""
 
 
 class Checkpoints:
@@ -137,6 +142,8 @@ class Checkpoints:
             try:
                 loaded, states, dropped = self._read(candidate, parts)
                 break
+            except NewerFormatError:
+                raise  # after a fallback to an older checkpoint, the next save would remove this one
             except CheckpointError as error:
                 self._folder.unread.add(candidate)
                 if number == len(candidates) - 1:
@@ -271,6 +278,8 @@ class Checkpoints:
             if not lacking:
                 states, dropped = found.states(parts)
                 return Loaded(step, found.values(), found.num_ranks), states, dropped
+        except NewerFormatError as error:
+            raise _NewerCheckpointError(f"{path}: {error}") from None
         except Exception as error:  # damaged bytes raise whatever they like
             raise CheckpointError(f"{path} cannot be read ({reason(error)}).") from error
         there = ", ".join(sorted(found.names)) or "none"

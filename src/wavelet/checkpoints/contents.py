@@ -14,12 +14,12 @@ from torch import Tensor
 from wavelet.checkpoints.outline import check, flatten, keys_in, packed, rebuild, unpacked
 from wavelet.checkpoints.ranks import CheckpointError, Ranks
 from wavelet.engine import Wavelet
+from wavelet.formats import engine_state
+from wavelet.formats.checkpoint import VERSION
+from wavelet.formats.versions import refuse_newer
 
 if TYPE_CHECKING:
     from wavelet.checkpoints.storage import Stored
-
-
-VERSION = 1
 
 
 class Contents:
@@ -92,6 +92,7 @@ class Found:
         self._stored = stored
         self._rank = ranks.rank
         self._outline = self._unpack("outline")
+        refuse_newer("the checkpoint", self._outline["version"], VERSION)
         if self._outline["version"] != VERSION:
             raise CheckpointError(f"it was written in version {self._outline['version']}, and this one reads {VERSION}")
         self.num_ranks: int = self._outline["num_ranks"]
@@ -117,6 +118,7 @@ class Found:
         for name, part in parts.items():
             own = found[name, "own"]
             if self._outline["kinds"][name] == "engine":
+                refuse_newer("the engine's state", found[name, "shared"]["version"], engine_state.VERSION)
                 if not self._same_number:
                     before = own if mine is not None else None
                     own, drops = for_another_number(found[name, "first"], before, self._rank)

@@ -220,11 +220,6 @@ class Apart(AmongRanks):
         )
 
     def check_state(self, state: dict[str, Any]) -> None:
-        if "trajectories" not in state:
-            raise ValueError(
-                "the state was saved by an earlier version, in which ranks that train apart kept other things: go on "
-                "with that version, or give a new engine's model the weights alone."
-            )
         kept, keeps = set(state["trajectories"][0]["kept"]), set(self._keeps)
         if kept and kept != keeps:
             raise ValueError(

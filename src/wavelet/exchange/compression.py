@@ -58,6 +58,8 @@ class Lower(Compression):
 
     def first(self, wave: int, number: int, bucket: Bucket) -> Tensor | None:
         checksum, error = self._errors.get(f"{wave} {number}", ("", None))
+        if error is not None and not checksum:  # state version 3 had none, and kept only the current buckets' errors
+            return error if (len(error), error.dtype) == (bucket.numel, bucket.dtype) else None
         return error if checksum == bucket.checksum else None
 
     def pack(self, wave: int, number: int, bucket: Bucket, flat: Tensor) -> Tensor:
@@ -87,7 +89,7 @@ class Lower(Compression):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         named = (key.split() for key in state)
         self._errors = {
-            f"{wave} {number}": ("".join(checksum), error)  # an earlier version had none, and begins anew
+            f"{wave} {number}": ("".join(checksum), error)
             for (wave, number, *checksum), error in zip(named, state.values(), strict=True)
         }
 

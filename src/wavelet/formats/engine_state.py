@@ -1,18 +1,66 @@
-"""The versions of an engine's state."""
+"""The versions of an engine's state.
+
+Version 3 gave whole batches to the waves, and version 4 divides them. Version 5 adds the optional key "in_place".
+"""
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
-VERSION = 4
+from wavelet.formats.versions import refuse_newer
+
+VERSION = 5
 
 
 def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
-    """A state of version 3, which knew no parts, as one of this version; any other as it is."""
-    if not isinstance(state, dict) or state.get("version") != 3:
-        return state
-    state = {**state, "version": VERSION, "num_steps": state["num_batches"], "unit": 1.0}
-    if state["update"] == "synchronous":  # ``accumulate`` was that of a wave
-        state["accumulate"] *= state["waves"]
-        state["kept"] = {**state["kept"], "share": [float(sum(state["kept"]["num_folded"])), 1.0]}
+    """Return a release's state in the current version, without changing the argument; anything else as it is.
+
+    Raises:
+        NewerFormatError: a newer Wavelet saved the state.
+    """
+    version = state.get("version") if isinstance(state, dict) else None
+    refuse_newer("the engine's state", version, VERSION)
+    if version == 3:
+        state = _from_version_3(state)
+    return {**state, "version": VERSION} if version in (3, 4) else state
+
+
+def _from_version_3(old: dict[str, Any]) -> dict[str, Any]:
+    state = {**old, "num_steps": old["num_batches"], "unit": 1.0}
+    if old["update"] == "synchronous":  # the argument counted batches per wave
+        state["accumulate_argument"] = old["accumulate"]
+        state["accumulate"] = old["accumulate"] * old["waves"]
+        state["kept"] = {**old["kept"], "share": [float(sum(old["kept"]["num_folded"])), 1.0]}
+    if old["exchange"] and "phase" in old["exchange"]:
+        state["exchange"] = _strategy_state(old)
     return state
+
+
+def _strategy_state(old: dict[str, Any]) -> dict[str, Any]:
+    """Turn one list per counter into one record per trajectory."""
+    exchange = dict(old["exchange"])
+    counters = {name: exchange.pop(name) for name in ("period", "samples", "warmed", "fresh")}
+    counters["updates"] = exchange.pop("phase")
+    outer, clock = exchange.pop("outer", {}), exchange.pop("clock", {})
+    exchange["notes"] = {name: value for name, value in clock.items() if value is not None}
+    exchange["trajectories"] = [
+        {**dict(zip(counters, values, strict=True)), "kept": _bmuf_tensors(outer, str(index), old)}
+        for index, values in enumerate(zip(*counters.values(), strict=True))
+    ]
+    return exchange
+
+
+def _bmuf_tensors(outer: dict[str, Any], trajectory: str, old: dict[str, Any]) -> dict[str, Any]:
+    """Return what BMUF keeps. Version 3 recomputed Nesterov's starting point, which is now stored."""
+    if trajectory not in outer.get("model", {}):
+        return {}
+    kept = {name: outer[name][trajectory] for name in ("model", "change")}
+    arguments = dict(re.findall(r"(\w+)=(?:np\.float64\()?([^,)]+)", old["strategy"]))
+    if "nesterov" in arguments:  # defaults are left out of the text
+        momentum = float(arguments.get("block_momentum", 1 - 1 / old["ranks"])) if trajectory in outer["ahead"] else 0
+        kept["start"] = [
+            None if weight is None else weight.add(change, alpha=momentum)
+            for weight, change in zip(kept["model"], kept["change"], strict=True)
+        ]
+    return kept

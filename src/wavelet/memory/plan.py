@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from torch import nn
 
+from wavelet.formats.documents import versioned
 from wavelet.memory.budget import Budget
 from wavelet.memory.interlock import Chain, Interlock, least_budget
 from wavelet.memory.profile import NO_CONTENTION, Contention, Profile, Timing, check_numbers, model_print, reading
@@ -79,7 +80,7 @@ class Plan:
     def to_json(self) -> dict[str, Any]:
         """Plain values that `from_json` takes."""
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        return fields | {"interlock": self.interlock.entries, "profile": self.profile.to_json()}
+        return versioned(fields) | {"interlock": self.interlock.entries, "profile": self.profile.to_json()}
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Plan:

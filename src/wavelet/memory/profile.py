@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from wavelet.devices import tensors_in
+from wavelet.formats.documents import upgrade_document, versioned
+from wavelet.formats.versions import NewerFormatError
 from wavelet.memory.recorders import BlockBytes, BlockSeconds
 from wavelet.text.tables import Table, as_text, significant
 
@@ -29,7 +31,9 @@ def reading(fields: object, what: str) -> Iterator[dict[str, Any]]:
         kind = "text: json.loads() makes a mapping of it" if isinstance(fields, str) else f"a {type(fields).__name__}"
         raise ValueError(f"{what}.from_json() takes the mapping that to_json() gave, and was given {kind}.")
     try:
-        yield dict(fields)
+        yield upgrade_document(fields, what)
+    except NewerFormatError:
+        raise
     except KeyError as error:
         raise ValueError(f"this is no {what} of this version of wavelet: {error.args[0]!r} is missing.") from error
     except (TypeError, AttributeError, ValueError, IndexError) as error:
@@ -140,6 +144,11 @@ class Profile:
         return len(self.blocks)
 
     @property
+    def calls(self) -> dict[str, int]:
+        """The most calls of each module on any measured path. Deprecated: use `paths`."""
+        return {name: max(each.get(name, 0) for each in self.paths) for path in self.paths for name in path}
+
+    @property
     def peak(self) -> int:
         """The most bytes that one batch holds while it runs alone."""
         return max(*self.bytes.rising, *self.bytes.falling, self.bytes.turn)
@@ -150,8 +159,9 @@ class Profile:
 
     def to_json(self) -> dict[str, Any]:
         """Plain values that `from_json` takes."""
-        return dataclasses.asdict(self) | {
-            "timings": [{"waves": waves, **dataclasses.asdict(timing)} for waves, timing in self.timings.items()]
+        return versioned(dataclasses.asdict(self)) | {
+            "calls": self.calls,
+            "timings": [{"waves": waves, **dataclasses.asdict(timing)} for waves, timing in self.timings.items()],
         }
 
     @classmethod

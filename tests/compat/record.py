@@ -1,0 +1,87 @@
+"""Records what a release exports and stores: ``python -m tests.compat.record COMMIT``.
+
+The commit's own source runs `programs`, and the result is written to ``releases/COMMIT.tar.xz``.
+"""
+
+import importlib
+import json
+import os
+import pkgutil
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+import wavelet
+from wavelet.cli.app import run
+
+from . import programs, surface
+
+
+def record_program(program, folder, rank=0):
+    with wavelet.Checkpoints(folder / "run") as checkpoints, programs.running(program, 0, rank) as (parts, train):
+        train(program.saved_at)
+        if program.flush:
+            parts["engine"].flush()
+        saved = train(0)
+        checkpoints.save(program.saved_at, **parts, note="kept")
+        checkpoints.wait()
+        if not program.exchange:
+            torch.save({name: part.state_dict() for name, part in parts.items()}, folder / "state.pt")
+        torch.save([saved, train(programs.MORE_STEPS)], folder / f"expected-{rank}.pt")
+
+
+def record_rank(rank, commit, root):
+    dist.init_process_group("gloo", init_method=f"file://{root}/store", rank=rank, world_size=2)
+    for name in programs.two_rank_names(commit):
+        record_program(programs.TWO_RANKS[name], root / "out/two-ranks" / name, rank)
+    dist.destroy_process_group()
+
+
+def record_surface(root):
+    found = list(pkgutil.walk_packages(wavelet.__path__, "wavelet."))
+    packages = ["wavelet", *(each.name for each in found if each.ispkg)]
+    described = {
+        "documented": {name: surface.parameters(name) for name in surface.documented(root)},
+        "modules": [each.name for each in found],
+        "exported": {name: getattr(importlib.import_module(name), "__all__", []) for name in packages},
+        "commands": surface.commands(),
+    }
+    (root / "out/surface.json").write_text(json.dumps(described, indent=1))
+
+
+def record(commit, root):
+    assert root in Path(wavelet.__file__).parents
+    out = root / "out"
+    torch.multiprocessing.start_processes(record_rank, (commit, root), 2, start_method="fork")
+    for name, program in programs.ONE_RANK.items():
+        record_program(program, out / "one-rank" / name)
+    for name in programs.TRAIN_FLAGS:
+        assert run(programs.train_command(name, out / "train" / name, 7)) == 0
+        copy = shutil.copytree(out / "train" / name, root / name)
+        assert run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
+    for name, arguments in programs.JSON_COMMANDS.items():
+        assert run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
+    record_surface(root)
+
+
+def main(commit):
+    with tempfile.TemporaryDirectory() as root:
+        subprocess.run(["git", "archive", "-o", f"{root}/release.zip", commit, "src", "docs", "README.md"], check=True)
+        shutil.unpack_archive(f"{root}/release.zip", root)
+        environment = os.environ | {"PYTHONPATH": f"{root}/src", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        subprocess.run([sys.executable, "-m", __spec__.name, commit, root], check=True, env=environment)
+        with tarfile.open(Path(__file__).with_name("releases") / f"{commit}.tar.xz", "w:xz") as archive:
+            archive.add(f"{root}/out", commit)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) == 3:
+        record(sys.argv[1], Path(sys.argv[2]))
+    else:
+        main(sys.argv[1])

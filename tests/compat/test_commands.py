@@ -1,0 +1,69 @@
+"""The command line resumes a release's runs, reads its JSON, and still writes every key."""
+
+import json
+import shutil
+
+import pytest
+
+import wavelet
+from wavelet.cli.app import run
+
+from . import job, programs
+
+
+def read(path):
+    return json.loads(path.read_text("utf-8"))
+
+
+def keys(value, path=()):
+    yield path
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from keys(item, (*path, key))
+    elif isinstance(value, list):
+        for item in value:
+            yield from keys(item, path)
+
+
+def assert_contains(new, old):
+    for key, value in old.items():
+        if isinstance(value, dict):
+            assert_contains(new[key], value)
+        else:
+            assert new[key] == value, key
+
+
+@pytest.mark.parametrize("name", programs.TRAIN_FLAGS)
+def test_a_saved_run_resumes_twice(release, name, tmp_path):
+    folder = shutil.copytree(release / "train" / name, tmp_path / "run")
+    expected, losses = read(release / "train" / f"{name}.json"), []
+    for steps in (11, 16):
+        assert run([*programs.train_command(name, folder, steps), "--json", f"{tmp_path}/{steps}.json"]) == 0
+        result = read(tmp_path / f"{steps}.json")
+        assert result["update"] == expected["update"]
+        losses += result["losses"]
+    assert losses == pytest.approx(expected["losses"], abs=1e-5)
+
+
+@pytest.mark.parametrize("command", programs.JSON_COMMANDS)
+def test_no_json_key_is_gone(recordings, command, tmp_path):
+    assert run([command, *programs.JSON_COMMANDS[command], "--json", f"{tmp_path}/new.json"]) == 0
+    for release in recordings.iterdir():
+        assert not set(keys(read(release / f"{command}.json"))) - set(keys(read(tmp_path / "new.json")))
+
+
+@pytest.mark.parametrize("kind", [wavelet.Profile, wavelet.Plan])
+def test_profiles_and_plans_load_whole_and_train(release, kind):
+    name = kind.__name__.lower()
+    fields = read(release / f"{name}.json")[name]
+    loaded = kind.from_json(fields)
+    assert_contains(json.loads(json.dumps(loaded.to_json())), fields)
+    made, plan = job.job(), loaded if kind is wavelet.Plan else wavelet.plan(loaded, "1.5x", 2)
+    with wavelet.Wavelet(made.model, made.optimizer, made.loss, plan=plan) as engine:
+        losses = [float(engine.step(made.loader[0]).loss) for _ in range(30)]
+        assert engine.update == plan.update
+    assert losses[-1] < losses[0]
+
+
+def test_simulate_reads_a_profile(release):
+    assert run(["simulate", programs.CLUSTER, str(release / "profile.json")]) == 0

@@ -1,0 +1,53 @@
+"""What a release saved opens whole under the same program, and continues as it did in that release."""
+
+import pytest
+import torch
+
+import wavelet
+
+from ..exchange import ranks
+from . import programs
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+
+def assert_continues(folder, loaded, continued, rank=0):
+    saved, last = torch.load(folder / f"expected-{rank}.pt")
+    torch.testing.assert_close(loaded, saved, rtol=0, atol=0, msg=lambda text: f"{folder.name}, loaded: {text}")
+    torch.testing.assert_close(continued, last, rtol=1e-5, atol=1e-5, msg=lambda text: f"{folder.name}: {text}")
+
+
+def resume(rank, size, program, folder):
+    with wavelet.Checkpoints(folder / "run") as checkpoints, programs.running(program, 1, rank) as (parts, train):
+        step, values, _ = checkpoints.load(**parts)
+        assert (step, values) == (program.saved_at, {"note": "kept"})
+        return train(0), train(programs.MORE_STEPS)
+
+
+@pytest.mark.parametrize("name", programs.ONE_RANK)
+def test_a_checkpoint_continues(release, name):
+    folder = release / "one-rank" / name
+    assert_continues(folder, *resume(0, 1, programs.ONE_RANK[name], folder))
+
+
+@pytest.mark.parametrize("name", programs.ONE_RANK)
+def test_a_state_dict_continues_and_survives_another_save(release, name):
+    folder = release / "one-rank" / name
+    states, seen = torch.load(folder / "state.pt"), []
+    for steps in (4, programs.MORE_STEPS - 4):
+        with programs.running(programs.ONE_RANK[name], seed=steps) as (parts, train):
+            for key, part in parts.items():
+                part.load_state_dict(states[key])
+            seen += [train(0), train(steps)]
+            states = {key: part.state_dict() for key, part in parts.items()}
+    assert_continues(folder, seen[0], seen[-1])
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("rule", ["synchronous", None])
+def test_checkpoints_of_two_ranks_continue(release, rule):
+    cases = [(programs.TWO_RANKS[name], release / "two-ranks" / name) for name in programs.two_rank_names(release.name)]
+    cases = [(program, folder) for program, folder in cases if program.options.get("update") == rule]
+    for (_, folder), results in zip(cases, ranks.run_all(resume, 2, cases), strict=True):
+        for rank, result in enumerate(results):
+            assert_continues(folder, *result, rank)
