@@ -12,7 +12,8 @@ from torch.nn.utils.rnn import pack_sequence
 from transformers import BatchEncoding
 
 import wavelet
-from wavelet.microbatches.samples import Samples, joined
+from wavelet.microbatches.outputs import joined
+from wavelet.microbatches.samples import Samples
 
 from .exchange.ranks import run
 from .faces import small

@@ -14,6 +14,7 @@ from wavelet.jobs.position import LoaderPosition
 from wavelet.memory.plan import BudgetError, Plan
 from wavelet.memory.plan import make_plan as plan
 from wavelet.memory.profile import Profile
+from wavelet.schedules import Schedule
 from wavelet.training.step import LostBatchError, Step
 from wavelet.waves.turns import NoProgressError
 
@@ -29,6 +30,7 @@ __all__ = [
     "NoProgressError",
     "Plan",
     "Profile",
+    "Schedule",
     "Step",
     "Wavelet",
     "__version__",

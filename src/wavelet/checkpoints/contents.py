@@ -144,7 +144,7 @@ def _outline_of(rank: int) -> str:
     return f"rank{rank}/outline"
 
 
-_OWN = ("num_steps", "num_batches", "position", "unit", "buffers", "random", "exchange")
+_OWN = ("num_steps", "num_batches", "position", "unit", "buffers", "random", "exchange", "in_place")
 _OWN_KEPT = ("gradients", "total", "share", "num_folded")
 """Of what a rule keeps: the sums of gradients that have not been exchanged between the ranks yet."""
 
@@ -177,7 +177,7 @@ def kind_and_state(part: Any, num_ranks: int) -> tuple[str, Any]:
 def split(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """An engine's state: what is the same on all ranks, and what is this rank's own."""
     kept = state["kept"]
-    own: dict[str, Any] = {name: state[name] for name in _OWN}
+    own: dict[str, Any] = {name: state[name] for name in _OWN if name in state}
     own["kept"] = {name: kept[name] for name in _OWN_KEPT if name in kept}
     shared = {name: value for name, value in state.items() if name not in own}
     shared["kept"] = {name: value for name, value in kept.items() if name not in own["kept"]}

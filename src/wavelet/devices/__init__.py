@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from wavelet.devices.batches import bytes_of, map_inside, map_tensors, move, num_samples, parts_of, tensors_in
-from wavelet.devices.cpu import Cpu, flushes_denormals
+from wavelet.devices.cpu import Cpu, Inline, flushes_denormals
 from wavelet.devices.device import Device, HostValue
 from wavelet.devices.shards import local
 
@@ -14,9 +14,11 @@ __all__ = [
     "Device",
     "HostValue",
     "bytes_of",
+    "check_streams",
     "flushes_denormals",
     "local",
     "make_device",
+    "make_own_device",
     "map_inside",
     "map_tensors",
     "move",
@@ -35,8 +37,7 @@ def make_device(device: torch.device, num_waves: int, streams: str = "auto", *, 
         ValueError: for an unknown ``streams``, streams under which a budget cannot be kept, or a device that is neither
             CPU nor CUDA.
     """
-    if streams not in _STREAMS:
-        raise ValueError(f"streams={streams!r} is not known: use one of {', '.join(map(repr, _STREAMS))}.")
+    check_streams(streams)
     if device.type == "cpu":
         return Cpu(device, num_waves)
     if device.type == "cuda":
@@ -44,3 +45,16 @@ def make_device(device: torch.device, num_waves: int, streams: str = "auto", *, 
 
         return Cuda(device, num_waves, streams, bounded=bounded)
     raise ValueError(f"the model is on {device.type!r}, but waves run on 'cpu' or 'cuda': move the model there first.")
+
+
+def make_own_device(device: torch.device) -> Device:
+    """The device of a runtime that works on the caller's stream. Any type is accepted."""
+    if device.type == "cuda":
+        return make_device(device, 1)
+    return Inline(device, 1)
+
+
+def check_streams(streams: str) -> None:
+    """Raise a ValueError for an unknown value of ``streams=``."""
+    if streams not in _STREAMS:
+        raise ValueError(f"streams={streams!r} is not known: use one of {', '.join(map(repr, _STREAMS))}.")

@@ -1,8 +1,9 @@
-"""An optional CPU allocator for torch, compiled when it is first wanted: one heap for all threads.
+"""A CPU allocator for torch, compiled when it is first wanted: one heap for all threads.
 
 Waves free in one thread what another allocated. glibc keeps a heap for each thread, so the valley that one wave leaves
 is not there for the other, and resident memory is a multiple of what is allocated. The pool (``pool.hpp``) gives
-blocks from 64 KiB on from one heap, best fit. Set ``WAVELET_CPU_ALLOCATOR=pool`` to have it; Linux only.
+blocks from 64 KiB on from one heap, best fit. It needs Linux and a C++ compiler. The default runtime uses it while an
+engine is open; ``WAVELET_CPU_ALLOCATOR=pool`` keeps it for the whole process, and ``system`` turns it off.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import ctypes
 import functools
 import hashlib
+import logging
 import os
 import platform
 import shlex
@@ -20,6 +22,7 @@ import sys
 import tempfile
 import threading
 import warnings
+import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -35,7 +38,10 @@ _COMPILER_LIMIT = 120.0
 _KNOWN = ("tcmalloc", "jemalloc", "mimalloc")
 
 _library: ctypes.CDLL | None = None
-_lock = threading.Lock()
+_lock = threading.RLock()
+_users: set[object] = set()
+_PROCESS = object()
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
 class PoolStats(NamedTuple):
@@ -60,7 +66,7 @@ def install_from_environment() -> None:
     wanted = os.environ.get(VARIABLE, "system")
     if wanted not in ("pool", "system"):
         raise ValueError(f"{VARIABLE}={wanted!r} is not known: use 'pool' or 'system'.")
-    if wanted == "pool" and not pool_in_use():
+    if wanted == "pool" and _PROCESS not in _users:
         _install_or_warn()
 
 
@@ -70,19 +76,55 @@ def install_pool() -> None:
     Raises:
         PoolUnavailable: not on Linux, no compiler, or it does not compile.
     """
+    _use_pool(_PROCESS)
+
+
+class MemoryReuse:
+    """Lets one wave reuse the memory that another has freed, from `start` until `stop` or garbage collection."""
+
+    def __init__(self) -> None:
+        self._user, self._is_started = object(), False
+        self.stop = weakref.finalize(self, _leave_pool, self._user)
+
+    def start(self) -> None:
+        """Use the pool, or tune glibc where it cannot be built, unless the user has chosen an allocator."""
+        if self._is_started:
+            return
+        self._is_started = True
+        if VARIABLE in os.environ or allocator_in_use() in _KNOWN:
+            return
+        try:
+            _use_pool(self._user)
+        except PoolUnavailable as error:
+            logging.getLogger("wavelet").debug("The pool allocator is not used, because %s.", error)
+            if standard_allocator() == "glibc":  # one heap for all threads, which keeps what is freed
+                for option, value in ((_M_ARENA_MAX, 1), (_M_MMAP_THRESHOLD, 2**25), (_M_TRIM_THRESHOLD, 2**29)):
+                    ctypes.CDLL(None).mallopt(option, value)
+
+
+def _use_pool(user: object) -> None:
     global _library
     with _lock:
-        if _library is not None:
-            return
-        library = _load(find_or_build())
-        if not library.wavelet_pool_install():
-            raise PoolUnavailable("torch has an allocator of a higher priority, or there are no addresses left")
-        _library = library
+        if _library is None:
+            library = _load(find_or_build())
+            if not library.wavelet_pool_install():
+                raise PoolUnavailable("torch has an allocator of a higher priority, or there are no addresses left")
+            _library = library
+        _users.add(user)
+        _library.wavelet_pool_enable(True)
+
+
+def _leave_pool(user: object) -> None:
+    with _lock:
+        if _library is not None and _users == {user}:
+            _library.wavelet_pool_enable(False)
+            give_back()
+        _users.discard(user)
 
 
 def pool_in_use() -> bool:
     """Whether torch allocates from the pool."""
-    return _library is not None
+    return bool(_users)
 
 
 def standard_allocator() -> str:
@@ -103,7 +145,7 @@ def allocator_in_use() -> str:
 
 def pool_stats() -> PoolStats | None:
     """Exact counts of bytes; None where the pool is not in use."""
-    if _library is None:
+    if _library is None or not _users:
         return None
     numbers = (ctypes.c_size_t * 3)()
     _library.wavelet_pool_stats(numbers)
@@ -143,8 +185,12 @@ def find_or_build() -> Path:
     if compiler is None:
         raise PoolUnavailable("there is no C++ compiler: install g++")
     command = [*compiler, str(_FOLDER / "pool.cpp"), *_flags()]
-    target = _cache() / f"pool-{_fingerprint(command)}.so"
-    if not target.exists():
+    try:
+        target = _cache() / f"pool-{_fingerprint(command)}.so"
+        exists = target.exists()
+    except (OSError, RuntimeError) as error:
+        raise PoolUnavailable(f"its cache folder cannot be read: {error}") from error
+    if not exists:
         _build(command, target)
     return target
 
@@ -169,6 +215,7 @@ def _load(path: Path) -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(str(path))
         library.wavelet_pool_torch.restype = ctypes.c_char_p
+        library.wavelet_pool_enable.argtypes = [ctypes.c_bool]
         library.wavelet_pool_install.restype = ctypes.c_bool
     except (OSError, AttributeError) as error:
         raise PoolUnavailable(f"it cannot be loaded: {error}") from error

@@ -172,6 +172,25 @@ class Cpu(Device):
         pass
 
 
+class Inline(Cpu):
+    """The CPU, or a device such as MPS or XPU, for a runtime whose schedules set the threads themselves."""
+
+    def __init__(self, device: torch.device, num_waves: int) -> None:
+        super().__init__(device, num_waves)
+        self._backend = None if device.type == "cpu" else getattr(torch, device.type, None)
+
+    def enter(self) -> None:
+        pass
+
+    def random_state(self) -> Tensor | None:
+        read = getattr(self._backend, "get_rng_state", None)
+        return None if read is None else read(self.device)
+
+    def set_random_state(self, state: Tensor | None) -> None:
+        if state is not None and self._backend is not None:
+            self._backend.set_rng_state(state, self.device)
+
+
 def share_cores(num_shares: int) -> list[set[int]]:
     """The cores of this thread in ``num_shares`` equal shares, or none where that cannot be done.
 

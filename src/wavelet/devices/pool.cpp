@@ -64,13 +64,14 @@ class Pool final : public c10::Allocator {
   void copy_data(void* to, const void* from, std::size_t bytes) const override { default_copy_data(to, from, bytes); }
 
   wavelet::Arena arena{span()};
+  std::atomic<bool> enabled{true};
   std::atomic<std::size_t> allocated{0};
   std::atomic<std::size_t> peak{0};
 
  private:
   void* take(std::size_t bytes) {
     if (bytes == 0) return nullptr;
-    void* block = bytes >= wavelet::kSmallest ? arena.allocate(bytes) : nullptr;
+    void* block = bytes >= wavelet::kSmallest && enabled ? arena.allocate(bytes) : nullptr;
     if (block == nullptr) block = take_from_malloc(bytes);
     if (block == nullptr) return c10::alloc_cpu(bytes);  // raises what torch raises
     const std::size_t now = allocated.fetch_add(bytes, std::memory_order_relaxed) + bytes;
@@ -95,6 +96,7 @@ class Pool final : public c10::Allocator {
     c10::profiledCPUMemoryReporter().Delete(block);
     const bool ours = pool.arena.owns(block);
     const std::size_t bytes = ours ? pool.arena.release(block) : give_to_malloc(block);
+    if (ours && !pool.enabled) pool.arena.give_back_all();
     pool.allocated.fetch_sub(bytes, std::memory_order_relaxed);
   }
 
@@ -142,6 +144,10 @@ void wavelet_pool_stats(std::size_t* numbers) {
   numbers[1] = pool.peak.load(std::memory_order_relaxed);
   numbers[2] = pool.arena.reserved();
 }
+
+// While it is disabled, the pool passes every request on to malloc. It cannot be uninstalled: oneDNN frees its blocks
+// through whichever allocator is current.
+void wavelet_pool_enable(bool enabled) { Pool::get().enabled = enabled; }
 
 // Gives the pages of all free blocks to the system.
 void wavelet_pool_give_back() { Pool::get().arena.give_back_all(); }

@@ -73,6 +73,7 @@ class Arena {
       munmap(base, span);
       return;
     }
+    madvise(base, span, MADV_HUGEPAGE);  // fewer page faults and TLB misses, where the system allows it
     starts_ = static_cast<Block**>(starts);
     base_ = top_ = usable_ = static_cast<char*>(base);
     end_ = base_ + span;

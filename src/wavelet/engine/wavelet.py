@@ -1,4 +1,4 @@
-"""The engine: forward in ``step`` on the caller's thread, backward and update behind it in K waves."""
+"""The public engine: it checks the arguments, and passes every call on to the runtime of its update rule."""
 
 from __future__ import annotations
 
@@ -9,77 +9,95 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
+from wavelet.devices import check_streams
 from wavelet.engine.autotune import choose_waves
 from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.fsdp import is_sharded
-from wavelet.formats.engine_state import upgrade_engine_state
+from wavelet.formats.engine_state import VERSION, upgrade_engine_state
+from wavelet.in_place.model import is_covered_by_ddp
+from wavelet.in_place.runtime import InPlaceRuntime
 from wavelet.memory import Request
 from wavelet.memory.plan import Plan
+from wavelet.microbatches.rows import SplitFunction
 from wavelet.replicas.runtime import ReplicaRuntime
+from wavelet.schedules import Schedule
 from wavelet.training import arguments
-from wavelet.training.arguments import LossFunction, Options
+from wavelet.training.arguments import LossFunction, Options, Tuning
 from wavelet.training.runtime import Runtime
-from wavelet.training.state import cloned
+from wavelet.training.state import cloned, waves_of
 from wavelet.training.step import Step
 from wavelet.updates import Optimizers, together
 
 
 class Wavelet:
-    """Trains ``model`` in interleaved waves (Wavelet, MLSys 2021): one wave's forward beside another's backward.
+    """Trains ``model`` in interleaved waves (MLSys 2021): one microbatch's forward runs beside another's backward.
 
-    A batch is divided among the K waves, and one update follows; with ``accumulate`` of K or more each wave takes whole
-    batches. Forwards run in `step` on the caller's thread, backward and update in the waves' threads, updates in the
-    order of the batches. So results depend on the batches alone.
+    By default your own model and optimizer are trained with the plain loop's gradient. A batch is split and trimmed
+    only if a gradient check passes; `schedule` says what runs and why.
+
+    ```python
+    engine = wavelet.Wavelet(model, optimizer, loss)
+    for batch in loader:
+        engine.step(batch)  # or engine.backward(batch), followed by your own clipping and optimizer.step()
+    ```
 
     Args:
-        model: on one device, CPU or CUDA. It and ``optimizer`` stay yours: change rates, modes or ``requires_grad`` as
-            ever; after `drain` the model holds the newest weights.
-        optimizer: any ``torch.optim.Optimizer`` that needs no closure; or a list, such as Muon for the matrices and
-            AdamW for the rest, of which each steps once an update.
-        loss: ``loss(model, batch)`` gives a scalar tensor, or a mapping with ``"loss"`` whose other entries appear,
-            detached, in ``step.outputs``. It must use the model that it is given.
-        waves: K, at least 1; ``"auto"`` measures one and two with the first batch, and takes the better.
-        update: ``"predicted"`` (the plain loop's updates; waves go on with a prediction of the next weights) or
-            ``"synchronous"`` (the plain loop, bitwise, where waves wait for each other); for those who study them
-            ``"neighbour"`` (the paper's: each wave steps with the mean of the last K gradients) and ``"delayed"``
-            (serial SGD with delay K−1), under which a wave takes a whole batch.
-        accumulate: batches for one update, which takes the mean over all of their samples.
-        divide: share a batch among the waves, where an update has fewer than K. False hands whole batches to them, for
-            losses that compare samples with each other; ``accumulate`` must then be a multiple of K.
-        resync: under ``neighbour``, a wave averages with its predecessor at every so many updates of its own;
-            ``"auto"``, a number, or None for never.
-        clip_grad_norm: largest norm of the gradient that the optimizer uses; ``math.inf`` to know it alone, as
-            ``step.grad_norm``.
+        model: any module. Waves need it on the CPU or on one CUDA device; elsewhere batches run serially.
+        optimizer: an optimizer, or a list of them that each step once per update. It may be None with `backward`.
+        loss: ``loss(model, batch)`` returns a scalar tensor, or a mapping with ``"loss"``. An optional ``"weight"``
+            says how many items the loss is a mean over; the other entries appear in ``step.outputs``.
+        waves: how many microbatches may overlap, from 1 to 64. ``waves=1`` alone is the plain loop, bit for bit.
+            Under an asynchronous rule ``"auto"`` times one and two waves; otherwise it means 2.
+        update: None takes the rule of a plan or a loaded state, and is otherwise ``"synchronous"``. The asynchronous
+            rules train one replica per wave: ``"predicted"`` (waves continue from a prediction of the next weights),
+            ``"neighbour"`` (the paper's: each wave steps with the mean of the last K gradients) and ``"delayed"``.
+        accumulate: batches per update in `step`, which takes the mean over all their samples.
+        microbatches: ``"auto"``, which is the default unless ``waves=1``, or a number. A number splits even if the
+            check fails, with a warning; 1 keeps batches whole.
+        trim: whether to remove each microbatch's padding, where the check shows that the gradient stays the same.
+        split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
+            function that makes a batch from a list of sample indexes.
+        fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
+            ``foreach``. It does by default, unless ``waves=1``.
+        all_threads: whether a forward or backward that runs alone takes all threads, rather than one wave's share.
+        divide: False keeps batches whole. Under ``"predicted"``, ``accumulate`` must then be a multiple of ``waves``.
+        resync: under ``"neighbour"``, the updates after which a wave averages with its predecessor; None for never.
+        clip_grad_norm: the largest gradient norm in `step`; ``math.inf`` only computes ``step.grad_norm``.
         autocast: a dtype for the forward, such as ``torch.bfloat16``.
         grad_scaler: a ``torch.amp.GradScaler`` for fp16.
-        scheduler: a learning-rate scheduler of ``optimizer``, stepped once an update.
-        after_update: called with a model that has the newest weights after each update, in order, such as the
-            ``update_parameters`` of a moving average; in a wave's thread, so drain before you read what it has made.
-        compile: compile the model's forward.
-        streams: on CUDA, ``"shared"`` (your current stream, also ``"auto"``) or ``"separate"`` (a stream a wave; what
-            the loss uses must then be in the batch).
-        replicate: ``() -> Module``, for models that ``copy.deepcopy`` cannot copy.
+        scheduler: a learning-rate scheduler of ``optimizer``, which `step` advances once per update.
+        after_update: called with the model after each update of `step`; under an asynchronous rule, with a replica and
+            on a wave's thread.
+        compile: whether to compile the model's forward.
+        streams: on CUDA under an asynchronous rule, ``"separate"`` gives each wave a stream of its own.
+        replicate: builds a fresh model, for asynchronous rules on a model that ``copy.deepcopy`` cannot copy.
         timeout: seconds without progress before a wait raises `NoProgressError`.
-        budget: bound on peak memory: ``"1.25x"`` of one wave's step memory, or bytes (``"2GiB"``) in all.
-        plan: made by `wavelet.plan`, in place of a budget; ``waves="auto"`` takes the plan's.
-        blocks: modules whose calls start the blocks between which batches wait; found if left out.
-        exchange: how ranks agree, one of `wavelet.exchange`: `AllReduce`, which is the default once torch.distributed
-            is initialised, `LocalSGD`, `DreamDDP`, …, or `Alone`; or a text, as ``"LocalSGD(period=8)"``. Making,
-            flushing and closing then involve all ranks.
+        budget: a bound on memory: bytes such as ``"2GiB"``, ``"auto"`` for what is free, or a multiple of one wave's
+            step memory such as ``"1.25x"``.
+        plan: made by `wavelet.plan`, in place of a budget.
+        blocks: the modules at which a forward may wait for memory; by default they are found.
+        exchange: how ranks synchronize: one of `wavelet.exchange`, or a text such as ``"LocalSGD(period=8)"``. The
+            default is `AllReduce` once torch.distributed is initialized, unless DDP or FSDP wraps the model. Making,
+            flushing and closing the engine then involve all ranks.
 
     Raises:
-        ValueError: for arguments that make no sense, with what to do instead.
+        ValueError: an argument makes no sense; the message says what to do instead.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        optimizer: Optimizers,
+        optimizer: Optimizers | None,
         loss: LossFunction,
         *,
         waves: int | Literal["auto"] = 2,
-        update: str = "predicted",
+        update: str | None = None,
         accumulate: int = 1,
+        microbatches: int | Literal["auto"] | None = None,
+        trim: bool = True,
+        split: SplitFunction | None = None,
+        fused: bool | None = None,
+        all_threads: bool = True,
         divide: bool = True,
         resync: int | Literal["auto"] | None = "auto",
         clip_grad_norm: float | None = None,
@@ -96,39 +114,93 @@ class Wavelet:
         blocks: Sequence[str | nn.Module] | None = None,
         exchange: Choice | Alone | str | None = None,
     ) -> None:
-        settings = arguments.check(
-            waves, update, accumulate, divide, resync, clip_grad_norm, autocast, timeout, compile
-        )
         optimizer = together(optimizer)
         arguments.check_objects(model, optimizer, loss, scheduler, grad_scaler, after_update, replicate)
-        if is_sharded(model):
-            unknown = {"budget": budget, "plan": plan, "compile": compile, "grad_scaler": grad_scaler}
-            arguments.check_sharded(model, exchange, waves, update, {**unknown, "waves": waves == "auto" and waves})
-            exchange = Alone()  # the ranks agree in each backward
-        options = Options(
-            update,
-            settings,
-            loss,
-            autocast,
-            grad_scaler,
-            after_update,
-            compile,
-            streams,
-            replicate,
-            timeout,
-            Request.of(model, waves, budget, plan, blocks),
-            check_exchange(exchange, timeout, model, optimizer, update=update, waves=waves, clip=clip_grad_norm),
-            waves == "auto" and plan is None,
-        )
-        if plan is not None:
-            waves = plan.check(model, waves, update, accumulate)
-        self.runtime: Runtime = ReplicaRuntime(
-            model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves
-        )
+        check_streams(streams)
+        tuning = Tuning.of(microbatches, trim, fused, all_threads, split, divide=bool(divide), is_plain=waves == 1)
+        if update is None and isinstance(plan, Plan):
+            update = plan.update
+
+        def make_runtime(rule: str, accumulate: int, waves: int | Literal["auto"]) -> Runtime:
+            settings = arguments.check(
+                waves, rule, accumulate, divide, resync, clip_grad_norm, autocast, timeout, compile
+            )
+            in_place, wanted = rule == "synchronous", exchange
+            if not in_place and (microbatches is not None or split is not None):
+                raise ValueError(f"microbatches= and split= need update='synchronous', but the rule is {rule!r}.")
+            if is_sharded(model):
+                unknown = {
+                    "budget": budget,
+                    "plan": plan,
+                    "compile": compile,
+                    "grad_scaler": grad_scaler,
+                    "waves": not in_place and waves == "auto" and waves,
+                }
+                arguments.check_sharded(model, exchange, waves, unknown, in_place=in_place)
+            if is_sharded(model) or (in_place and exchange is None and is_covered_by_ddp(model)):
+                wanted = Alone()  # the wrapper synchronizes the ranks in each backward
+            options = Options(
+                rule,
+                settings,
+                loss,
+                autocast,
+                grad_scaler,
+                after_update,
+                compile,
+                streams,
+                replicate,
+                timeout,
+                Request.of(model, waves, budget, plan, blocks),
+                check_exchange(wanted, timeout, model, optimizer, update=rule, waves=waves, clip=clip_grad_norm),
+                waves == "auto" and plan is None,
+                tuning,
+            )
+            if plan is not None:
+                waves = plan.check(model, waves, rule, accumulate)
+            if in_place:
+                return InPlaceRuntime(model, optimizer, scheduler, options, 2 if waves == "auto" else waves)
+            return ReplicaRuntime(model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves)
+
+        self._given, self._make_runtime = (update, accumulate, waves), make_runtime
+        self.runtime = make_runtime("synchronous" if update is None else update, accumulate, waves)
 
     def step(self, batch: Any) -> Step:
-        """Compute the gradient of ``batch``; after ``accumulate`` batches, clip it and update the weights."""
+        """Compute the gradient of ``batch``; after ``accumulate`` batches, clip it and update the weights.
+
+        Whatever ``.grad`` held before is dropped, and it is None afterwards. An error in any microbatch is raised here
+        with its own traceback, and leaves weights, optimizer state, buffers and random state as they were. Under an
+        asynchronous rule the call returns after the forward, and a later call raises the error of a backward.
+
+        Raises:
+            ValueError: the loss function returned no scalar that requires a gradient.
+            NoProgressError: nothing has moved for ``timeout`` seconds.
+        """
         return self.runtime.step(batch)
+
+    def backward(self, batch: Any, *, scale: float = 1.0, sync: bool = True) -> Step:
+        """Add the gradient of ``batch`` to ``.grad``, in place of ``loss(model, batch).backward()``.
+
+        Clipping, the optimizer step and ``zero_grad()`` stay in your loop. With ``grad_scaler`` the gradient is scaled.
+
+        Args:
+            batch: what the loss function takes.
+            scale: a factor for the gradient, such as one over the number of accumulated batches.
+            sync: on several ranks, whether ``.grad`` is then averaged over them. False is like DDP's ``no_sync()``.
+
+        Raises:
+            ValueError: the update rule is asynchronous.
+        """
+        return self.runtime.backward(batch, float(scale), sync=sync)
+
+    @property
+    def schedule(self) -> Schedule:
+        """How the last batch ran, and why."""
+        return self.runtime.schedule
+
+    @property
+    def checking(self) -> bool:
+        """True while the loss function runs only for a gradient check or a memory measurement; skip logging then."""
+        return self.runtime.checking
 
     @property
     def waves(self) -> int:
@@ -185,9 +257,30 @@ class Wavelet:
         return cloned(self.runtime.live_state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from ``state``, bit for bit.
+        """Continue from ``state``, bit for bit. Unless ``update`` was given, the state brings its own rule.
 
         Raises:
             ValueError: the state was saved with other ``waves``, ``update`` or ``accumulate``, or for another model.
         """
-        self.runtime.load_state_dict(upgrade_engine_state(state))
+        state = upgrade_engine_state(state)
+        current = self.update, self.accumulate, self.waves or waves_of(state)
+        wanted = self._settings_for(state) if isinstance(state, dict) and state.get("version") == VERSION else current
+        if wanted == current:
+            self.runtime.load_state_dict(state)
+            return
+        self.runtime.drain()
+        runtime = self._make_runtime(*wanted)
+        try:
+            runtime.load_state_dict(state)
+        except BaseException as error:
+            runtime.abandon(None if isinstance(error, ValueError) else error)
+            raise
+        self.runtime.abandon(None)
+        self.runtime = runtime
+
+    def _settings_for(self, state: dict[str, Any]) -> tuple[str, int, int]:
+        """Take from a state the settings that the arguments have left open."""
+        update, accumulate, waves = self._given
+        if state.get("accumulate_argument") == accumulate:
+            accumulate = state["accumulate"]
+        return update or state["update"], accumulate, waves_of(state) if waves == "auto" else waves

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -45,6 +46,8 @@ class Setting:
         inverse_scale: what that multiplies with.
         wait: ``wait(number, ready)`` returns once ``ready()``, or raises if batch ``number`` is lost.
         changed: wakes all that wait.
+        listen: ``listen(wave, listener)`` has ``listener(index)`` called when a backward of ``wave`` has accumulated
+            the gradient of that parameter. By default hooks on the parameters do that.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class Setting:
         inverse_scale: Callable[[int], float],
         wait: Callable[[int, Callable[[], bool]], None],
         changed: Callable[[], None],
+        listen: Callable[[int, Callable[[int], None]], None] | None = None,
     ) -> None:
         self.weights = [list(wave) for wave in weights]
         self.num_trajectories, self.newest, self.buffers = num_trajectories, newest, buffers
@@ -73,6 +77,19 @@ class Setting:
         self.share, self.was_read, self.fold = share, was_read, fold
         self.unscale, self.inverse_scale = unscale, inverse_scale
         self.wait, self.changed = wait, changed
+        self.listen = listen or self._register_hooks
+
+    def _register_hooks(self, wave: int, listener: Callable[[int], None]) -> None:
+        def accumulated(index: int, parameter: Tensor) -> None:
+            if parameter.grad is not None:
+                listener(index)
+
+        for index, parameter in enumerate(self.weights[wave]):
+            if parameter.is_floating_point() or parameter.is_complex():
+                trains = parameter.requires_grad
+                parameter.requires_grad_(True)  # or no hook can be registered
+                parameter.register_post_accumulate_grad_hook(partial(accumulated, index))
+                parameter.requires_grad_(trains)
 
 
 class Count(ABC):

@@ -24,6 +24,14 @@ def _sharded_modules(model: nn.Module) -> Any:
     return (module for module in model.modules() if fsdp is not None and isinstance(module, fsdp.FSDPModule))
 
 
+def mean_over_shards(value: float, parameter: Any) -> float:
+    """Return the mean of a number over the ranks that share a sharded parameter."""
+    mesh, total = parameter.device_mesh, torch.tensor(value, dtype=torch.float64, device=parameter.device)
+    for dimension in range(mesh.ndim):
+        dist.all_reduce(total, group=mesh.get_group(dimension))
+    return float(total.item() / mesh.size())
+
+
 def reshard(model: nn.Module) -> None:
     """Give back what a forward without a backward has gathered, so that the next one gathers it anew."""
     for module in _sharded_modules(model):

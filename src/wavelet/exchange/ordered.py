@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -64,12 +64,7 @@ class OrderedAllReduce(AmongRanks):
         self._leaving: list[Flight | None] = [None] * len(setting.weights)
         self._numbers: list[list[float]] = [[] for _ in setting.weights]
         for wave in {*range(len(setting.weights))} - {*setting.predicting}:
-            for index, parameter in enumerate(setting.weights[wave]):
-                if parameter.is_floating_point() or parameter.is_complex():
-                    trains = parameter.requires_grad
-                    parameter.requires_grad_(True)  # or no hook can be registered
-                    parameter.register_post_accumulate_grad_hook(self._hook(wave, index))
-                    parameter.requires_grad_(trains)
+            setting.listen(wave, functools.partial(self._accumulated, wave))
 
     def begins(
         self, wave: int, number: int, count: int, numbers: Sequence[float], rate: float, trained: Sequence[bool]
@@ -188,16 +183,11 @@ class OrderedAllReduce(AmongRanks):
         self._current = layout
         return layout
 
-    def _hook(self, wave: int, index: int) -> Callable[[Tensor], None]:
-        def left(parameter: Tensor) -> None:
-            flight = self._leaving[wave]
-            if flight is None or parameter.grad is None:
-                return
+    def _accumulated(self, wave: int, index: int) -> None:
+        if (flight := self._leaving[wave]) is not None:
             flight.made.append(index)
             if index in self._at_once:
                 self._gather(flight, wave, index)
-
-        return left
 
     def _gather(self, flight: Flight, wave: int, index: int) -> None:
         """The gradient of parameter ``index`` is here: send the buckets that have all of theirs, if they may leave."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy
@@ -40,9 +39,13 @@ class Samples:
     Containers of fields are mappings, dataclasses, named tuples, and lists and tuples of tensors; texts, flags and None
     belong to all samples. A list within may hold fields or samples: sizes tell, and where they happen to agree, the
     batches before.
+
+    Args:
+        shares_numbers: whether single numbers belong to all samples too. Only a gradient check can make that safe.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, shares_numbers: bool = False) -> None:
+        self._shares_numbers = shares_numbers
         self._places: dict[Any, _Places] = {}  # in each kind of batch
 
     def share_out(self, batch: Any, count: int, *, least: int = 1) -> list[Part]:
@@ -55,7 +58,7 @@ class Samples:
         """
         if count == 1:
             return [Part(batch, self.count(batch))]
-        samples = self._find(batch)
+        samples = self.find(batch)
         if samples is None:
             raise ValueError("it holds no samples that can be counted")
         parts = [Part(batch, samples)]
@@ -80,7 +83,7 @@ class Samples:
         In fours, as samples that belong together are neighbours, or as far apart as two views of a whole batch; and of
         many, if the number is to be ``uncommon``, 10, 14, 18, …, which is rarely a size of the model's.
         """
-        samples = self._find(batch)
+        samples = self.find(batch)
         assert samples is not None
         apart = 4 * -(-samples // most)
         chosen = [number for number in range(samples) if number % apart < 4]
@@ -91,7 +94,7 @@ class Samples:
     def count(self, batch: Any) -> int | None:
         """How many there are in a batch that need not be divided; None if that cannot be told."""
         try:
-            return self._find(batch)
+            return self.find(batch)
         except ValueError:
             return None
 
@@ -101,6 +104,8 @@ class Samples:
         def cut(value: Any) -> Any:
             if isinstance(value, (list, tuple)):
                 return (tuple if isinstance(value, tuple) else list)(value[each] for each in chosen)
+            if _is_number(value):
+                return value
             if isinstance(value, Tensor):
                 copies.append(value[chosen])
                 return copies[-1]
@@ -108,8 +113,11 @@ class Samples:
 
         return map_tensors(batch, cut, opens=lambda value: id(value) not in lists)
 
-    def _find(self, batch: Any) -> int | None:
+    def find(self, batch: Any) -> int | None:
+        """Return the number of samples, or None without any. Raises a ValueError that says why it cannot be told."""
         kind = _outline(batch)
+        if self._shares_numbers:
+            batch = map_tensors(batch, lambda value: None if _is_number(value) else value)
         ways = _ways(batch, self._places.get(kind), outermost=True)
         samples, places = next(iter(ways.items()))
         if len(ways) > 1 or _is_in_doubt(places):
@@ -189,6 +197,12 @@ def _together(fields: Sequence[Any], known: _Places) -> _Ways:
     return {samples: tuple(ways.get(samples) for ways in found) for samples in common}
 
 
+def _is_number(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return value.ndim == 0 and not value.requires_grad
+    return isinstance(value, (int, float, numpy.generic))
+
+
 def _length(value: Any) -> int:
     if value.ndim == 0 or (isinstance(value, Tensor) and (value.layout != torch.strided or value.is_nested)):
         raise ValueError("it holds a number, or a tensor that is not cut by samples")
@@ -236,63 +250,3 @@ def _fields(value: Any) -> Sequence[Any] | None:
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return [getattr(value, field.name) for field in dataclasses.fields(value)]
     return None
-
-
-# What the parts gave.
-
-
-def joined(values: Sequence[Any], numbers: Sequence[Sequence[int]]) -> Any:
-    """What the parts of a batch gave, as one: tensors and lists with an entry a sample, in the order of the batch.
-
-    Of anything else but texts there is one value a part, whose mean or sum only the user can choose: in a list, or
-    stacked where they are tensors.
-
-    Args:
-        values: of each part.
-        numbers: of the samples of each part; none for what has no entry a sample.
-    """
-    if len(values) == 1:
-        return values[0]
-    samples = list(map(len, numbers))
-    leaves = [_leaves(value, count) for value, count in zip(values, samples, strict=True)]
-    if len({len(each) for each in leaves}) > 1:
-        return list(values)
-    in_parts = list(chain(*numbers))
-    order = sorted(range(len(in_parts)), key=in_parts.__getitem__)
-    together = (_joined(each, samples, order) for each in zip(*leaves, strict=True))
-    return map_tensors(values[0], lambda _: next(together), opens=lambda value: not _has_samples(value, samples[0]))
-
-
-def _leaves(value: Any, samples: int) -> list[Any]:
-    found: list[Any] = []
-
-    def keep(leaf: Any) -> Any:
-        found.append(leaf)
-        return leaf
-
-    map_tensors(value, keep, opens=lambda each: not _has_samples(each, samples))
-    return found
-
-
-def _has_samples(value: Any, samples: int) -> bool:
-    """Whether it is a list with an entry a sample, and not one of tensors with all of them."""
-    return (
-        isinstance(value, (list, tuple))
-        and not hasattr(value, "_fields")
-        and 0 < len(value) == samples
-        and not any(isinstance(item, Tensor) and item.dim() and len(item) == samples for item in value)
-    )
-
-
-def _joined(leaves: Sequence[Any], samples: Sequence[int], order: list[int]) -> Any:
-    first = leaves[0]
-    if isinstance(first, Tensor):
-        if len({leaf.shape[1:] for leaf in leaves}) > 1 or len({leaf.dim() for leaf in leaves}) > 1:
-            return list(leaves)
-        if order and first.dim() and all(len(leaf) == count for leaf, count in zip(leaves, samples, strict=True)):
-            return torch.cat(list(leaves))[order]
-        return torch.stack(list(leaves)) if len({leaf.shape for leaf in leaves}) == 1 else list(leaves)
-    if isinstance(first, (list, tuple)):
-        items = list(chain(*leaves))
-        return type(first)(items[place] for place in order)
-    return first if first is None or (isinstance(first, str) and leaves.count(first) == len(leaves)) else list(leaves)

@@ -132,7 +132,7 @@ class Forward:
         self._found_buffers = {index: value for index, value in found.items() if index in counts.of_batch}
         self._leave_attributes()
 
-    def run(self, wave: Wave, part: Part, watched: AbstractContextManager[Any], *, after_turns: bool) -> Result:
+    def run(self, wave: Wave, part: Part, watched: AbstractContextManager[Any]) -> Result:
         """The forward of ``part`` in ``wave``, inside ``watched``; a wave's first two are looked at more closely.
 
         If it raises, random state, buffers, attributes and gradients are as before.
@@ -144,7 +144,7 @@ class Forward:
         num_compiled = _num_compiled()
         try:
             with (
-                device.forward(wave.index, after_turns=after_turns),
+                device.forward(wave.index, after_turns=False),
                 watched,
                 _own_backward(self._face, wave) as left,
             ):

@@ -15,6 +15,7 @@ from wavelet.exchange import Exchange, ExchangeError
 from wavelet.replicas.face import Face
 from wavelet.replicas.making import Machinery
 from wavelet.replicas.wave import WaveGroup
+from wavelet.training.calls import OneCall
 from wavelet.training.fork import quiet_before_fork
 from wavelet.waves.turns import NoProgressError
 
@@ -33,8 +34,7 @@ class Life:
     def __init__(self, what_to_use: str) -> None:
         self._what_to_use = what_to_use
         self.running = self.closed = False
-        self._entered = threading.RLock()
-        self._in_call = False
+        self._calls = OneCall()
         self._waves: WaveGroup | None = None
         quiet_before_fork(self)
 
@@ -54,26 +54,16 @@ class Life:
         Raises:
             ValueError: a loss function or a hook calls the engine.
         """
-        if not self._entered.acquire(blocking=False):
-            raise RuntimeError("another thread is in a call of this engine: use it from one thread at a time.")
-        if self._in_call:
-            self._entered.release()
-            raise ValueError(
-                "a loss function or a hook calls the engine that it is part of: do so between the batches."
-            )
-        self._in_call = True
-        try:
-            if self._waves is not None:
-                self._turns.caller = threading.get_ident()
-            yield
-        except (KeyboardInterrupt, SystemExit, GeneratorExit, NoProgressError, ExchangeError) as error:
-            if self._waves is not None:
-                self._turns.fail(error)
-            self.end()
-            raise
-        finally:
-            self._in_call = False
-            self._entered.release()
+        with self._calls:
+            try:
+                if self._waves is not None:
+                    self._turns.caller = threading.get_ident()
+                yield
+            except (KeyboardInterrupt, SystemExit, GeneratorExit, NoProgressError, ExchangeError) as error:
+                if self._waves is not None:
+                    self._turns.fail(error)
+                self.end()
+                raise
 
     def wait(self, ready: Callable[[], bool]) -> None:
         """Return once ``ready()``, or raise what has failed."""
@@ -126,7 +116,7 @@ class Life:
             return
         if torch._guards.TracingContext.try_get() is not None:
             raise RuntimeError("a compiled model is used while it is trained: call engine.drain() first.")
-        if (self._in_call and self._waves.is_callers_thread()) or self._waves.is_wave_thread():
+        if (self._calls.is_entered and self._waves.is_callers_thread()) or self._waves.is_wave_thread():
             raise ValueError(
                 f"the original model is used in the middle of a batch. {self._what_to_use}. What a hook does with the "
                 "model, such as an average, belongs after the step."

@@ -17,10 +17,10 @@ from torch.optim import optimizer as torch_optimizer
 
 from wavelet.devices import bytes_of, local
 from wavelet.devices.batches import holds_values
-from wavelet.devices.shards import spread
 from wavelet.updates.gradients import Gradients, copy_all
 from wavelet.updates.hyper_parameters import HyperParameters, changed_entries, read_hyper_parameters, same_value
-from wavelet.updates.several import kind, members
+from wavelet.updates.optimizer_state import spread_as
+from wavelet.updates.several import members
 
 Mapped = dict[Any, Any]
 """What stands for what: by the id of an object, or the place of a tensor's memory."""
@@ -184,7 +184,7 @@ class OptimizerCopy:
         pairs = list(zip(_family(face), _family(self.optimizer), strict=True))
         for shown, newest in pairs:
             state = {back.get(id(key), key): value for key, value in newest.state.items()}
-            state = {key: _spread_as(key, value) for key, value in state.items()}
+            state = {key: spread_as(key, value) for key, value in state.items()}
             shown.state.clear()
             shown.state.update(state)
             back[id(newest)] = shown
@@ -206,46 +206,6 @@ class OptimizerCopy:
         return sum(
             bytes_of(value) for _, state in self.states() for value in state.values() if isinstance(value, Tensor)
         )
-
-    def check_state(self, saved: dict[str, Any], saved_kind: str | None) -> None:
-        """Refuse the state of another optimizer; an earlier version did not say of which kind.
-
-        Raises:
-            ValueError: saying what differs.
-        """
-        if len(saved.get("members", [saved])) != len(members(self.optimizer)):
-            raise ValueError(
-                f"the state was saved with {saved_kind}, this engine has {kind(self.optimizer)}: give it as many "
-                "optimizers, or give its model the weights alone."
-            )
-        own = self.optimizer.param_groups
-        groups = saved.get("param_groups", own)  # not all have them
-        settings, own_settings = ([set(group) for group in each] for each in (groups, own))
-        own_kind = kind(self.optimizer)
-        if saved_kind not in (None, own_kind) and settings != own_settings:  # Adam's state does for AdamW
-            raise ValueError(
-                f"the state was saved with {saved_kind}, this engine has {own_kind}: give it the same optimizer, or "
-                "give its model the weights alone."
-            )
-        theirs, ours = ([len(group["params"]) for group in each] for each in (groups, own))
-        if theirs != ours:
-            raise ValueError(
-                f"the state was saved with parameter groups of {theirs} parameters, this optimizer's have {ours}."
-            )
-
-    def load_state(self, saved: dict[str, Any]) -> None:
-        """Load, and keep the types that were saved: torch casts to the parameter's, so fp32 beside bf16 is lost."""
-        parts = members(self.optimizer)
-        for optimizer, own in zip(parts, saved["members"] if len(parts) > 1 else [saved], strict=True):
-            optimizer.load_state_dict(own)
-            parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-            for index, entries in own.get("state", {}).items():
-                if isinstance(index, int) and isinstance(entries, dict) and index < len(parameters):
-                    state = optimizer.state[parameters[index]]
-                    for name, value in entries.items():
-                        loaded = state.get(name)
-                        if isinstance(value, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != value.dtype:
-                            state[name] = value.to(loaded.device)
 
     def states(self) -> Iterator[tuple[nn.Parameter, dict[str, Any]]]:
         """The parameters that have optimizer state, with it, in a fixed order."""
@@ -293,13 +253,6 @@ def _clip(parameters: Sequence[nn.Parameter], largest: float, *, copies: bool) -
     for parameter, clipped in zip(having, torch._foreach_mul(gradients, factor), strict=True):
         parameter.grad = clipped.to(parameter.dtype)  # with a wider factor one number becomes as wide
     return norm
-
-
-def _spread_as(parameter: Any, entries: Any) -> Any:
-    """An optimizer's state as its owner has it: for a parameter that is spread over ranks, that is, too."""
-    if local(parameter) is parameter or not isinstance(entries, dict):
-        return entries
-    return {name: spread(value, parameter) if isinstance(value, Tensor) else value for name, value in entries.items()}
 
 
 def stand_in(parameter: nn.Parameter) -> nn.Parameter:

@@ -16,7 +16,7 @@ from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from wavelet.devices import local, parts_of
 from wavelet.replicas.hidden_state import plain_values
-from wavelet.waves.compiling import compile_as, compile_forward, refuse_graphs
+from wavelet.waves.compiling import compile_as, compiled_forward, refuse_graphs
 from wavelet.waves.model_state import Attributes, BufferSlots, write
 
 _GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
@@ -174,7 +174,7 @@ def make_replicas(
                 new_module.flatten_parameters()  # cuDNN wants one chunk of memory, and copying has split it
         compile_as(model, fresh)
         if compile:
-            compile_forward(fresh, release_lock=count > 1 and next(model.parameters()).is_cpu)
+            fresh.forward = compiled_forward(fresh, release_lock=count > 1 and next(model.parameters()).is_cpu)
         replicas.append(Replica(fresh))
     return replicas
 

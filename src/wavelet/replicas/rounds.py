@@ -53,11 +53,6 @@ class Rounds:
         return self._rule.updates_after(self._position)
 
     @property
-    def reads_shared_weights(self) -> bool:
-        """Whether the next part is the first of its wave to read what the turns of the round before have written."""
-        return self._rule.shares_weights and self._position < self._rule.num_waves
-
-    @property
     def is_open(self) -> bool:
         """Whether the open round has a part."""
         return self._position > 0

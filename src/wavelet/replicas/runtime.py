@@ -28,6 +28,7 @@ from wavelet.replicas.step import HandedIn, StepInFlight
 from wavelet.replicas.study import Watch
 from wavelet.replicas.trial import try_counting, try_parts
 from wavelet.replicas.wave import Task, Wave
+from wavelet.schedules import Schedule
 from wavelet.training import arguments
 from wavelet.training.arguments import Options
 from wavelet.training.runtime import Runtime
@@ -55,7 +56,7 @@ class ReplicaRuntime(Runtime):
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
         check_model(model, num_waves=1 if waves == 1 else 2)
-        arguments.check_optimizer(optimizer, model)
+        arguments.check_optimizer_copies(optimizer, model)
         self._life = Life(options.words.model)
         self._face = self._life.face = Face(model, optimizer, self._life.show_newest)
         if isinstance(waves, int):
@@ -152,8 +153,7 @@ class ReplicaRuntime(Runtime):
     def _next_wave(self) -> Wave:
         """Wait until the next wave is free."""
         wave = self._waves[self._rounds.wave]
-        all_idle = self._rounds.reads_shared_weights and not self._rounds.is_open
-        self._life.wait(lambda: self._waves.idle if all_idle else wave.idle)
+        self._life.wait(lambda: wave.idle)
         if self._device.forwards_wait:
             self._life.wait(lambda: not any(other.in_backward for other in self._waves.waves))
         return wave
@@ -184,9 +184,8 @@ class ReplicaRuntime(Runtime):
             _ = coming.total
 
     def _run_forward(self, wave: Wave, part: Part, watch: Watch) -> Result:
-        after_turns = self._rounds.reads_shared_weights
         try:
-            return self._forward.run(wave, part, watch.forward(), after_turns=after_turns)
+            return self._forward.run(wave, part, watch.forward())
         except Exception as error:
             self._life.check()  # what a gate raises is a wave's failure
             if self.exchange.num_ranks > 1:  # which have begun the exchange of this batch
@@ -279,6 +278,19 @@ class ReplicaRuntime(Runtime):
             finally:
                 self._life.end()
         self._life.end()
+
+    def backward(self, batch: Any, scale: float, *, sync: bool) -> Step:
+        raise ValueError(
+            f"engine.backward() adds to the model's own gradients, but update={self.update!r} trains replicas: call "
+            "engine.step(), or leave update= out."
+        )
+
+    @property
+    def schedule(self) -> Schedule:
+        if not self.waves:
+            return Schedule("undecided")
+        count = self._rule.num_parts(self.accumulate - 1)
+        return Schedule("asynchronous", count, self.waves, reason=f"update={self.update!r} gives each wave a replica")
 
     def abandon(self, error: BaseException | None) -> None:
         self._life.end(error)

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Any
 
 from wavelet.devices import HostValue
-from wavelet.microbatches.samples import joined
+from wavelet.microbatches.outputs import joined
 from wavelet.replicas.wave import Task
 from wavelet.training.step import LostBatchError, Step
 from wavelet.waves.turns import Turns

@@ -145,7 +145,7 @@ class Study:
             seconds = SecondsRecorder(len(self._blocks), self._device)
             return Watch(seconds, BlockEdges(model, self._blocks), lesson)
         edges = BlockEdges(model, self._blocks, None if self._coarse else ())
-        stay = self._rule.settings.accumulate > 1 and not self._rule.shares_weights
+        stay = self._rule.settings.accumulate > 1
         recorder = BytesRecorder(model, len(self._blocks), self._device, self._bytes_of(batch), gradients_stay=stay)
         return Watch(recorder, edges, lesson, recorder.recording())
 

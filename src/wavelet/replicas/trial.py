@@ -22,7 +22,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.exchange.fsdp import is_sharded
-from wavelet.microbatches.samples import Part, Samples, joined
+from wavelet.microbatches.outputs import joined
+from wavelet.microbatches.samples import Part, Samples
 from wavelet.replicas.counts import Counts, find_counts
 from wavelet.replicas.division import Learnt
 from wavelet.replicas.replica import Replica, make_replicas

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import MethodType
-from typing import Any
+from typing import Any, Literal
 
 import numpy
 import torch
@@ -22,6 +22,7 @@ from wavelet.exchange import Choice
 from wavelet.memory import Request
 from wavelet.updates import UpdateSettings, members, rule_named
 
+MAX_WAVES = 64
 AUTO_RESYNC = 32
 """What ``resync="auto"`` means, in updates of a wave's own; benchmarks/convergence justifies it."""
 
@@ -47,6 +48,44 @@ class Words:
 
 
 @dataclass(frozen=True)
+class Tuning:
+    """The options of the in-place runtime; see `wavelet.Wavelet`.
+
+    Args:
+        is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
+    """
+
+    microbatches: int | Literal["auto"]
+    trim: bool
+    fused: bool
+    all_threads: bool
+    split: Callable[[Any], Any] | None
+    is_explicit: bool
+
+    @classmethod
+    def of(
+        cls, microbatches: Any, trim: Any, fused: Any, all_threads: Any, split: Any, *, divide: bool, is_plain: bool
+    ) -> Tuning:
+        """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
+
+        Raises:
+            ValueError: naming the first that makes no sense.
+        """
+        if microbatches not in (None, "auto"):
+            _check_count("microbatches", microbatches)
+        if not divide and microbatches not in (None, "auto", 1):
+            raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
+        fused = not is_plain if fused is None else fused
+        for name, value in (("trim", trim), ("fused", fused), ("all_threads", all_threads)):
+            if not isinstance(value, bool):
+                raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
+        if split is not None and not callable(split):
+            raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
+        count: Any = 1 if not divide else microbatches or (1 if is_plain else "auto")
+        return cls(count, trim, fused, all_threads, split, microbatches is not None)
+
+
+@dataclass(frozen=True)
 class Options:
     """What an engine is made with, checked; see `wavelet.Wavelet`.
 
@@ -67,6 +106,7 @@ class Options:
     request: Request | None
     exchange: Choice | None
     chosen: bool
+    tuning: Tuning
 
     @property
     def words(self) -> Words:
@@ -92,12 +132,14 @@ def check(
     """
     if waves != "auto":
         _check_count("waves", waves)
+    if isinstance(waves, int) and waves > MAX_WAVES:
+        raise ValueError(f"waves={waves} is more than the limit of {MAX_WAVES}: two are usually best.")
     _check_count("accumulate", accumulate)
     rule = rule_named(update)
     if not isinstance(divide, bool):
         raise ValueError(f"divide={divide!r} makes no sense: use True or False.")
     num_waves = waves if isinstance(waves, int) else 2
-    if not divide and rule.whole_rounds and accumulate % num_waves:
+    if not divide and rule.whole_rounds and not rule.shares_weights and accumulate % num_waves:
         raise ValueError(
             f"divide=False gives {num_waves} waves a whole batch each, so one update needs a multiple of {num_waves} "
             f"batches: give accumulate={num_waves}, or waves=1."
@@ -148,6 +190,8 @@ def check_objects(
     """
     if not isinstance(model, nn.Module):
         raise ValueError(f"model is a {type(model).__name__}: it must be a torch.nn.Module.")
+    if not all(hasattr(optimizer, name) for name in ("step", "param_groups")):
+        raise ValueError(f"optimizer is a {type(optimizer).__name__}: it must be a torch.optim.Optimizer.")
     if not callable(loss):
         raise ValueError(f"loss is a {type(loss).__name__}: it must be a function of (model, batch).")
     if isinstance(loss, _Loss):
@@ -173,8 +217,8 @@ def check_objects(
         raise ValueError("scheduler belongs to another optimizer: give it the optimizer that the engine has.")
 
 
-def check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
-    """Refuse optimizers that waves cannot run.
+def check_optimizer_copies(optimizer: Optimizer, model: nn.Module) -> None:
+    """Refuse optimizers of which replicas cannot have copies.
 
     Raises:
         ValueError: for an optimizer that needs a closure, or that updates parameters outside ``model``.
@@ -183,6 +227,12 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
         raise ValueError(f"optimizer is a {type(optimizer).__name__}: it must be a torch.optim.Optimizer.")
     for each in members(optimizer):
         _check_step(each)
+    check_inside_model(optimizer, model)
+    check_all_optimized(optimizer, model)
+
+
+def check_inside_model(optimizer: Optimizer, model: nn.Module) -> None:
+    """Raise a ValueError if the optimizer has a parameter that the model has not."""
     known = {id(parameter) for parameter in model.parameters()}
     for number, group in enumerate(optimizer.param_groups):
         if any(id(parameter) not in known for parameter in group["params"]):
@@ -190,6 +240,12 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
                 f"parameter group {number} holds a parameter that is not in the model: make it part of the model, "
                 "or make the optimizer once the model is complete."
             )
+
+
+def check_all_optimized(optimizer: Optimizer, model: nn.Module) -> None:
+    """Warn of trainable parameters that no update will change. Raises a ValueError without an optimizer."""
+    if not members(optimizer):
+        raise ValueError("optimizer is None, so the engine cannot update: give it one, or call engine.backward().")
     held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     left = [name for name, each in model.named_parameters() if each.requires_grad and id(each) not in held]
     if left:
@@ -197,7 +253,7 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
             f"{len(left)} trainable parameters, {left[0]!r} first, are in no group of the optimizer and will not "
             "change. If another optimizer in your loop has them, give both, as optimizer=[first, second]; or freeze "
             "them by requires_grad_(False), which saves their gradients.",
-            stacklevel=3,
+            stacklevel=4,
         )
 
 
@@ -212,45 +268,48 @@ def check_scheduler(scheduler: Any, num_steps: int | None) -> None:
 
 
 def check_sharded(
-    model: nn.Module, exchange: object, waves: object, update: str, unknown: Mapping[str, object]
+    model: nn.Module, exchange: object, waves: object, unknown: Mapping[str, object], *, in_place: bool
 ) -> None:
     """Refuse what waves over a model that ``fully_shard`` has spread over ranks cannot do.
 
     Args:
         model: the user's.
-        exchange, waves, update: as the engine was given them.
+        exchange, waves: as the engine was given them.
         unknown: the options that have no meaning there, by name, as they were given.
+        in_place: whether the model itself is trained, and no replica of it.
 
     Raises:
         ValueError: naming it.
     """
-    if any(local(each) is each for each in model.parameters()):
-        raise ValueError(
-            "a part of the model is sharded and another is not: call fully_shard on the whole model too, without "
-            "ignored_params."
-        )
-    spread: Any = next(model.parameters())
-    if spread.device_mesh.ndim > 1:
-        raise ValueError("the model is sharded over a mesh of several dimensions: waves take fully_shard over one.")
-    if spread.device.type != "cpu" and waves != 1:
-        raise ValueError(
-            "two waves of a sharded model would start collectives in an order that differs between GPUs, which may "
-            "wait for each other for good: use waves=1."
-        )
+    if not in_place:
+        if any(local(each) is each for each in model.parameters()):
+            raise ValueError(
+                "a part of the model is sharded and another is not: call fully_shard on the whole model too, without "
+                "ignored_params."
+            )
+        spread: Any = next(model.parameters())
+        if spread.device_mesh.ndim > 1:
+            raise ValueError("the model is sharded over a mesh of several dimensions: waves take fully_shard over one.")
+        if spread.device.type != "cpu" and waves != 1:
+            raise ValueError(
+                "two waves of a sharded model would start collectives in an order that differs between GPUs, which may "
+                "wait for each other for good: use waves=1."
+            )
     if exchange is not None:
         raise ValueError("the ranks of a sharded model agree by fully_shard itself: leave exchange out.")
-    if update == "synchronous" and waves != 1:
-        raise ValueError(
-            "each wave of a sharded model has its own shards, and under 'synchronous' they would be one's."
-        )
     for name, value in unknown.items():
         if value:
             raise ValueError(f"{name}={value!r} is not there yet for sharded models: leave it out.")
 
 
+def needs_closure(optimizer: Optimizer) -> bool:
+    """Whether its step evaluates the model again, as that of LBFGS does."""
+    closure = inspect.signature(getattr(type(optimizer), "step", optimizer.step)).parameters.get("closure")
+    return closure is not None and closure.default is inspect.Parameter.empty
+
+
 def _check_step(optimizer: Optimizer) -> None:
-    closure = inspect.signature(type(optimizer).step).parameters.get("closure")
-    if closure is not None and closure.default is inspect.Parameter.empty:
+    if needs_closure(optimizer):
         raise ValueError(
             f"{type(optimizer).__name__} needs a closure that evaluates the model again, which waves cannot give it: "
             "use an optimizer whose step() needs only gradients."

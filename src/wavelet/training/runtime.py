@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from wavelet.exchange import Exchange
 from wavelet.memory.plan import Plan
+from wavelet.schedules import Schedule
 from wavelet.training.arguments import Options, check_scheduler
 from wavelet.training.step import Step
 from wavelet.updates import members
@@ -37,6 +38,17 @@ class Runtime(ABC):
 
     @abstractmethod
     def step(self, batch: Any) -> Step: ...
+
+    @abstractmethod
+    def backward(self, batch: Any, scale: float, *, sync: bool) -> Step: ...
+
+    @property
+    @abstractmethod
+    def schedule(self) -> Schedule: ...
+
+    @property
+    def checking(self) -> bool:
+        return False
 
     @property
     @abstractmethod

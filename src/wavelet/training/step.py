@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any
 
+from wavelet.devices import HostValue
+
 
 class LostBatchError(RuntimeError):
     """The batch was in flight when the engine failed or was left by an exception; its update never happened."""
@@ -51,3 +53,32 @@ class Step(ABC):
     @abstractmethod
     def wait(self) -> None:
         """Return when the batch's backward is done, and the update too if one follows it."""
+
+
+class FinishedStep(Step):
+    """A step whose work was done, or launched on the GPU, before the call returned."""
+
+    def __init__(self, number: int, loss: HostValue, outputs: Mapping[str, Any], norm: HostValue | None) -> None:
+        self.number, self._loss, self._outputs, self._norm = number, loss, outputs, norm
+
+    @property
+    def loss(self) -> float:
+        return self._loss.item()
+
+    @property
+    def outputs(self) -> Mapping[str, Any]:
+        return self._outputs
+
+    @property
+    def grad_norm(self) -> float | None:
+        return None if self._norm is None else self._norm.item()
+
+    @property
+    def done(self) -> bool:
+        return True
+
+    def wait(self) -> None:
+        return
+
+    def __repr__(self) -> str:
+        return f"<Step {self.number}, done>"

@@ -39,6 +39,10 @@ class LossScale:
         wide = loss if loss.dtype in (torch.float32, torch.float64) else loss.float()
         return wide * self._scales[wave]
 
+    def value(self, wave: int) -> float:
+        """The scale of ``wave``."""
+        return self._scales[wave]
+
     def unscale_(self, gradients: Gradients, wave: int) -> None:
         """Divide gradients of ``wave`` by its scale, in place."""
         multiply_(gradients, self.inverse(wave))

@@ -42,12 +42,14 @@ class Several(Optimizer):
         return {"members": saved, "param_groups": [group for each in saved for group in each["param_groups"]]}
 
 
-def together(optimizers: Optimizers) -> Optimizer:
+def together(optimizers: Optimizers | None) -> Optimizer:
     """One optimizer that does what they do.
 
     Raises:
         ValueError: one is no optimizer, or two would update the same parameter.
     """
+    if optimizers is None:
+        return Several([])
     if not isinstance(optimizers, (list, tuple)):
         return optimizers  # type: ignore[return-value]
     for each in optimizers:

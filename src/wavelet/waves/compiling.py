@@ -13,14 +13,14 @@ _numbers: dict[Any, int] = {}
 _codes: dict[int, CodeType] = {}
 
 
-def compile_forward(model: nn.Module, *, release_lock: bool) -> None:
-    """Compile the forward of ``model`` as a whole.
+def compiled_forward(model: nn.Module, *, release_lock: bool) -> Any:
+    """Return the forward of ``model``, compiled as a whole.
 
     It is wrapped in a function of ours: models that are alike, as replicas are, share a code object and so what was
     compiled; others do not, for the compiler gives up on one after eight versions.
 
     Args:
-        model: a replica.
+        model: the user's, or a replica.
         release_lock: let compiled code run without the interpreter's lock, or the waves would take turns. On the CPU
             the default wrapper of compiled code is Python and holds it through each kernel; the one in C++ does not.
     """
@@ -31,7 +31,7 @@ def compile_forward(model: nn.Module, *, release_lock: bool) -> None:
         return forward(*args, **kwargs)
 
     run.__code__ = _codes.setdefault(number, run.__code__.replace(co_name=f"model_{number}"))
-    model.forward = torch.compile(run, options={"cpp_wrapper": True} if release_lock else None)
+    return torch.compile(run, options={"cpp_wrapper": True} if release_lock else None)
 
 
 def is_compiled(model: nn.Module) -> bool:

@@ -4,10 +4,7 @@ from wavelet.replicas.rules.delayed import Delayed
 from wavelet.replicas.rules.neighbour import Neighbour
 from wavelet.replicas.rules.predicted import Predicted
 from wavelet.replicas.rules.rule import UpdateRule
-from wavelet.replicas.rules.synchronous import Synchronous
 
 __all__ = ["IMPLEMENTATIONS"]
 
-IMPLEMENTATIONS: dict[str, type[UpdateRule]] = {
-    rule.name: rule for rule in (Predicted, Synchronous, Neighbour, Delayed)
-}
+IMPLEMENTATIONS: dict[str, type[UpdateRule]] = {rule.name: rule for rule in (Predicted, Neighbour, Delayed)}

@@ -24,6 +24,7 @@ from wavelet.updates.gradients import (
 )
 from wavelet.updates.hyper_parameters import HyperParameters, Numbers, read_hyper_parameters
 from wavelet.updates.loss_scale import LossScale
+from wavelet.updates.optimizer_state import check_optimizer_state, load_optimizer_state
 from wavelet.updates.rules import UpdateSettings
 from wavelet.updates.several import kind
 
@@ -45,8 +46,6 @@ class UpdateRule(ABC):
 
     name: ClassVar[str]
     exchange: Exchange  # given once the ranks have met
-    shares_weights: ClassVar[bool] = False
-    """Whether all waves see one storage, so that a round's first forwards wait for every turn of the round before."""
     whole_rounds: ClassVar[bool] = False
     """Whether an update has the gradients of all waves, which may count unlike; if not, those of its own wave alone."""
 
@@ -112,8 +111,6 @@ class UpdateRule(ABC):
 
     def share_frozen(self) -> None:
         """Let all waves have one storage for each weight that nobody trains; not if `after_update` may write it."""
-        if self.shares_weights:
-            return
         for index, parameter in enumerate(self.weights[0]):
             if not parameter.requires_grad:
                 self.shared.append(index)
@@ -200,7 +197,7 @@ class UpdateRule(ABC):
             with torch.no_grad():
                 self.after_update(wave)
         if self.loss_scale is not None:
-            self.loss_scale.updated(self._waves_seeing_update_of(wave), finite=gradients is not None)
+            self.loss_scale.updated([wave], finite=gradients is not None)
         self.exchange.updated(wave)
 
     def fold(self, wave: int, indexes: Sequence[int]) -> Gradients:
@@ -239,7 +236,7 @@ class UpdateRule(ABC):
     def join_waves(self) -> None:
         """After a flush: let every wave go on from the newest weights, which are those that the user sees."""
         newest = self.weights[self.newest]
-        for wave in () if self.shares_weights else self.weights:
+        for wave in self.weights:
             if wave is not newest:
                 torch._foreach_copy_(list[Tensor](wave), list[Tensor](newest))
         for index in range(len(newest)):
@@ -250,7 +247,7 @@ class UpdateRule(ABC):
     def state_dict(self) -> dict[str, Any]:
         """What waves change in their turns: the tensors themselves, not copies."""
         return {
-            "weights": [[parameter.detach() for parameter in wave] for wave in self._distinct_weights],
+            "weights": [[parameter.detach() for parameter in wave] for wave in self.weights],
             "optimizer": kind(self.optimizers[0].optimizer),
             "optimizers": [copy.optimizer.state_dict() for copy in self.optimizers],
             "applied": [copy.applied for copy in self.optimizers],
@@ -264,11 +261,11 @@ class UpdateRule(ABC):
         Raises:
             ValueError: saying what differs.
         """
-        for saved, own in zip(state["weights"], self._distinct_weights, strict=True):
+        for saved, own in zip(state["weights"], self.weights, strict=True):
             if [tuple(tensor.shape) for tensor in saved] != [tuple(parameter.shape) for parameter in own]:
                 raise ValueError("the state belongs to a model with other parameters.")
         for saved, copy in zip(state["optimizers"], self.optimizers, strict=True):
-            copy.check_state(saved, state.get("optimizer"))
+            check_optimizer_state(copy.optimizer, saved, state.get("optimizer"))
         if (state["loss_scale"] is None) != (self.loss_scale is None):
             raise ValueError(
                 f"the state was saved {'without' if state['loss_scale'] is None else 'with'} a loss_scale."
@@ -280,20 +277,15 @@ class UpdateRule(ABC):
         first, *others = state["weights"]
         if not all(torch.equal(first[index], saved[index]) for index in self.shared for saved in others):
             self.separate()  # they were trained before they were frozen
-        for saved, own in zip(state["weights"], self._distinct_weights, strict=True):
+        for saved, own in zip(state["weights"], self.weights, strict=True):
             for tensor, parameter in zip(saved, own, strict=True):
                 parameter.copy_(tensor)
         for copy, saved, applied in zip(self.optimizers, state["optimizers"], state["applied"], strict=True):
-            copy.load_state(saved)
+            load_optimizer_state(copy.optimizer, saved)
             copy.applied = applied
         self.load_kept(state["kept"])
         if self.loss_scale is not None:
             self.loss_scale.load_state_dict(state["loss_scale"])
-
-    @property
-    def _distinct_weights(self) -> list[list[nn.Parameter]]:
-        """Each wave's; those of one where all share a storage."""
-        return self.weights[:1] if self.shares_weights else self.weights
 
     def kept(self) -> dict[str, Any]:
         """What is held between updates, for saving: the tensors themselves, not copies."""
@@ -318,9 +310,6 @@ class UpdateRule(ABC):
             return self.settings.clip_grad_norm
         rate = max(float(group["lr"]) for group in hyper_parameters)
         return self.exchange.max_step_norm / rate if rate > 0 else None
-
-    def _waves_seeing_update_of(self, wave: int) -> Sequence[int]:
-        return [wave]
 
     def _mean(self, total: Gradients, divisor: float) -> Gradients | None:
         if self.loss_scale is not None and not all_finite(total):

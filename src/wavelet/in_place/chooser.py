@@ -1,0 +1,172 @@
+"""Choosing the microbatches and the schedule of each batch, from the model, the batch and the number of threads."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import torch
+
+from wavelet import schedules
+from wavelet.devices import Cpu, Device
+from wavelet.in_place.model import Model
+from wavelet.microbatches import cost
+from wavelet.microbatches.check import elements_of
+from wavelet.microbatches.padding import padding_ids_of
+from wavelet.microbatches.rows import Rows, structure_of
+from wavelet.microbatches.splitter import Split, Splitter, Wish
+from wavelet.microbatches.verdict import Verdict
+from wavelet.schedules import Schedule
+from wavelet.schedules.builders import Tail
+from wavelet.training.arguments import Options
+from wavelet.waves.graph import Graph
+from wavelet.waves.turns import Turns
+from wavelet.waves.watcher import Watcher
+from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
+
+MAX_KINDS = 64
+"""Kinds of batch that are checked. A batch that carries a unique string would otherwise be checked every time."""
+
+
+def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
+    return nullcontext(Watcher())
+
+
+class Choice(NamedTuple):
+    """How one batch will run.
+
+    Args:
+        split: its microbatches.
+        schedule: their order.
+        verdict: what is known about batches of its kind, unless nothing needs to be.
+        watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
+    """
+
+    split: Split
+    schedule: Schedule
+    verdict: Verdict | None = None
+    watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
+
+
+class Chooser:
+    """Makes a `Choice` for each batch.
+
+    Attributes:
+        verdicts: for each kind of batch, which is its structure together with the model's modes.
+    """
+
+    def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
+        self._model, self._options, self._waves = model, options, waves
+        self._is_cpu = isinstance(device, Cpu)
+        self.splitter = Splitter(model.module, options.loss, device)
+        self.verdicts: dict[str, Verdict] = {}
+
+    def is_tiny(self, batch: Any) -> bool:
+        """Whether the batch simply runs as in the plain loop, without a closer look."""
+        return (
+            self._options.tuning.microbatches in ("auto", 1)
+            and self._options.request is None
+            and cost.is_tiny(self._model.size, elements_of(batch))
+        )
+
+    def choose(self, batch: Any, refusal: str = "") -> Choice:
+        """Choose for a batch; ``refusal`` is a reason that is already known for keeping it whole."""
+        split, verdict = self.split(batch, self.wish(), refusal)
+        return Choice(split, self.schedule(split, verdict), verdict)
+
+    def wish(self) -> Wish:
+        """Return how the options and the device want batches to be split."""
+        tuning, threads = self._options.tuning, torch.get_num_threads()
+        return Wish(
+            count=None if tuning.microbatches == "auto" else tuning.microbatches,
+            min_count=1,
+            trim=tuning.trim,
+            threads=max(1, threads // 2) if self._is_cpu else cost.GPU_THREADS,
+            overlaps=self._is_cpu and threads > 1,
+            padding_ids=padding_ids_of(self._model.modules),
+        )
+
+    def kind(self, batch: Any) -> str:
+        """Return the key of a batch in `verdicts`."""
+        return f"{structure_of(batch):08x}{self._model.modes():08x}"
+
+    def split(self, batch: Any, wish: Wish, refusal: str) -> tuple[Split, Verdict | None]:
+        """Split a batch as far as that is known to be right, or as the user has asked."""
+        plain, kind = self._model.needs_plain_backward(), self.kind(batch)
+        if not wish.count and self._model.is_compiled():
+            plain = plain or "the model is compiled, and microbatches of new shapes would compile it again"
+        if kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
+            plain = plain or f"more than {MAX_KINDS} differently structured batches have been checked"
+        verdict = None if plain else self.verdicts.setdefault(kind, Verdict())
+        refusal = (
+            "the options ask for whole batches" if wish.count == 1 else plain or refusal or self._model.batch_norm()
+        )
+        if refusal and wish.count in (None, 1):
+            return Split.whole(batch, refusal), verdict
+        rows = Rows.of(batch, self._options.tuning.split)
+        if isinstance(rows, str):
+            if wish.count:
+                raise ValueError(f"microbatches={wish.count} was asked for, but {rows}.")
+            return Split.whole(batch, rows), verdict
+        split = Split.whole(batch, refusal) if refusal or verdict is None else self.splitter.split(rows, verdict, wish)
+        return self._forced(rows, wish.count, split) if wish.count and split.is_whole else split, verdict
+
+    def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
+        """Choose the order; ``shares_work`` says whether weight gradients may wait for the other wave."""
+        count, threads = len(split.microbatches), torch.get_num_threads()
+        waves = min(self._waves, threads) if self._is_cpu else self._waves
+        widens = self._options.tuning.all_threads
+        if waves > 1 and count > 1 and split.verdict is not None:
+            tail: Tail = (
+                "alone" if self._model.is_mostly_frozen() and widens else "shared" if shares_work else "unchanged"
+            )
+            chosen = schedules.tick_tock(count, threads, waves, tail)
+        elif (
+            waves > 1
+            and count == 1
+            and self._is_cpu
+            and shares_work
+            and verdict
+            and not verdict.obstacle
+            and not self._model.is_mostly_frozen()
+        ):
+            chosen = schedules.split_backward(threads)
+        else:
+            return schedules.serial(count, threads)
+        if widens:
+            return chosen
+        share = min(action.threads for action in chosen.actions)
+        return replace(chosen, actions=tuple(action._replace(threads=share) for action in chosen.actions))
+
+    def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
+        possible = min(count, rows.size // (2 if self._model.batch_norm() else 1))
+        if possible < count and (self._model.is_sharded or self._model.wrappers):
+            raise ValueError(
+                f"microbatches={count} needs a larger batch than {rows.size} samples, since every rank must run as "
+                "many backwards."
+            )
+        if possible < 2:
+            return whole
+        reason = f"microbatches={count} was asked for, although {whole.reason}"
+        warnings.warn(
+            f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
+            stacklevel=7,
+        )
+        return Split.unchecked(rows, [each.tolist() for each in torch.arange(rows.size).tensor_split(possible)], reason)
+
+
+def obstacle_to_split_backward(graph: Graph) -> str:
+    """Say why a second wave should not compute this graph's weight gradients; empty if it should.
+
+    Large matrix products already use all threads well. Convolutions do not.
+    """
+    weights = find_weight_gradients(graph)
+    work = sum(each.flops() for each in weights if isinstance(each, Convolution))
+    if 2 * work <= sum(each.flops() for each in weights) or work < 2 * cost.MIN_WORK * torch.get_num_threads() * len(
+        graph.nodes
+    ):
+        return "a second wave would have too little to do"
+    return graph.obstacle()

@@ -1,0 +1,197 @@
+"""The gradient of one batch: the forwards of its microbatches, their weights, and undoing them after an error."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet.devices import move
+from wavelet.devices.device import autocasting
+from wavelet.in_place.chooser import Choice, obstacle_to_split_backward
+from wavelet.in_place.model import Model
+from wavelet.microbatches.microbatch import Result, Unchecked
+from wavelet.microbatches.outputs import merge_outputs
+from wavelet.microbatches.verdict import operators_of
+from wavelet.training.arguments import Options
+from wavelet.training.loss import num_targets, split_result
+from wavelet.updates.gradients import add_, multiply_
+from wavelet.waves.executor import Forwarded
+from wavelet.waves.graph import Graph
+from wavelet.waves.turns import Turns
+
+
+@dataclass
+class Demand:
+    """What the caller wants of a batch's gradient.
+
+    Args:
+        factor: returns what the gradient is multiplied by, given the ``"weight"`` that the loss function returned for
+            the batch, if any. It is called after the last forward.
+        estimate: of that factor. If it is right, no further pass over the gradient is needed.
+        scales_own: whether the factor also applies to what the loss function leaves in ``.grad`` by itself.
+        last_backward: surrounds the last backward.
+        on_complete: as for `wavelet.waves.executor.Work`.
+    """
+
+    factor: Callable[[float | None], float]
+    estimate: float
+    scales_own: bool = False
+    last_backward: Callable[[BatchGradient], AbstractContextManager[Any]] = nullcontext
+    on_complete: Callable[[Tensor], None] | None = None
+
+
+class BatchGradient:
+    """The work that the executor runs for one batch.
+
+    While microbatches accumulate, the earlier gradients are set aside, so that an error loses only this batch. A
+    whole batch adds to them directly, as the plain loop does, unless ``recoverable`` is set.
+
+    Attributes:
+        is_spoiled: whether a backward has begun to add to the earlier gradients.
+    """
+
+    def __init__(
+        self, model: Model, options: Options, choice: Choice, demand: Demand, *, recoverable: bool = False
+    ) -> None:
+        self._model, self._options = model, options
+        self._choice, self._split, self._demand = choice, choice.split, demand
+        self.on_complete = demand.on_complete
+        self.direct = choice.schedule.waves > 1 or choice.split.verdict is not None
+        self.is_spoiled = False
+        self.outputs: Mapping[str, Any] = {}
+        self._keeps_apart = recoverable or not self._split.is_whole
+        self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}
+        self._results: list[Result] = []
+        self._given: list[float | None] = []
+        self._shares: list[float] = []
+        self._unit, self._correction = 0.0, 1.0
+        if self._keeps_apart or demand.scales_own:
+            self._set_aside(model.parameters)
+
+    def forward(self, index: int, turns: Turns) -> Forwarded:
+        """Run the forward of a microbatch.
+
+        Raises:
+            Unchecked: the loss has done something that the check has not seen.
+        """
+        microbatch, split = self._split.microbatches[index], self._split
+        is_rehearsed = split.verdict is not None
+        if not split.is_whole:
+            torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
+        own = {} if split.is_whole or is_rehearsed else self._take()
+        with self._choice.watch(index, turns) as watcher:
+            loss, given, outputs = run_loss(self._model, self._options, microbatch.batch)
+        reported = num_targets(loss) if given is None and split.reported else given
+        if given is None and reported and not split.counts_targets:
+            reported = len(microbatch.rows)
+        self._results.append(Result(microbatch, loss.detach(), reported, outputs))
+        self._given.append(given)
+        graph = None if split.is_whole and not self.direct and self.on_complete is None else Graph(loss)
+        if split.is_whole:
+            self._shares, self.outputs, factor = [1.0], outputs, self._demand.factor(given)
+        else:
+            assert graph is not None
+            if split.verdict is not None and (new := operators_of(graph) - {*split.verdict.operators}):
+                split.verdict.operators = sorted({*split.verdict.operators, *new})
+                raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
+            self._set_aside(graph.leaves.values())
+            factor = self._weigh(index, reported)
+        if not is_rehearsed and self._aside:
+            self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
+        if not factor and not (self._model.is_sharded or self._model.wrappers):
+            return Forwarded(None, None, watcher)
+        if factor != 1:
+            loss = (loss if loss.element_size() > 2 else loss.float()) * factor  # a loss scale does not fit in 16 bits
+        return Forwarded(loss, graph, watcher, self._obstacle(graph))
+
+    def last_backward(self) -> AbstractContextManager[Any]:
+        """Surround the last backward."""
+        if not self._keeps_apart:
+            self.complete()
+            self.is_spoiled = True
+        return self._demand.last_backward(self)
+
+    def complete(self, tensors: Iterable[Tensor] | None = None) -> None:
+        """Bring this batch's gradients to their final scale and add them to the earlier ones; by default all."""
+        keys = list(self._aside) if tensors is None else [id(each) for each in tensors if id(each) in self._aside]
+        if keys:
+            entries = [self._aside.pop(key) for key in keys]
+            _merge(entries, self._correction)
+
+    def discard(self) -> None:
+        """Drop this batch's partial gradient, and put the earlier ones back."""
+        for tensor, earlier in self._aside.values():
+            tensor.grad = earlier
+        self._aside.clear()
+
+    def loss(self) -> Tensor:
+        """Return the loss of the whole batch."""
+        if self._split.is_whole:
+            return self._results[0].loss
+        terms = [
+            each.loss.reshape(()) * share for each, share in zip(self._results, self._shares, strict=True) if share
+        ]
+        return torch.stack(terms).sum() if terms else self._results[0].loss
+
+    def _weigh(self, index: int, reported: float | None) -> float:
+        """Return the factor of a microbatch's loss. Counts that the loss reports are known only one by one."""
+        split, estimate = self._split, self._demand.estimate or 1.0
+        share = split.shares[index]
+        if split.reported and reported is None and split.verdict is not None:
+            raise Unchecked("the loss has changed since it was checked, and no longer tells what it is a mean over")
+        if split.reported and reported is not None:
+            self._unit = self._unit or reported / (share or 1.0)
+            share = reported / self._unit if reported else 0.0
+        self._shares.append(share)
+        if index == len(split.microbatches) - 1:
+            total = sum(self._shares) if split.reported else 1.0
+            if not total and split.verdict is not None:
+                raise Unchecked("the batch has no targets")
+            self._shares = [each / (total or 1.0) for each in self._shares]
+            self.outputs = merge_outputs(self._results, split.verdict.outputs if split.verdict else None)
+            weight = None if None in self._given else sum(each or 0.0 for each in self._given)
+            self._correction = self._demand.factor(weight) / (estimate * (total or 1.0))
+        return share * estimate
+
+    def _obstacle(self, graph: Graph | None) -> str:
+        if graph is None or self._choice.schedule.waves == 1:
+            return ""
+        return graph.obstacle() if len(self._split.microbatches) > 1 else obstacle_to_split_backward(graph)
+
+    def _set_aside(self, tensors: Iterable[Tensor]) -> None:
+        for tensor in tensors:
+            if id(tensor) not in self._aside:
+                self._aside[id(tensor)], tensor.grad = (tensor, tensor.grad), None
+
+    def _take(self) -> dict[int, Tensor | None]:
+        taken = {}
+        for key, (tensor, _) in self._aside.items():
+            taken[key], tensor.grad = tensor.grad, None
+        return taken
+
+    def _scale_own(self, factor: float, taken: dict[int, Tensor | None]) -> None:
+        """Weigh what the loss function has left in ``.grad`` by a backward of its own, as its loss is weighed."""
+        _merge([(tensor, taken.get(key)) for key, (tensor, _) in self._aside.items()], factor)
+
+
+def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
+    """Call the loss function on the model's device, compiled and under autocast if the options say so."""
+    with model.compiled(), autocasting(model.device, options.autocast):
+        return split_result(options.loss(model.module, move(batch, model.device)))
+
+
+@torch.no_grad()
+def _merge(entries: Sequence[tuple[Tensor, Tensor | None]], factor: float) -> None:
+    """For each tensor and its earlier gradient, make ``.grad`` that gradient plus ``factor`` times itself."""
+    new, total = [tensor.grad for tensor, _ in entries], [earlier for _, earlier in entries]
+    if not math.isclose(factor, 1.0, rel_tol=1e-9):
+        multiply_(new, factor)
+    add_(total, new)
+    for (tensor, _), gradient in zip(entries, total, strict=True):
+        tensor.grad = gradient

@@ -1,0 +1,136 @@
+"""The user's model: its tensors, its device, and what about it keeps a batch whole."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from wavelet.exchange.fsdp import is_sharded, reshard
+from wavelet.waves.compiling import compiled_forward, is_compiled
+from wavelet.waves.model_state import BufferSlots
+from wavelet.waves.weight_gradients import has_gradient_hooks
+
+
+class Model:
+    """Lists that are slow to make for every batch of a tiny model. `refresh` makes them again.
+
+    Attributes:
+        parameters: the model's, followed by those that only the optimizer has.
+        size: their number of elements.
+
+    Raises:
+        ValueError: there is nothing to train.
+    """
+
+    def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
+        self.module, self._optimizer = module, optimizer
+        self.is_sharded = is_sharded(module)
+        self.refresh()
+        if not any(each.requires_grad for each in self.parameters):
+            raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
+        for name, each in module.named_parameters():
+            if each.is_meta and each.requires_grad:
+                raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
+        self.device = next(each.device for each in self.parameters if not each.is_meta)
+        self.wrappers = ddp_modules(module)
+        self._compiled = compiled_forward(module, release_lock=False) if compile else None
+
+    def refresh(self) -> None:
+        """Follow what the user has added or replaced."""
+        if self.is_sharded:
+            reshard(self.module)  # after an evaluation it still shows the gathered parameters
+        self.modules = list(self.module.modules())
+        self._optimized = self._optimized_ids()
+        optimized = (each for group in self._optimizer.param_groups for each in group["params"])
+        self.parameters: list[nn.Parameter] = list(
+            {id(each): each for each in (*self.module.parameters(), *optimized)}.values()
+        )
+        self.buffers = BufferSlots(self.module)
+        self.is_lazy = any(map(is_lazy, self.parameters))
+        self.size = sum(each.numel() for each in self.parameters if not is_lazy(each))
+
+    def is_stale(self) -> bool:
+        """Whether the optimizer has other parameters than at the last `refresh`."""
+        return self.is_lazy or self._optimized != self._optimized_ids()
+
+    def modes(self) -> int:
+        """Return a checksum of which modules are in training mode and which parameters are trained."""
+        return zlib.crc32(
+            bytes([*(each.training for each in self.modules), *(each.requires_grad for each in self.parameters)])
+        )
+
+    def is_mostly_frozen(self) -> bool:
+        """Whether a backward computes few weight gradients, as with LoRA."""
+        return 4 * sum(each.numel() for each in self.parameters if each.requires_grad) < self.size
+
+    def needs_plain_backward(self) -> str:
+        """Say why batches must run whole through torch's own backward; empty if they need not."""
+        if self.is_sharded or self.wrappers:
+            return f"{'FSDP' if self.is_sharded else 'DistributedDataParallel'} communicates during the backward"
+        if self.is_lazy:
+            return "the model has lazy parameters"
+        if self.device.type not in ("cpu", "cuda") or any(each.device != self.device for each in self.parameters):
+            return "waves need the whole model on the CPU or on one CUDA device"
+        if any(map(has_gradient_hooks, self.parameters)):
+            return "a parameter has a gradient hook, which expects the whole gradient"
+        if any(each._backward_hooks or each._backward_pre_hooks for each in self.modules):
+            return "a module has a backward hook, which expects the whole batch"
+        return ""
+
+    def is_compiled(self) -> bool:
+        """Whether any part of the forward is compiled."""
+        return self._compiled is not None or ("torch._dynamo" in sys.modules and is_compiled(self.module))
+
+    def batch_norm(self) -> str:
+        """Name a BatchNorm layer that is in training mode; empty without one."""
+        found = next((each for each in self.modules if isinstance(each, _BatchNorm) and each.training), None)
+        if found is None:
+            return ""
+        return (
+            f"BatchNorm in {next(name for name, each in self.module.named_modules() if each is found)!r} uses the "
+            "statistics of the whole batch"
+        )
+
+    @contextmanager
+    def compiled(self) -> Iterator[None]:
+        """Give the model its compiled forward, under ``compile=True``. Outside, it can be copied and pickled."""
+        if self._compiled is None:
+            yield
+            return
+        with replaced_attributes(self.module, forward=self._compiled):
+            yield
+
+    def _optimized_ids(self) -> list[int]:
+        return [id(each) for group in self._optimizer.param_groups for each in group["params"]]
+
+
+def ddp_modules(model: nn.Module) -> list[nn.parallel.DistributedDataParallel]:
+    """Return the parts of a model that DDP wraps."""
+    return [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
+
+
+def is_covered_by_ddp(model: nn.Module) -> bool:
+    """Whether DDP synchronizes every trained parameter."""
+    wrapped = {id(each) for wrapper in ddp_modules(model) for each in wrapper.parameters()}
+    return bool(wrapped) and all(id(each) in wrapped for each in model.parameters() if each.requires_grad)
+
+
+@contextmanager
+def replaced_attributes(owner: object, **values: Any) -> Iterator[None]:
+    """Give an object other attributes for a while."""
+    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            vars(owner).pop(name, None)
+        vars(owner).update(before)

@@ -1,0 +1,155 @@
+"""Running one batch: choosing how, trying it, and undoing it if it fails."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet import schedules
+from wavelet.devices import Device
+from wavelet.devices.allocator import MemoryReuse
+from wavelet.devices.device import RandomState
+from wavelet.in_place.chooser import Choice, Chooser
+from wavelet.in_place.gradient import BatchGradient, Demand
+from wavelet.in_place.model import Model
+from wavelet.in_place.released import ReleasedSplit
+from wavelet.microbatches.microbatch import Unchecked
+from wavelet.microbatches.splitter import TOO_SMALL, Split
+from wavelet.microbatches.verdict import Verdict
+from wavelet.schedules import Schedule
+from wavelet.training.arguments import Options
+from wavelet.waves.executor import Executor
+from wavelet.waves.model_state import ABSENT, Look, Slot, write
+
+logger = logging.getLogger("wavelet")
+
+
+class Runner:
+    """Adds the gradient of a batch to ``.grad``.
+
+    Attributes:
+        schedule: of the last batch.
+        released: how batches are split, if a state of an earlier release says so.
+        is_spoiled: whether the last batch failed after it had begun to add to earlier gradients.
+    """
+
+    def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
+        self._model, self._device, self._options = model, device, options
+        self.chooser = Chooser(model, device, options, waves)
+        self.schedule = Schedule("undecided")
+        self.released: ReleasedSplit | None = None
+        self.is_spoiled = False
+        self._executor, self._reuse = Executor(model.device, options.timeout), MemoryReuse()
+        self._logged: set[tuple[Any, ...]] = set()
+        self._buffers: list[Tensor | None] = []
+        self._counters: set[Slot] = set()
+        self._num_runs = 0
+
+    def choose(self, batch: Any, *, is_last: bool, refusal: str = "") -> Choice:
+        """Choose how a batch runs, which may run the gradient check; ``is_last`` says whether an update follows."""
+        if self._model.is_stale():
+            self._model.refresh()
+        if self.released is not None:
+            return self.released.choose(self._model, batch, is_last=is_last)
+        if self.chooser.is_tiny(batch):
+            return Choice(Split.whole(batch, TOO_SMALL), schedules.serial(1, torch.get_num_threads()))
+        self._model.refresh()
+        if self._model.device.type == "cpu":
+            self._reuse.start()
+        return self.chooser.choose(batch, refusal)
+
+    def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
+        """Run a batch. If the loss does something unchecked, check again; if it still does, run the batch whole."""
+        was_checked = False
+        while True:
+            try:
+                return self._attempt(choice, demand)
+            except Unchecked as error:
+                reason = str(error)
+            assert choice.verdict is not None
+            if not was_checked:
+                choice.verdict.due, choice.verdict.weightings = 0, []
+            choice, was_checked = self.choose(batch, is_last=False, refusal=reason if was_checked else ""), True
+
+    def close(self) -> None:
+        """End the threads, and stop keeping freed memory."""
+        self._executor.close()
+        self._reuse.stop()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what decides how later batches run, and what forwards have left in the model."""
+        return {
+            "buffers": [None if each is None else each.detach() for each in self._model.buffers.values()],
+            "attributes": [(*slot, value) for slot, value in self._counted().items() if value is not ABSENT],
+            "in_place": {
+                "verdicts": {kind: each.state_dict() for kind, each in self.chooser.verdicts.items()},
+                "released": self.released and vars(self.released),
+            },
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned, or what an earlier release saved."""
+        self._model.buffers.load(state["buffers"])
+        counters = {(index, name): value for index, name, value in state.get("attributes", ())}
+        write(counters, self._model.modules)
+        self._counters = set(counters)
+        own = state.get("in_place") or {"verdicts": {}, "released": vars(ReleasedSplit.of(state))}
+        self.chooser.verdicts = {kind: Verdict.from_state(each) for kind, each in own["verdicts"].items()}
+        keeps_split = own["released"] and not self._options.tuning.is_explicit
+        self.released = ReleasedSplit(**own["released"]) if keeps_split else None
+
+    def _attempt(self, choice: Choice, demand: Demand) -> BatchGradient:
+        model, random_state, counters = self._model, RandomState(self._device), self._counted()
+        may_write = choice.split.verdict is None and not model.is_lazy
+        if may_write and len(model.buffers):
+            if len(self._buffers) != len(model.buffers):
+                self._buffers = [None] * len(model.buffers)
+            model.buffers.save(self._buffers)
+        look = Look(model.modules) if may_write and self._num_runs < 2 else None
+        gradient = BatchGradient(model, self._options, choice, demand, recoverable=self._options.request is not None)
+        try:
+            obstacle = self._executor.run(choice.schedule, gradient)
+        except BaseException as error:
+            gradient.discard()
+            self.is_spoiled = gradient.is_spoiled
+            random_state.restore()
+            write(counters | (look.changed() if look else {}), model.modules)
+            if may_write and len(model.buffers):
+                model.buffers.load(self._buffers)
+            if not choice.split.is_whole and hasattr(error, "add_note"):
+                error.add_note(
+                    f"Wavelet ran this batch as {choice.schedule.microbatches} microbatches; microbatches=1 keeps it "
+                    "whole."
+                )
+            raise
+        gradient.complete()
+        self._num_runs += 1
+        self._counters.update(look.changed() if look else ())
+        self._conclude(choice, obstacle)
+        return gradient
+
+    def _conclude(self, choice: Choice, obstacle: str) -> None:
+        split, schedule, verdict = choice.split, choice.schedule, choice.verdict
+        reason = split.reason
+        if verdict is not None:
+            verdict.seen += 1
+            if schedule.microbatches == 1:
+                verdict.obstacle = verdict.obstacle or obstacle
+        if obstacle:
+            reason += f"; there is one wave because {obstacle}" * (schedule.microbatches > 1)
+            schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
+        trimmed = split.verdict is not None and bool(split.verdict.sides)
+        self.schedule = replace(schedule, trimmed=trimmed, reason=reason)
+        if (key := (schedule.name, trimmed, reason)) not in self._logged:
+            self._logged.add(key)
+            logger.info("%s", self.schedule)
+
+    def _counted(self) -> dict[Slot, Any]:
+        """Return the plain attributes that forwards are known to change."""
+        return {
+            (index, name): vars(self._model.modules[index]).get(name, ABSENT) for index, name in sorted(self._counters)
+        }

@@ -1,0 +1,417 @@
+"""The runtime of ``update="synchronous"``: one model, one optimizer state, and no wave running between two calls."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet.devices import local, make_own_device
+from wavelet.exchange import ExchangeError, Share
+from wavelet.exchange.fsdp import mean_over_shards
+from wavelet.in_place import saving, update
+from wavelet.in_place.accumulated import Accumulated
+from wavelet.in_place.chooser import Choice
+from wavelet.in_place.gradient import BatchGradient, Demand
+from wavelet.in_place.model import Model
+from wavelet.in_place.ranks import Ranks
+from wavelet.in_place.runner import Runner
+from wavelet.memory.plan import Plan
+from wavelet.microbatches.rows import Rows
+from wavelet.schedules import Schedule
+from wavelet.training.arguments import Options, check_all_optimized, check_inside_model, needs_closure
+from wavelet.training.calls import OneCall
+from wavelet.training.meeting import meet_ranks
+from wavelet.training.runtime import Runtime
+from wavelet.training.state import check_state, common_state, load_common, on_device
+from wavelet.training.step import FinishedStep, Step
+from wavelet.updates import LossScale, members
+from wavelet.updates.gradients import all_finite, divide_, take_gradients
+from wavelet.waves.turns import NoProgressError
+from wavelet.waves.watcher import Event
+
+
+class InPlaceRuntime(Runtime):
+    """Accumulates batches, synchronizes the ranks and updates. The `Runner` computes each gradient."""
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer, scheduler: Any, options: Options, waves: int) -> None:
+        super().__init__(model, optimizer, scheduler, options)
+        self.waves = waves
+        self._model = Model(model, optimizer, compile=options.compile)
+        self._device = make_own_device(self._model.device)
+        if options.streams == "separate" and self._model.device.type == "cuda":
+            warnings.warn(
+                "streams='separate' needs an asynchronous rule such as update='predicted'; the current stream is used.",
+                stacklevel=4,
+            )
+        self._runner = Runner(self._model, self._device, options, waves)
+        self._scale = LossScale.of(options.grad_scaler, 1)
+        self._needs_closure = any(map(needs_closure, members(optimizer)))
+        self._accumulated, self._calls, self._hooks = Accumulated(), OneCall(), ExitStack()
+        self._num_batches = 0
+        self._is_closed = self._is_exchanging = self._has_stepped = self._uses_backward = self._follows_optimizer = (
+            False
+        )
+        self._failure: BaseException | None = None
+        self._ranks: Ranks | None = None
+        if options.exchange is not None:
+            check_inside_model(optimizer, model)
+        self.exchange = meet_ranks(options, model, optimizer, self._model.device, waves)
+        if options.exchange is not None:
+            self._ranks = Ranks(
+                self.exchange,
+                self._model,
+                optimizer,
+                waves=waves,
+                accumulate=self.accumulate,
+                timeout=options.timeout,
+                bounded=options.request is not None,
+            )
+        self._forgotten = weakref.finalize(self, self.exchange.forget)
+
+    @property
+    def schedule(self) -> Schedule:
+        return self._runner.schedule
+
+    @property
+    def checking(self) -> bool:
+        return self._runner.chooser.splitter.checking
+
+    @property
+    def num_checks(self) -> int:
+        """How many gradient checks have run."""
+        return self._runner.chooser.splitter.num_checks
+
+    @property
+    def check_seconds(self) -> float:
+        """How long they took together."""
+        return self._runner.chooser.splitter.seconds
+
+    @property
+    def plan(self) -> Plan | None:
+        return None
+
+    def step(self, batch: Any) -> Step:
+        with self._call():
+            if not self._has_stepped:
+                check_all_optimized(self.optimizer, self.model)
+                self._has_stepped = True
+            if self._needs_closure:
+                return self._step_with_closure(batch)
+            updates = self._accumulated.count + 1 == self.accumulate
+            choice = self._runner.choose(batch, is_last=updates)
+            self._accumulated.give(self._model.parameters)
+            try:
+                gradient = self._accumulate(batch, choice, updates=updates)
+                return self._finished(gradient, self._update() if updates else None)
+            finally:
+                self._accumulated.take(self._model.parameters)
+
+    def backward(self, batch: Any, scale: float, *, sync: bool) -> Step:
+        with self._call(), ExitStack() as stack:
+            choice, ranks = self._runner.choose(batch, is_last=True), self._ranks
+            self._uses_backward = True
+            if (scaler := self.options.grad_scaler) is not None:  # it must have scaled something before it can step
+                scale *= float(scaler.scale(torch.ones((), device=self._model.device)))
+            for wrapper in () if sync else self._model.wrappers:
+                stack.enter_context(wrapper.no_sync())
+            reduces = sync and self.exchange.alike
+            if ranks is not None:
+                ranks.share, ranks.inverse_scale = Share(), 1.0
+                if reduces:
+                    self._begin(1)
+                elif not self.exchange.alike:
+                    self._follow_optimizer()
+            gradient = self._run(batch, choice, Demand(lambda weight: scale, scale), sends=reduces)
+            if ranks is not None and reduces:
+                self._divide(ranks.finish())
+            return self._finished(gradient, None)
+
+    def drain(self) -> None:
+        with self._call():
+            if self._ranks is not None:
+                self._ranks.remember_weights(closely=True)
+
+    def flush(self) -> None:
+        with self._call():
+            self._close_round()
+            if self._ranks is not None:
+                for index in range(len(self._model.parameters)):
+                    self.exchange.rewritten(index)
+                self._ranks.remember_weights(closely=True)
+
+    def close(self) -> None:
+        if not self._is_closed:
+            with self._call():
+                try:
+                    self._close_round()
+                except BaseException as error:
+                    self.abandon(error)
+                    raise
+                self.abandon(None)
+
+    def abandon(self, error: BaseException | None) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._forgotten.detach()
+        self._hooks.close()
+        self._runner.close()
+        if error is None:
+            self.exchange.close()
+        else:
+            self.exchange.fail(error)
+
+    def check(self) -> None:
+        if self._failure is not None:
+            raise RuntimeError("this engine has stopped after an error: make a new one.") from self._failure
+        if self._ranks is not None and not self._is_closed:
+            self._ranks.check()
+
+    def check_open(self) -> None:
+        self.check()
+        if self._is_closed:
+            raise RuntimeError("this engine is closed: make a new one, or use drain() where training goes on later.")
+
+    def live_state(self) -> dict[str, Any]:
+        with self._calls if self._is_closed else self._call():
+            self.check()
+            self._model.refresh()
+            return {
+                **common_state(self, self._device),
+                **saving.save(self._model, self.optimizer, self._scale),
+                **self._accumulated.state_dict(self._model.parameters),
+                **self._runner.state_dict(),
+                "num_steps": self._num_batches,
+                "num_batches": self._num_batches,
+            }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        with self._call(), torch.inference_mode(False):  # tensors made in it could not be trained with
+            self._model.refresh()
+            check_state(self, state)
+            saving.check(state, self._model, self.optimizer, self._scale)
+            state = on_device(state, self._device)
+            saving.load(state, self._model, self.optimizer, self._scale)
+            self._runner.load_state_dict(state)
+            self._accumulated = Accumulated.from_state(state, self._model.parameters)
+            self._num_batches, self._scheduled = state["num_steps"], None
+            load_common(self, self._device, state)
+            if self._ranks is not None:
+                self._ranks.num_batches = self._num_batches
+                self._ranks.remember_weights(closely=True)
+
+    def record(self) -> list[Event]:
+        return []
+
+    def stop_recording(self) -> None:
+        return
+
+    @contextmanager
+    def _call(self) -> Iterator[None]:
+        """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one."""
+        with self._calls:
+            try:
+                self.check_open()
+                self._device.enter()
+                if self._ranks is not None:
+                    self._ranks.report_writes()
+                yield
+            except BaseException as error:
+                if self._is_exchanging or isinstance(error, (NoProgressError, ExchangeError)):
+                    self._failure = error
+                    self.abandon(error)
+                raise
+            finally:
+                self._is_exchanging = False
+
+    def _accumulate(self, batch: Any, choice: Choice, *, updates: bool) -> BatchGradient:
+        """Add a batch to the update's sum, weighted by its samples or by the ``"weight"`` that its loss returns."""
+        accumulated, scale = self._accumulated, self._loss_scale()
+        weight = samples = self._count_samples(batch)
+
+        def factor(given: float | None) -> float:
+            nonlocal weight
+            own = weight = samples if given is None or self._model.wrappers else given
+            if self._model.is_sharded and own is not None:  # FSDP takes the plain mean over the ranks
+                weight = mean_over_shards(own, self._model.parameters[0])
+            if self._ranks is not None:
+                self._ranks.share = accumulated.share(weight)
+            return scale * accumulated.relative(weight) * ((own or 0.0) / weight if weight else 1.0)
+
+        if self._ranks is not None and updates:
+            self._begin(accumulated.count + 1)
+        demand = Demand(factor, scale * accumulated.relative(samples), scales_own=scale != 1 or accumulated.count > 0)
+        try:
+            gradient = self._run(batch, choice, demand, sends=updates)
+        except BaseException as error:
+            if self._runner.is_spoiled and accumulated.count:
+                self._accumulated = Accumulated()
+                warnings.warn(
+                    f"a backward raised {type(error).__name__} while it was adding to the gradient of "
+                    f"{accumulated.count} earlier batches, so that gradient is discarded.",
+                    stacklevel=4,
+                )
+            raise
+        accumulated.add(weight)
+        return gradient
+
+    def _run(self, batch: Any, choice: Choice, demand: Demand, *, sends: bool) -> BatchGradient:
+        if (ranks := self._ranks) is None:
+            return self._runner.run(batch, choice, demand)
+
+        def last_backward(gradient: BatchGradient) -> Any:
+            ranks.after_forward(batch)
+            return ranks.last_backward(gradient) if sends else nullcontext()
+
+        self._is_exchanging = True
+        ranks.before_forward()
+        demand.last_backward, demand.on_complete = last_backward, ranks.on_complete if sends else None
+        return self._runner.run(batch, choice, demand)
+
+    def _begin(self, count: int) -> None:
+        assert self._ranks is not None
+        self._is_exchanging = True
+        self._ranks.begin(count, self._accumulated.pattern(self._model.parameters))
+
+    def _update(self) -> Tensor | None:
+        """Update with the sum in ``.grad``, and return the gradient norm if it was computed."""
+        ranks, scale, parameters, norm = self._ranks, self._scale, self._model.parameters, None
+        size, self._accumulated = self._accumulated.size, Accumulated()
+        if ranks is None and scale is not None:
+            scale.unscale_([each.grad for each in parameters], 0)
+        self._divide(size if ranks is None else ranks.finish())
+        if is_finite := scale is None or all_finite([each.grad for each in parameters]):
+            with nullcontext() if ranks is None else ranks.agreed_settings():
+                norm = update.clip(self.optimizer, self._max_norm(self.options.settings.clip_grad_norm))
+                update.step(self.optimizer, fused=self.options.tuning.fused and self._runner.released is None)
+            self._after_update()
+        if scale is not None:
+            scale.updated([0], finite=is_finite)
+            scale.publish()
+        if ranks is not None:
+            ranks.updated()
+        self._step_scheduler()
+        return norm
+
+    def _step_with_closure(self, batch: Any) -> Step:
+        if self.accumulate > 1 or self._scale or self._ranks or len(members(self.optimizer)) > 1:
+            raise ValueError(
+                "an optimizer that needs a closure cannot be combined with accumulate=, grad_scaler=, other optimizers "
+                "or several ranks in engine.step(): call engine.backward(batch) in a closure of your own."
+            )
+        evaluations: list[tuple[BatchGradient, Tensor | None]] = []
+
+        def closure() -> Any:
+            take_gradients(self._model.parameters)
+            gradient = self._runner.run(
+                batch, self._runner.choose(batch, is_last=True), Demand(lambda weight: 1.0, 1.0)
+            )
+            evaluations[1:] = [(gradient, update.clip(self.optimizer, self.options.settings.clip_grad_norm))]
+            return gradient.loss()
+
+        try:
+            self.optimizer.step(closure)
+        finally:
+            take_gradients(self._model.parameters)
+        self._after_update()
+        self._step_scheduler()
+        return self._finished(*evaluations[0])
+
+    def _close_round(self) -> None:
+        """Update with what is left, here and on ranks that have more batches, and let the ranks become equal."""
+        ranks, parameters = self._ranks, self._model.parameters
+        self._is_exchanging = ranks is not None
+        while True:
+            left = self._accumulated
+            self._loss_scale()
+            if not (left.count if ranks is None else ranks.begin_at_flush(left.count, left.pattern(parameters))):
+                break
+            if ranks is not None:
+                if not self._has_stepped and self._uses_backward:
+                    raise ExchangeError(
+                        "another rank has called engine.backward() more often than this one: give all ranks as many "
+                        "batches, or use engine.step()."
+                    )
+                ranks.share = left.share()
+            left.give(parameters)
+            try:
+                self._update()
+            finally:
+                take_gradients(parameters)
+        if ranks is not None:
+            ranks.settle()
+
+    def _follow_optimizer(self) -> None:
+        """Let a strategy act around the optimizer steps that the user's own loop makes after `backward`."""
+        ranks, optimizers = self._ranks, members(self.optimizer)
+        if self._follows_optimizer or ranks is None:
+            return
+        if not optimizers:
+            raise ValueError(
+                f"exchange={self.options.exchange} acts at each optimizer step: give the engine the optimizer."
+            )
+
+        def before(*_: Any) -> None:
+            if not self._calls.is_entered:
+                with self._call():
+                    self._begin(1)
+                    self._divide(ranks.finish())
+                    update.clip(self.optimizer, self._max_norm(None))
+
+        def after(*_: Any) -> None:
+            if not self._calls.is_entered:
+                ranks.remember_weights()
+                with self._call():
+                    ranks.updated()
+
+        self._follows_optimizer = True
+        self._hooks.enter_context(optimizers[0].register_step_pre_hook(before))
+        self._hooks.enter_context(optimizers[-1].register_step_post_hook(after))
+
+    def _count_samples(self, batch: Any) -> float | None:
+        if self._model.wrappers or (self.accumulate == 1 and self._ranks is None and not self._model.is_sharded):
+            return None
+        rows = Rows.of(batch, self.options.tuning.split)
+        return None if isinstance(rows, str) else rows.size
+
+    def _loss_scale(self) -> float:
+        if self._scale is None:
+            return 1.0
+        self._scale.adopt()
+        if self._ranks is not None:
+            self._ranks.inverse_scale = self._scale.inverse(0)
+        return self._scale.value(0)
+
+    def _max_norm(self, default: float | None) -> float | None:
+        if self.exchange.max_step_norm is None:
+            return default
+        rate = max(float(group["lr"]) for group in self.optimizer.param_groups)
+        return self.exchange.max_step_norm / rate if rate > 0 else None
+
+    def _divide(self, divisor: float) -> None:
+        if divisor not in (0, 1):
+            divide_([None if each.grad is None else local(each.grad) for each in self._model.parameters], divisor)
+
+    def _after_update(self) -> None:
+        if self.options.after_update is not None:
+            with torch.no_grad():
+                self.options.after_update(self.model)
+
+    def _finished(self, gradient: BatchGradient, norm: Tensor | None) -> Step:
+        self._num_batches += 1
+        if self._ranks is not None:
+            self._ranks.num_batches = self._num_batches
+        to_host = self._device.to_host
+        return FinishedStep(
+            self._num_batches - 1,
+            to_host(gradient.loss(), 0),
+            gradient.outputs,
+            None if norm is None else to_host(norm, 0),
+        )

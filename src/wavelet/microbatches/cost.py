@@ -1,0 +1,114 @@
+"""The cost model that chooses microbatches. It counts operations and never reads a clock, so runs are reproducible.
+
+Work is measured in floating-point operations of a matrix product; other costs are converted to that unit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy
+from numpy.typing import NDArray
+
+MIN_WORK = 1.5e6
+"""The mean work per operator and thread below which two waves mostly wait for the GIL."""
+PER_ELEMENT = 30
+"""The work of writing one element of an activation, or of reading one weight."""
+PER_OPERATOR = 5e5
+"""The work of calling one operator from Python."""
+GPU_THREADS = 256
+"""How many CPU threads a GPU counts as, so that its microbatches stay large."""
+MAX_MICROBATCHES = 16
+
+_MIN_OPERATORS = 200
+_ONE_WAVE = 0.25
+"""How much slower work is with all threads in one wave than in two waves. About one microbatch runs like that."""
+_FOR_MEMORY = 1.02
+"""More microbatches are preferred, for their memory, while they are predicted to take at most this much longer."""
+_MAX_CUTS = 64
+
+Lengths = NDArray[numpy.int64]
+"""With shape (samples, sides)."""
+
+
+class Cost(NamedTuple):
+    """What a forward costs.
+
+    Args:
+        per_element: the work for each element of the batch's tensors.
+        operators: how many it calls.
+        weights: how many weights its products and convolutions read.
+        largest: the bytes of its largest tensor, for each element of the batch.
+    """
+
+    per_element: float
+    operators: int
+    weights: int
+    largest: float
+
+    def inference_bytes(self, elements: int) -> float:
+        """Estimate the memory of a forward that keeps no activations."""
+        return 6 * self.largest * elements
+
+    def max_microbatches(self, elements: float, threads: int) -> int:
+        """Return into how many microbatches a batch can be split while each stays large."""
+        return int(min(MAX_MICROBATCHES, elements * self.per_element / max(1e-9, MIN_WORK * threads * self.operators)))
+
+    def overhead(self, threads: int) -> float:
+        """Return the fixed cost of a microbatch, in elements of the batch."""
+        fixed = PER_ELEMENT * self.weights + PER_OPERATOR * threads * self.operators
+        return min(fixed, 10 * MIN_WORK * threads * self.operators) / self.per_element
+
+
+def is_tiny(parameters: int, elements: int) -> bool:
+    """Whether a batch is too small for waves even if every parameter met every element of it."""
+    return 2 * parameters * elements < MIN_WORK * _MIN_OPERATORS
+
+
+def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:
+    """Sort the samples by length and cut them into ``count`` groups of about equal padded size, or as many as fit."""
+    count = max(1, min(count, len(lengths) // min_rows))
+    *_, (groups, _) = _groupings(lengths, count, min_rows)
+    return groups
+
+
+def best_groups(lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool) -> list[list[int]]:
+    """Choose the number of groups too, given the ``overhead`` of each in tokens and whether two waves can overlap."""
+    options = [
+        (groups, (tokens + len(groups) * overhead) * (1 + overlaps * _ONE_WAVE / len(groups)))
+        for groups, tokens in _groupings(lengths, max(1, min(max_count, len(lengths) // min_rows)), min_rows)
+    ]
+    fastest = min(time for _, time in options)
+    return [groups for groups, time in options if time <= _FOR_MEMORY * fastest][-1]
+
+
+def _groupings(lengths: Lengths, max_count: int, min_rows: int) -> Iterator[tuple[list[list[int]], float]]:
+    """Yield the best grouping for each count, with its number of padded tokens.
+
+    Dynamic programming minimizes the sum of squared sizes, which asks both for little padding and for equal groups.
+    """
+    order = numpy.argsort(-lengths.sum(1), kind="stable")
+    cuts = numpy.unique(numpy.linspace(0, len(order), max(_MAX_CUTS, 2 * max_count) + 1).round().astype(int))
+    widths = numpy.maximum.reduceat(lengths[order], cuts[:-1])
+    sizes = numpy.full((len(cuts), len(cuts)), numpy.inf)
+    for start in range(len(cuts) - 1):
+        rows = cuts[start + 1 :] - cuts[start]
+        sizes[start, start + 1 :] = numpy.where(
+            rows >= min(min_rows, len(order)), rows * numpy.maximum.accumulate(widths[start:]).sum(1), numpy.inf
+        )
+    best, choices = numpy.where(cuts == 0, 0.0, numpy.inf), []
+    for _ in range(max_count):
+        totals = best[:, None] + sizes**2
+        best = totals.min(0)
+        choices.append(totals.argmin(0))
+        if best[-1] == numpy.inf:
+            return
+        path = [len(cuts) - 1]
+        for choice in reversed(choices):
+            path.insert(0, int(choice[path[0]]))
+        yield (
+            [sorted(order[cuts[a] : cuts[b]].tolist()) for a, b in pairwise(path)],
+            float(sum(sizes[a, b] for a, b in pairwise(path))),
+        )

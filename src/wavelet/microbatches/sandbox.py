@@ -1,0 +1,195 @@
+"""Running the loss function on the user's model so that it leaves no trace."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from wavelet.devices.device import Device, RandomState
+from wavelet.microbatches.cost import PER_ELEMENT
+from wavelet.microbatches.microbatch import Unchecked
+from wavelet.updates.gradients import give_gradients, take_gradients
+
+_CONTAINERS = (dict, OrderedDict, defaultdict, list, set, deque)
+
+
+class ModuleState:
+    """A shallow snapshot of the modules: their attributes, what their containers hold, and where their tensors lie."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._containers = [
+            (f"{path}.{name}".strip("."), held, held.copy())
+            for path, module in model.named_modules()
+            for name, held in (("", vars(module)), *vars(module).items())
+            if type(held) in _CONTAINERS
+        ]
+        self._tensors = [
+            (name, each, each.data, each.requires_grad)
+            for name, each in (*model.named_parameters(), *model.named_buffers())
+        ]
+
+    def changed(self) -> str:
+        """Return the name of something that has changed, or an empty string."""
+        for name, now, before in self._containers:
+            if isinstance(now, dict):
+                for key in {**before, **now}:
+                    if not _is_same(now.get(key), before.get(key)):
+                        return f"{name}.{key}".replace("_buffers.", "").strip(".")
+            elif len(now) != len(before) or (
+                now != before if isinstance(now, set) else not all(map(_is_same, now, before))
+            ):
+                return name
+        return next(
+            (
+                name
+                for name, now, data, trained in self._tensors
+                if _place(now) != _place(data) or now.requires_grad != trained
+            ),
+            "",
+        )
+
+    def restore(self) -> None:
+        """Undo the changes."""
+        for _, now, before in self._containers:
+            if now or before:
+                now.clear()
+                (now.update if isinstance(now, (dict, set)) else now.extend)(before)
+        for _, now, data, trained in self._tensors:
+            if _place(now) != _place(data):
+                now.data = data
+            if now.requires_grad != trained and now.is_leaf:
+                now.requires_grad_(trained)
+
+
+@contextmanager
+def rehearsal(model: nn.Module, device: Device) -> Iterator[ModuleState]:
+    """Set the gradients aside, and afterwards restore them, the random state and the modules' attributes."""
+    parameters, state, random_state = list(model.parameters()), ModuleState(model), RandomState(device)
+    gradients = take_gradients(parameters)
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            yield state
+    finally:
+        if state.changed():
+            state.restore()
+        give_gradients(parameters, gradients)
+        random_state.restore()
+        torch.clear_autocast_cache()
+
+
+def eager() -> Any:
+    """Run compiled code as it was written: compiling for a few samples would take longer than all else."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+
+
+class Sandbox(TorchDispatchMode):
+    """Sees every operator. It turns dropout off, stops side effects before they happen, and counts the work.
+
+    The modules stay in training mode, so that what a loss does only in training is checked too.
+
+    Attributes:
+        refusal: the side effect that was stopped, in case the loss function has caught the exception.
+        is_rough: whether anything was computed in 16 bits.
+        largest: the bytes of the largest tensor that was made.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._model = model
+        self._own: set[int] = set()
+        self.in_forward = True
+        self.refusal, self.is_rough = "", False
+        self.work = self.operators = self.weights = self.largest = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, schema = func.overloadpacket.__name__, func._schema
+        given = dict(zip((each.name for each in schema.arguments), args, strict=False)) | (kwargs or {})
+        if refusal := self._side_effect(func, name, given):
+            self.refusal = refusal
+            raise Unchecked(refusal)
+        if name == "bernoulli_" and args[0].is_floating_point() and _is_in_dropout():
+            return args[0].fill_(given.get("p", 0.5))  # dropout divides this by the same number
+        for rate in given.keys() & ({"p"} if name == "native_dropout" else {"dropout", "dropout_p"}):
+            given[rate] = 0.0
+        result = func(*list(given.values())[: len(args)], **{key: given[key] for key in kwargs or ()})
+        is_new = name == "lift_fresh" or not (func.is_view or schema.is_mutable)
+        made = _tensors(result) if is_new else []
+        self._own.update(map(_place, made))
+        self.is_rough |= any(each.dtype in (torch.bfloat16, torch.float16) for each in made)
+        if self.in_forward:
+            self._count(name, args, made)
+        return result
+
+    def _side_effect(self, func: Any, name: str, given: dict[str, Any]) -> str:
+        if "c10d" in func.namespace:
+            return "the loss communicates with other ranks"
+        if given.get("generator") is not None:
+            return "the loss draws from a random generator of its own"
+        if self.in_forward and torch._C._current_graph_task_id() != -1:
+            return "the loss function runs a backward of its own"
+        if (
+            "batch_norm" in name
+            and given.get("running_mean") is not None
+            and given.get("training", "with_update" in name)
+        ):
+            return "the forward updates running statistics"
+        for argument in func._schema.arguments if func._schema.is_mutable else ():
+            if argument.alias_info is not None and argument.alias_info.is_write:
+                for place in {_place(each) for each in _tensors(given.get(argument.name))} - self._own:
+                    names = (
+                        repr(name)
+                        for name, each in (*self._model.named_parameters(), *self._model.named_buffers())
+                        if _place(each) == place
+                    )
+                    return f"the forward writes to {next(names, 'a tensor outside the model')}"
+        return ""
+
+    def _count(self, name: str, args: Any, made: list[Tensor]) -> None:
+        self.operators += 1
+        if not made or made[0].is_nested or name == "_unsafe_view":
+            return
+        elements = made[0].numel()
+        self.largest = max(self.largest, elements * made[0].element_size())
+        self.work += PER_ELEMENT * elements
+        if name in ("mm", "addmm", "bmm", "baddbmm"):
+            self.work += 2 * elements * args[-1].size(-2)
+            self.weights += args[-1].numel() * (args[-1].dim() == 2)
+        elif name == "convolution":
+            self.work += 2 * elements * args[1].shape[1:].numel()
+            self.weights += args[1].numel()
+        elif name == "mkldnn_rnn_layer":
+            weights = args[1].numel() + args[2].numel()
+            self.work += 2 * args[0].shape[:2].numel() * weights
+            self.weights += weights * len(args[0])  # they are read again at every time step
+
+
+def _is_in_dropout() -> bool:
+    """Whether torch's own layers draw the mask. A mask of the user's may choose what the loss is a mean over."""
+    frame: Any = sys._getframe(2)
+    while frame.f_globals.get("__name__", "").startswith(("torch._", "torch.utils.")):
+        frame = frame.f_back
+    names = frame.f_code.co_names
+    return "bernoulli_" not in names or "drop" in frame.f_code.co_name or "stochastic_depth" in frame.f_code.co_name
+
+
+def _tensors(value: Any) -> list[Tensor]:
+    return [each for each in (value if isinstance(value, (list, tuple)) else (value,)) if isinstance(each, Tensor)]
+
+
+def _place(tensor: Tensor) -> int:
+    return tensor.untyped_storage()._cdata if tensor.layout == torch.strided else 0
+
+
+def _is_same(now: Any, before: Any) -> bool:
+    return now is before or (
+        type(now) is type(before) and isinstance(now, (int, float, str, torch.Size)) and now == before
+    )

@@ -1,0 +1,50 @@
+"""The schedules that run on the user's own model."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Literal
+
+from wavelet.schedules.schedule import Action, Schedule
+
+Tail = Literal["shared", "alone", "unchanged"]
+
+
+@lru_cache
+def serial(microbatches: int, threads: int) -> Schedule:
+    """Run each forward and then its backward on the caller's thread, with all threads."""
+    pairs = ((Action("forward", index, threads), Action("backward", index, threads)) for index in range(microbatches))
+    return Schedule("serial", microbatches, 1, tuple(action for pair in pairs for action in pair))
+
+
+@lru_cache
+def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "shared") -> Schedule:
+    """Run each forward beside the backwards before it, with at most ``waves`` microbatches in memory.
+
+    The first forward runs alone and takes all threads. ``tail`` says how the last backward uses the threads that
+    become idle. With ``"shared"``, the wave before it takes over weight gradients. With ``"alone"``, it waits and takes
+    all threads, which suits frozen weights, where a backward ends together with the forward beside it.
+    """
+    waves, last = min(waves, microbatches), microbatches - 1
+    share = max(1, threads // waves)
+    actions = []
+    for index in range(microbatches):
+        actions.append(Action("forward", index, share if index else threads, after=(index - waves,) * (index >= waves)))
+        if index < last:
+            actions.append(Action("backward", index, share, index % waves))
+    if tail == "shared":
+        actions.append(Action("weights", last, share, (last - 1) % waves))
+    actions.append(
+        Action("backward", last, threads, after=tuple(range(last)))
+        if tail == "alone"
+        else Action("backward", last, share)
+    )
+    return Schedule("tick-tock", microbatches, waves, tuple(actions))
+
+
+@lru_cache
+def split_backward(threads: int) -> Schedule:
+    """Keep the batch whole; a second wave computes weight gradients while the first computes input gradients."""
+    share = max(1, threads // 2)
+    actions = (Action("forward", 0, threads), Action("weights", 0, share, 0), Action("backward", 0, share))
+    return Schedule("split backward", 1, 2, actions)

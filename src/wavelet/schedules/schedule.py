@@ -1,0 +1,54 @@
+"""A schedule and its actions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+
+class Action(NamedTuple):
+    """One piece of a batch's work. The caller's thread starts the actions in the order in which they are listed.
+
+    Args:
+        kind: ``"weights"`` lets a wave compute weight gradients for the backward of the same microbatch, which must be
+            listed after it and have the same number of threads.
+        microbatch: its index in the batch.
+        threads: the number of intra-op threads. It is fixed here because it changes the last bits of a result.
+        wave: the wave whose thread runs the action after its earlier ones; None for the caller's thread.
+        after: the microbatches whose backward must have finished first.
+    """
+
+    kind: Literal["forward", "backward", "weights"]
+    microbatch: int
+    threads: int
+    wave: int | None = None
+    after: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """How a batch runs, and why. Printing it gives one line.
+
+    Attributes:
+        name: ``"serial"``, ``"tick-tock"``, ``"split backward"`` or ``"asynchronous"``; ``"undecided"`` before the
+            first batch.
+        microbatches: the number of microbatches; 1 for a whole batch.
+        waves: the number of waves that overlap.
+        actions: what the executor runs; empty under an asynchronous rule.
+        trimmed: whether padding is removed from the microbatches.
+        reason: why this schedule was chosen.
+    """
+
+    name: str
+    microbatches: int = 1
+    waves: int = 1
+    actions: tuple[Action, ...] = ()
+    trimmed: bool = False
+    reason: str = ""
+
+    def __str__(self) -> str:
+        if self.name == "undecided":
+            return "undecided: the schedule is chosen at the first batch"
+        batches = "whole batches" if self.microbatches == 1 else f"{self.microbatches} microbatches"
+        waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
+        return f"{batches}{', padding trimmed' * self.trimmed}, {waves} ({self.name}): {self.reason}"

@@ -1,0 +1,239 @@
+"""Backwards that run at the same time and add to the same ``.grad`` in a fixed order."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge
+from torch.utils.hooks import RemovableHandle
+
+from wavelet.waves.graph import Graph
+from wavelet.waves.turns import Stopped, Turns
+from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
+
+_MAX_QUEUED = 3
+"""Weight gradients that may wait for the other wave. Each keeps an activation and its gradient in memory."""
+
+
+class Accumulation:
+    """Orders the backwards of one batch: each adds to a parameter only after all earlier ones have.
+
+    Attributes:
+        postponed: for each backward, the rows of tied embeddings, which are added when all backwards are done. They
+            come last in a backward and the output layer comes first, so ordering them would serialize the backwards.
+        tied: the ids of those embeddings.
+    """
+
+    def __init__(self, turns: Turns) -> None:
+        self.turns = turns
+        self.backwards: list[Backward] = []
+        self.postponed: list[list[Callable[[], None]]] = []
+        self.tied: set[int] = set()
+        self._waiting: list[None] = []
+        self._current = threading.local()
+        self._hooks: dict[int, tuple[Tensor, RemovableHandle, RemovableHandle]] = {}
+
+    def wait(self, ready: Callable[[], bool]) -> None:
+        """Return once ``ready()``. Raises `Stopped` if any thread has failed."""
+        if not ready():
+            self._waiting.append(None)
+            try:
+                self.turns.wait(ready, lambda: "a backward waits for the other wave")
+            finally:
+                self._waiting.pop()
+        if self.turns.failure is not None:
+            raise Stopped
+
+    def notify(self) -> None:
+        """Wake the threads in `wait`. There usually are none, and waking the caller would cost a wave its core."""
+        if self._waiting:
+            self.turns.changed()
+
+    def order(self, leaf: Tensor) -> None:
+        """Let autograd's own accumulation into ``leaf`` keep the order."""
+        if id(leaf) not in self._hooks and leaf.requires_grad:
+            self._hooks[id(leaf)] = (
+                leaf,
+                leaf.register_hook(partial(self._before, leaf)),
+                leaf.register_post_accumulate_grad_hook(self._after),
+            )
+
+    def enter(self, backward: Backward | None) -> None:
+        """Say which backward this thread runs."""
+        self._current.backward = backward
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Add what was postponed. All backwards must be done."""
+        for additions in self.postponed:
+            while additions:
+                additions.pop(0)()
+
+    def release(self) -> None:
+        """Remove the hooks, and drop all references to graphs."""
+        for _, *handles in self._hooks.values():
+            for handle in handles:
+                handle.remove()
+        for backward in self.backwards:
+            backward.release()
+        for held in (self._hooks, self.backwards, self.postponed):
+            held.clear()
+
+    def _before(self, leaf: Tensor, _gradient: Tensor) -> None:
+        if (backward := getattr(self._current, "backward", None)) is not None:
+            backward.before(leaf)
+
+    def _after(self, leaf: Tensor) -> None:
+        if (backward := getattr(self._current, "backward", None)) is not None:
+            backward.after(leaf)
+
+
+class Backward:
+    """The backward of one microbatch. It is made on the caller's thread, in order, and may run on any.
+
+    Args:
+        loss: already weighted.
+        graph: of that loss.
+        accumulation: of the batch.
+        ordered: whether other backwards may run at the same time.
+        direct: whether to compute weight gradients apart from autograd.
+        on_complete: called with each parameter that this backward has finished, in a fixed order.
+    """
+
+    pending: Counter[int]
+    """For the id of each parameter, how often this backward has still to add to it."""
+    is_done: bool
+
+    def __init__(
+        self,
+        loss: Tensor,
+        graph: Graph,
+        accumulation: Accumulation,
+        *,
+        ordered: bool,
+        direct: bool,
+        on_complete: Callable[[Tensor], None] | None = None,
+    ) -> None:
+        self._losses, self._accumulation, self._on_complete = [loss], accumulation, on_complete
+        self._earlier = [each.pending for each in accumulation.backwards if not each.is_done]
+        self.weights = find_weight_gradients(graph) if direct else []
+        taken = {leaf for each in self.weights for leaf in each.leaves}
+        self._leaves = [tensor for leaf, tensor in graph.leaves.items() if leaf not in taken and tensor.requires_grad]
+        dense = {each.leaves[0] for each in self.weights if not isinstance(each, Lookup)}
+        self._tied = {each for each in self.weights if ordered and isinstance(each, Lookup) and each.leaves[0] in dense}
+        self.pending = Counter(map(id, self._leaves))
+        self.pending.update(
+            id(parameter) for each in self.weights if each not in self._tied for parameter in each.parameters
+        )
+        self.is_done = self._has_helper = self._has_ended = False
+        self._queue: deque[Callable[[], None]] = deque()
+        self._unreported: deque[Tensor] = deque()
+        self._postponed: list[Callable[[], None]] = []
+        for leaf in self._leaves if ordered or on_complete else ():
+            accumulation.order(leaf)
+        accumulation.tied.update(id(each.parameters[0]) for each in self._tied)
+        accumulation.postponed.append(self._postponed)
+        accumulation.backwards.append(self)
+
+    def run(self) -> None:
+        """Add the gradient to ``.grad``."""
+        hooks = [each.node.register_prehook(partial(self._reached, each)) for each in self.weights]
+        self._accumulation.enter(self)
+        try:
+            # Autograd computes only what leads to these inputs, and so skips the weight gradients that are ours.
+            inputs: Any = [*self._leaves, *(GradientEdge(each.node, 0) for each in self.weights)]
+            torch.autograd.backward(self._losses.pop(), inputs=inputs if self.weights else None)
+            self._has_ended = True
+            self._accumulation.notify()
+            self._work_off()
+            self._accumulation.wait(lambda: not self._has_helper)
+            self.pending.clear()
+            self._report()
+        finally:
+            self._accumulation.enter(None)
+            for hook in hooks:
+                hook.remove()
+            self.release()
+        self.is_done = True
+        self._accumulation.notify()
+
+    def help(self) -> None:
+        """On another thread: compute weight gradients until the backward ends.
+
+        Which thread computes one depends on timing. The result does not, since both use as many intra-op threads.
+        """
+        self._has_helper = True
+        try:
+            while not self._has_ended:
+                self._accumulation.wait(lambda: bool(self._queue) or self._has_ended)
+                self._work_off()
+        except BaseException as error:
+            self._accumulation.turns.fail(error)  # first, or the backward would report an incomplete gradient
+            raise
+        finally:
+            self._has_helper = False
+            self._accumulation.notify()
+
+    def release(self) -> None:
+        """Drop the graph."""
+        for held in (self._losses, self.weights, self._tied, self._queue):
+            held.clear()
+
+    def before(self, parameter: Tensor) -> None:
+        """Wait until the earlier backwards have added to ``parameter``."""
+        key = id(parameter)
+        self._accumulation.wait(lambda: not any(pending[key] > 0 for pending in self._earlier))
+
+    def after(self, parameter: Tensor) -> None:
+        """Autograd has added to ``parameter``."""
+        self.pending[id(parameter)] -= 1
+        self._accumulation.notify()
+        self._report([parameter])
+
+    def _reached(self, weight: WeightGradient, gradients: tuple[Tensor | None, ...]) -> None:
+        add = None if gradients[0] is None else weight.bind(gradients[0])
+        if weight in self._tied:
+            self._postponed.extend([add] if add else [])
+            return
+        work = partial(self._add, weight.parameters, add)
+        if self._has_helper and len(self._queue) < _MAX_QUEUED and not isinstance(weight, Lookup):
+            self._queue.append(work)
+            self._accumulation.notify()
+        else:
+            work()
+        self._report(weight.parameters)
+
+    def _add(self, parameters: Sequence[Tensor], add: Callable[[], None] | None) -> None:
+        for parameter in parameters:
+            self.before(parameter)
+        if add is not None:
+            add()
+        for parameter in parameters:
+            self.pending[id(parameter)] -= 1
+        self._accumulation.notify()
+
+    @torch.no_grad()
+    def _work_off(self) -> None:
+        while True:
+            try:
+                work = self._queue.popleft()
+            except IndexError:
+                return
+            work()
+
+    def _report(self, reached: Sequence[Tensor] = ()) -> None:
+        if self._on_complete is None:
+            return
+        for parameter in reached:
+            if id(parameter) not in self._accumulation.tied:
+                # A parameter with several uses is reported once, at its last.
+                self._unreported = deque(each for each in self._unreported if each is not parameter)
+                self._unreported.append(parameter)
+        while self._unreported and self.pending[id(self._unreported[0])] <= 0:
+            self._on_complete(self._unreported.popleft())

@@ -1,0 +1,214 @@
+"""The executor, which runs any schedule on one model and returns when every wave is idle again."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from queue import SimpleQueue
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from wavelet.devices import flushes_denormals
+from wavelet.schedules import Action, Schedule
+from wavelet.waves.backward import Accumulation, Backward
+from wavelet.waves.graph import Graph
+from wavelet.waves.turns import NoProgressError, Stopped, Turns
+from wavelet.waves.watcher import Watcher
+
+
+class Forwarded(NamedTuple):
+    """What a forward leaves for its backward.
+
+    Args:
+        loss: weighted; None if the microbatch has nothing to learn from.
+        graph: of the loss; None for torch's own ``backward()``, which needs a serial schedule.
+        watcher: told when the backward is done.
+        obstacle: why the rest of the batch must run serially; empty if it need not.
+    """
+
+    loss: Tensor | None
+    graph: Graph | None
+    watcher: Watcher
+    obstacle: str = ""
+
+
+class Work(Protocol):
+    """The microbatches of one batch."""
+
+    direct: bool
+    """Whether weight gradients may be computed apart from autograd, which changes their last bits."""
+    on_complete: Callable[[Tensor], None] | None
+    """Called during the last backward with parameters whose gradient is complete."""
+
+    def forward(self, index: int, turns: Turns) -> Forwarded:
+        """Run the forward of a microbatch."""
+
+    def last_backward(self) -> AbstractContextManager[Any]:
+        """Surround the last backward."""
+
+
+class Executor:
+    """Owns the waves' threads, which start when a schedule first needs them.
+
+    Args:
+        device: where the model is.
+        timeout: seconds without progress before a wait raises `NoProgressError`.
+    """
+
+    def __init__(self, device: torch.device, timeout: float) -> None:
+        self._device, self._timeout = device, timeout
+        self._lanes: dict[int, _Lane] = {}
+        self._turns = Turns(timeout)
+        weakref.finalize(self, _stop, self._lanes)
+
+    def run(self, schedule: Schedule, work: Work) -> str:
+        """Add the gradients of all microbatches to ``.grad``. Raises the first error of any wave, unchanged.
+
+        Returns:
+            The obstacle that made the batch run serially in spite of ``schedule``, or an empty string.
+        """
+        turns, threads = self._turns, torch.get_num_threads()
+        turns.caller = threading.get_ident()
+        accumulation = Accumulation(turns)
+        try:
+            obstacle = self._run(schedule, work, accumulation, threads)
+            use_threads(threads)
+            accumulation.finish()
+            return obstacle
+        except BaseException as error:
+            turns.fail(error)
+            self._turns = Turns(self._timeout)
+            _stop(self._lanes, 1.0 if isinstance(turns.failure, NoProgressError) else turns.timeout)
+            if not isinstance(error, Stopped):
+                raise
+        finally:
+            accumulation.release()
+            use_threads(threads)
+        assert turns.failure is not None
+        raise turns.failure
+
+    def close(self) -> None:
+        """End the threads."""
+        _stop(self._lanes)
+
+    def _run(self, schedule: Schedule, work: Work, accumulation: Accumulation, threads: int) -> str:
+        turns, last, obstacle = accumulation.turns, schedule.microbatches - 1, ""
+        started: list[tuple[Action, threading.Event]] = []
+        tasks: dict[tuple[str, int], Callable[[], None]] = {}
+
+        def wait(after: tuple[int, ...] | None) -> None:
+            events = [event for action, event in started if after is None or action.microbatch in after]
+            if events:
+                turns.wait(lambda: all(event.is_set() for event in events), lambda: "a wave is in its backward")
+            if turns.failure is not None:
+                raise Stopped
+
+        for action in schedule.actions:
+            index = action.microbatch
+            wait(None if obstacle else action.after)
+            if action.wave is None or obstacle:
+                use_threads(threads if obstacle else action.threads)
+            if action.kind == "forward":
+                forwarded = work.forward(index, turns)
+                obstacle = obstacle or forwarded.obstacle
+                overlaps = schedule.waves > 1 and not obstacle
+                tasks["backward", index], tasks["weights", index] = self._tasks(
+                    forwarded, work, accumulation, overlaps=overlaps, is_last=index == last
+                )
+                del forwarded
+            elif action.wave is not None and not obstacle:
+                started.append((action, self._start(action, tasks.pop((action.kind, index)), turns)))
+            elif action.kind == "backward":
+                tasks.pop(("backward", index))()
+        wait(None)
+        return obstacle
+
+    def _tasks(
+        self, forwarded: Forwarded, work: Work, accumulation: Accumulation, *, overlaps: bool, is_last: bool
+    ) -> tuple[Callable[[], None], Callable[[], None]]:
+        """Return the work of a microbatch's ``backward`` action and of its ``weights`` action."""
+        loss, graph, watcher, _ = forwarded
+        run: Callable[[], None] = _nothing if loss is None else loss.backward
+        assist: Callable[[], None] = _nothing
+        if loss is not None and graph is not None:
+            backward = Backward(
+                loss,
+                graph,
+                accumulation,
+                ordered=overlaps,
+                direct=work.direct,
+                on_complete=work.on_complete if is_last else None,
+            )
+            run, assist = backward.run, backward.help
+
+        def run_backward() -> None:
+            with work.last_backward() if is_last else nullcontext(), without_autocast(self._device):
+                # Autograd has one thread per GPU, which two backwards would share. This keeps each in its own.
+                with torch.autograd.set_multithreading_enabled(False) if graph else nullcontext():
+                    run()
+            watcher.fell()
+            watcher.turned()
+
+        return run_backward, assist
+
+    def _start(self, action: Action, task: Callable[[], None], turns: Turns) -> threading.Event:
+        assert action.wave is not None
+        done, flush = threading.Event(), flushes_denormals()
+
+        def run() -> None:
+            try:
+                use_threads(action.threads)
+                torch.set_flush_denormal(flush)
+                if self._device.type == "cuda":
+                    torch.cuda.set_device(self._device)
+                task()
+            except BaseException as error:
+                turns.fail(error)
+            turns.changed(done.set)
+
+        if action.wave not in self._lanes or not self._lanes[action.wave].is_alive():  # a fork has no threads
+            self._lanes[action.wave] = _Lane(action.wave)
+        self._lanes[action.wave].tasks.put(run)
+        return done
+
+
+def use_threads(count: int) -> None:
+    """Set the number of intra-op threads of the calling thread."""
+    if torch.get_num_threads() != count:
+        torch.set_num_threads(count)
+
+
+def without_autocast(device: torch.device) -> AbstractContextManager[Any]:
+    """Leave an autocast that the user has opened around the engine's call."""
+    is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
+    return torch.autocast(device.type, enabled=False) if is_on else nullcontext()
+
+
+def _nothing() -> None:
+    return
+
+
+class _Lane(threading.Thread):
+    """A wave's thread. It is a daemon, unlike those of a thread pool, so that a hung backward cannot block the exit."""
+
+    def __init__(self, wave: int) -> None:
+        super().__init__(name=f"wavelet wave {wave}", daemon=True)
+        self.tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.start()
+
+    def run(self) -> None:
+        while (task := self.tasks.get()) is not None:
+            task()
+            del task
+
+
+def _stop(lanes: dict[int, _Lane], seconds: float = 5.0) -> None:
+    while lanes:
+        _, lane = lanes.popitem()
+        lane.tasks.put(None)
+        if lane is not threading.current_thread():
+            lane.join(seconds)

@@ -1,0 +1,184 @@
+"""Weight gradients that are computed apart from autograd, from what a node of the graph has saved.
+
+Autograd makes a temporary as large as the weight for each microbatch and then adds it. Here a matrix product adds
+straight into ``.grad``, an embedding adds only its rows, and either wave can do the work. The model is not patched.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from wavelet.waves.graph import Graph, has_hooks
+
+
+class WeightGradient(ABC):
+    """The gradients of the parameters that one node uses.
+
+    Args:
+        node: of the autograd graph.
+        leaves: the accumulating nodes of the weight and, if it is trained, of the bias.
+    """
+
+    def __init__(self, node: Any, leaves: list[Any]) -> None:
+        self.node, self.leaves = node, leaves
+        self.parameters: list[Tensor] = [leaf.variable for leaf in leaves]
+
+    @abstractmethod
+    def bind(self, gradient: Tensor) -> Callable[[], None]:
+        """Take what the node saved, before it is released, and return the work that adds to ``.grad``."""
+
+    def flops(self) -> int:
+        """The number of floating-point operations in that work."""
+        return 0
+
+
+class Product(WeightGradient):
+    """A linear layer; ``transposed`` says whether the node multiplies by the transpose of the weight."""
+
+    def __init__(self, node: Any, leaves: list[Any], *, transposed: bool) -> None:
+        super().__init__(node, leaves)
+        self._transposed = transposed
+        self._saved = "_saved_self" if type(node).__name__ == "MmBackward0" else "_saved_mat1"
+
+    def bind(self, gradient: Tensor) -> Callable[[], None]:
+        return partial(self._add, gradient, getattr(self.node, self._saved))
+
+    def flops(self) -> int:
+        return 2 * len(getattr(self.node, self._saved)) * self.parameters[0].numel()
+
+    def _add(self, gradient: Tensor, inputs: Tensor) -> None:
+        weight, *biases = self.parameters
+        left, right = (gradient.t(), inputs) if self._transposed else (inputs.t(), gradient)
+        if weight.grad is None or weight.grad.is_sparse:
+            _accumulate(weight, left.mm(right))
+        else:
+            weight.grad.addmm_(left, right)
+        for bias in biases:
+            _accumulate(bias, gradient.sum_to_size(bias.shape).clone())
+
+
+class Convolution(WeightGradient):
+    """A convolution of any dimension."""
+
+    def bind(self, gradient: Tensor) -> Callable[[], None]:
+        names = ("stride", "padding", "dilation", "transposed", "output_padding", "groups")
+        return partial(
+            self._add, gradient, self.node._saved_input, [getattr(self.node, f"_saved_{name}") for name in names]
+        )
+
+    def flops(self) -> int:
+        inputs = self.node._saved_input
+        positions: int = inputs.numel() // max(1, inputs.size(1)) // torch.Size(self.node._saved_stride).numel()
+        return 2 * positions * self.parameters[0].numel()
+
+    def _add(self, gradient: Tensor, inputs: Tensor, settings: list[Any]) -> None:
+        weight, *biases = self.parameters
+        shape, wanted = biases[0].shape if biases else None, (False, True, bool(biases))
+        _, *found = torch.ops.aten.convolution_backward(gradient, inputs, weight, shape, *settings, wanted)
+        for parameter, each in zip(self.parameters, found, strict=False):
+            _accumulate(parameter, each)
+
+
+class Lookup(WeightGradient):
+    """An embedding."""
+
+    def bind(self, gradient: Tensor) -> Callable[[], None]:
+        return partial(self._add, gradient, self.node._saved_indices, self.node._saved_padding_idx)
+
+    def _add(self, gradient: Tensor, indices: Tensor, padding: int) -> None:
+        (weight,) = self.parameters
+        indices, rows = indices.flatten(), gradient.reshape(-1, weight.size(1))
+        if 0 <= padding < len(weight):
+            used = indices != padding
+            indices, rows = indices[used], rows[used]
+        weight.grad = total = torch.zeros_like(weight) if weight.grad is None else weight.grad.to_dense()
+        total.index_add_(0, indices, rows)
+
+
+def find_weight_gradients(graph: Graph) -> list[WeightGradient]:
+    """Find those that can be taken from autograd, which must then have no other use for their parameters.
+
+    A weight that several products use stays with autograd: the next backward would have to wait for the last of them.
+    """
+    if graph.python_function:  # it may run a backward of its own, and needs autograd to accumulate everything
+        return []
+    found = [
+        each
+        for node in graph.nodes
+        if (reader := _READERS.get(type(node).__name__))
+        and (each := reader(node, graph))
+        and all(map(_is_plain, each.parameters))
+        and not has_hooks(node)
+    ]
+    while True:
+        uses = Counter(leaf for each in found for leaf in each.leaves)
+        dense = Counter(leaf for each in found if not isinstance(each, Lookup) for leaf in each.leaves)
+        kept = [
+            each for each in found if all(uses[leaf] == graph.uses[leaf] and dense[leaf] < 2 for leaf in each.leaves)
+        ]
+        if len(kept) == len(found):
+            return kept
+        found = kept
+
+
+def _product(node: Any, graph: Graph) -> WeightGradient | None:
+    *biases, _, weight = (below for below, _ in node.next_functions)
+    if transposed := type(weight).__name__ == "TBackward0" and graph.uses[weight] == 1:
+        weight = weight.next_functions[0][0]
+    if weight not in graph.leaves or (biases and (node._saved_alpha, node._saved_beta) != (1, 1)):
+        return None
+    return Product(node, [weight, *(bias for bias in biases if bias in graph.leaves)], transposed=transposed)
+
+
+def _convolution(node: Any, graph: Graph) -> WeightGradient | None:
+    _, weight, bias = (below for below, _ in node.next_functions)
+    leaves = [weight] if bias is None else [weight, bias]  # one kernel computes both
+    return Convolution(node, leaves) if all(leaf in graph.leaves for leaf in leaves) else None
+
+
+def _lookup(node: Any, graph: Graph) -> WeightGradient | None:
+    weight = node.next_functions[0][0]
+    is_plain = weight in graph.leaves and not node._saved_sparse and not node._saved_scale_grad_by_freq
+    return Lookup(node, [weight]) if is_plain else None
+
+
+_READERS = {
+    "AddmmBackward0": _product,
+    "MmBackward0": _product,
+    "ConvolutionBackward0": _convolution,
+    "EmbeddingBackward0": _lookup,
+}
+
+
+def has_gradient_hooks(tensor: Tensor) -> bool:
+    """Whether somebody is waiting for the tensor's whole gradient."""
+    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+
+
+def _is_plain(parameter: Tensor) -> bool:
+    return (
+        type(parameter) is nn.Parameter
+        and parameter.is_cpu
+        and parameter.requires_grad
+        and parameter.dtype in (torch.float32, torch.float64)
+        and parameter.layout == torch.strided
+        and not has_gradient_hooks(parameter)
+    )
+
+
+def _accumulate(parameter: Tensor, gradient: Tensor) -> None:
+    if gradient.stride() != parameter.stride():  # optimizers and buckets expect the parameter's layout
+        gradient = torch.empty_like(parameter).copy_(gradient)
+    if parameter.grad is None:
+        parameter.grad = gradient
+    elif parameter.grad.is_sparse:
+        parameter.grad = gradient.add_(parameter.grad)
+    else:
+        parameter.grad.add_(gradient)
