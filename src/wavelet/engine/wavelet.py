@@ -151,7 +151,16 @@ class Wavelet:
                 replicate,
                 timeout,
                 Request.of(model, waves, budget, plan, blocks),
-                check_exchange(wanted, timeout, model, optimizer, update=rule, waves=waves, clip=clip_grad_norm),
+                check_exchange(
+                    wanted,
+                    timeout,
+                    model,
+                    optimizer,
+                    update=rule,
+                    waves=waves,
+                    clip=clip_grad_norm,
+                    grad_scaler=grad_scaler,
+                ),
                 waves == "auto" and plan is None,
                 tuning,
             )

@@ -80,5 +80,4 @@ class Accumulated:
             for each, saved in zip(parameters, kept["total"], strict=True)
         }
         trained = {id(each) for each, was in zip(parameters, state.get("trained", ()), strict=False) if was}
-        unit = 0.0 if "accumulate_argument" in state else state["unit"]  # version 3 counted all batches alike
-        return cls(state["position"], unit, kept["share"][0], gradients, trained)
+        return cls(state["position"], state["unit"], kept["share"][0], gradients, trained)

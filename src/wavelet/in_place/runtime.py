@@ -55,6 +55,7 @@ class InPlaceRuntime(Runtime):
         self._needs_closure = any(map(needs_closure, members(optimizer)))
         self._accumulated, self._calls, self._hooks = Accumulated(), OneCall(), ExitStack()
         self._num_batches = 0
+        self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
         self._is_closed = self._is_exchanging = self._has_stepped = self._uses_backward = self._follows_optimizer = (
             False
         )
@@ -85,12 +86,10 @@ class InPlaceRuntime(Runtime):
 
     @property
     def num_checks(self) -> int:
-        """How many gradient checks have run."""
         return self._runner.chooser.splitter.num_checks
 
     @property
     def check_seconds(self) -> float:
-        """How long they took together."""
         return self._runner.chooser.splitter.seconds
 
     @property
@@ -188,6 +187,7 @@ class InPlaceRuntime(Runtime):
                 **saving.save(self._model, self.optimizer, self._scale),
                 **self._accumulated.state_dict(self._model.parameters),
                 **self._runner.state_dict(),
+                **self._inherited,
                 "num_steps": self._num_batches,
                 "num_batches": self._num_batches,
             }
@@ -202,6 +202,7 @@ class InPlaceRuntime(Runtime):
             self._runner.load_state_dict(state)
             self._accumulated = Accumulated.from_state(state, self._model.parameters)
             self._num_batches, self._scheduled = state["num_steps"], None
+            self._inherited = {key: state[key] for key in state.keys() & {"accumulate_argument"}}
             load_common(self, self._device, state)
             if self._ranks is not None:
                 self._ranks.num_batches = self._num_batches

@@ -121,7 +121,7 @@ def make_plan(
     budget: str | int | Budget,
     waves: int | Literal["auto"] = "auto",
     *,
-    update: str = "predicted",
+    update: str | None = None,
     accumulate: int = 1,
 ) -> Plan:
     """The fastest schedule that provably stays within a budget.
@@ -131,7 +131,7 @@ def make_plan(
         budget: ``"1.25x"`` bounds step memory relative to one wave's; ``"2GiB"`` or a number of bytes bounds resting
             and step memory together.
         waves: K, or ``"auto"`` for the fastest of those that the profile measured.
-        update: the rule that will be used.
+        update: the rule that will be used; None for the default, ``"synchronous"``.
         accumulate: batches for one update.
 
     Raises:
@@ -140,7 +140,7 @@ def make_plan(
     """
     if not isinstance(profile, Profile):
         raise ValueError(f"profile is a {type(profile).__name__}: it must come from wavelet.profile().")
-    allowed = Budget.of(budget)
+    allowed, update = Budget.of(budget), update or "synchronous"
     check_waves(waves)
     if waves != "auto":
         return _plan_for(profile, allowed, waves, update, accumulate)

@@ -51,6 +51,16 @@ class Runtime(ABC):
         return False
 
     @property
+    def num_checks(self) -> int:
+        """How many gradient checks have run."""
+        return 0
+
+    @property
+    def check_seconds(self) -> float:
+        """How long they took together."""
+        return 0.0
+
+    @property
     @abstractmethod
     def plan(self) -> Plan | None: ...
 
