@@ -26,6 +26,16 @@ demo: .venv/ready  ## train char-lstm for a minute or two: the plain loop, then 
 test: .venv/ready  ## the tests, three at a time: some wait more than they compute
 	$(BIN)/pytest --numprocesses 3 --dist load --maxschedchunk 1
 
+TORCH_VERSIONS ?= 2.8.0 2.14.1
+CORE_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/updates tests/waves
+
+torch-versions: $(TORCH_VERSIONS:%=test-torch-%)  ## the core tests on the oldest and the newest torch (gigabytes each)
+
+test-torch-%:
+	$(PYTHON) -m venv .venv/torch-$*
+	.venv/torch-$*/bin/pip install --quiet --no-compile 'torch==$*' -e '.[dev]'
+	.venv/torch-$*/bin/pytest --numprocesses 3 $(CORE_TESTS)
+
 check: .venv/ready  ## style and strict types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -41,4 +51,4 @@ bench-overhead: .venv/ready  ## what the engine itself costs a step
 docs: .venv/docs  ## build the documentation into site/
 	$(BIN)/mkdocs build --strict
 
-.PHONY: help setup demo test check bench bench-overhead docs
+.PHONY: help setup demo test torch-versions check bench bench-overhead docs

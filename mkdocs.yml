@@ -23,6 +23,7 @@ nav:
   - Simulate a cluster: simulate.md
   - Devices: devices.md
   - How it works: how-it-works.md
+  - Upgrading, platforms and limits: upgrading.md
   - FAQ: faq.md
   - API reference: api.md
   - Benchmarks: benchmarks.md

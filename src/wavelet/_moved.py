@@ -45,6 +45,9 @@ MODULES: dict[str, tuple[str, ...]] = {
 """Modules that are gone, and the modules that now hold their names."""
 
 NAMES: dict[str, str] = {
+    "exchange.choice.check_exchange": "exchange.factory",
+    "exchange.choice.choice_of": "exchange.parsing",
+    "exchange.choice.connect": "exchange.factory",
     "memory.Memory": "replicas.memory",
     "memory.Watch": "replicas.study",
     "updates.OptimizerCopy": "replicas.optimizer",

@@ -3,6 +3,7 @@
 import pytest
 import torch.distributed as dist
 
+from wavelet import exchange
 from wavelet.cli.options import Refusal
 from wavelet.cli.train import _exchange
 
@@ -34,7 +35,7 @@ def test_what_was_typed_is_the_exchange(two_ranks):
 @pytest.mark.parametrize(
     ("text", "sentence"),
     [
-        ("dreamddp", "is not known: give one of AllReduce, .*DreamDDP"),
+        ("dreamdp", "is not known: give one of AllReduce, .*DreamDDP"),
         ("Choice()", "is not known"),
         ("Alone()", "is not known"),
         ("DreamDDP", "makes no sense: .*period"),
@@ -42,6 +43,10 @@ def test_what_was_typed_is_the_exchange(two_ranks):
         ("DreamDDP(period=4", "makes no sense"),
         ("DreamDDP(period=4).plan", "makes no sense"),
         ("LocalSGD(period=exit())", "makes no sense"),
+        ("LocalSGD(8),EASGD(4)", "give one name with its arguments"),
+        ("LocalSGD(8).foo(3)", "give one name with its arguments"),
+        ("LocalSGD(period=8, period=4)", "each argument once"),
+        ("LocalSGD(2*4)", r"2\*4 is not a number"),
         ("AllReduce(compress='int8')", "compress='int8' is not known"),
     ],
 )
@@ -54,3 +59,23 @@ def test_one_rank_has_nobody_to_agree_with():
     assert _exchange(None) is None
     with pytest.raises(Refusal, match="--exchange is for several ranks"):
         _exchange("DreamDDP(period=3)")
+
+
+def test_case_and_quotes_are_optional(two_ranks):
+    assert str(_exchange(" localsgd (8, Compress=INT8) ")) == "LocalSGD(period=8, compress='int8')"
+    assert str(_exchange("BMUF(4, nesterov=true)")) == "BMUF(period=4, nesterov=True)"
+
+
+def test_every_exported_exchange_can_be_typed():
+    kinds = {each for each in vars(exchange).values() if isinstance(each, type) and issubclass(each, exchange.Choice)}
+    for kind in kinds - {exchange.Choice, exchange.Strategy}:
+        assert exchange.choice_of(kind.__name__).func is kind
+
+
+def test_deprecated_flags_become_arguments(two_ranks):
+    with pytest.warns(UserWarning, match="deprecated: write --exchange"):
+        assert str(_exchange(None, compress="powersgd")) == "AllReduce(compress='powersgd')"
+        assert str(_exchange("celgc", period=2, max_norm=0.5)) == "CELGC(period=2, max_norm=0.5)"
+    for text in ("allreduce", "LocalSGD(4)", "LocalSGD(period=4)"):
+        with pytest.raises(Refusal, match=r"makes no sense: .*period"):
+            _exchange(text, period=2)

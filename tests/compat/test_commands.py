@@ -8,6 +8,7 @@ import pytest
 import wavelet
 from wavelet.cli.app import run
 
+from ..exchange import ranks
 from . import job, programs
 
 
@@ -67,3 +68,10 @@ def test_profiles_and_plans_load_whole_and_train(release, kind):
 
 def test_simulate_reads_a_profile(release):
     assert run(["simulate", programs.CLUSTER, str(release / "profile.json")]) == 0
+
+
+@pytest.mark.distributed
+def test_the_old_exchange_flags_train():
+    flags = ["--exchange", "bmuf", "--period", "2", "--warmup", "1", "--block-momentum", "0.5", "--nesterov"]
+    printed = ranks.command("train", programs.JOB, *flags)
+    assert '--exchange "BMUF(period=2, warmup=1, block_momentum=0.5, nesterov=True)"' in printed

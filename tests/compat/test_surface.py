@@ -55,3 +55,11 @@ def test_an_old_path_gives_the_same_object_and_names_the_new_one():
     with pytest.raises(ImportError):
         from wavelet.step import Missing  # noqa: F401
     assert not hasattr(wavelet.updates, "Missing")
+
+
+def test_the_old_partial_sync_takes_its_old_arguments():
+    from wavelet.planning import partial_sync
+
+    with pytest.warns(FutureWarning, match="deprecated"):
+        plan = partial_sync([0, 0, 0], [3, 1, 2], 2, fill=False, after_seconds=2)
+    assert (plan.assignment, plan.period, plan.wait_seconds) == (((0,), (1, 2)), 2, 2)

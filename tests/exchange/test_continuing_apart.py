@@ -92,10 +92,6 @@ def continued_otherwise(rank, size, flush):
             said.append(models.trained_weights(net))
         except (ValueError, wavelet.ExchangeError) as error:  # of this rank, or heard from the other one
             said.append(str(error))
-    del state["exchange"]["trajectories"]  # as in a state of before
-    with wavelet.Wavelet(net := model(), sgd(net.parameters()), models.loss, exchange=LocalSGD(5)) as engine:
-        with pytest.raises(ValueError, match="saved by an earlier version"):
-            engine.load_state_dict(state)
     return said
 
 

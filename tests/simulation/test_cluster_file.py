@@ -63,7 +63,7 @@ bucket_mb = 0.5
         (CLUSTER.replace("4", "true"), "hosts is True: it must be a whole number"),
         (CLUSTER.replace('"100mbit"', "100"), "bandwidth is 100: it must be text in quotes"),
         (CLUSTER.replace("100mbit", "100MB"), "the rate '100MB' makes no sense: give a number with kbit"),
-        (CLUSTER.replace("1ms", "1 ms"), "the time '1 ms' makes no sense: give a number with s, ms"),
+        (CLUSTER.replace("1ms", "1 m"), "the time '1 m' makes no sense: give a number with s, ms"),
         (CLUSTER + "ranks_per_host = 0", "ranks_per_host is 0: it must be at least 1"),
         (CLUSTER + 'allreduce = "star"', 'allreduce is \'star\': it must be "ring" or "tree"'),
         (CLUSTER + 'intra_latency = "1ms"', "one of intra_bandwidth and intra_latency: give both, or neither"),
@@ -97,7 +97,7 @@ def test_mistakes(text, sentence):
 def test_files_that_cannot_be_read(tmp_path):
     with pytest.raises(ValueError, match=r"missing.toml cannot be read"):
         read_cluster(tmp_path / "missing.toml")
-    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfd")
     with pytest.raises(ValueError, match=r"bytes.toml is no text in UTF-8"):
         read_cluster(tmp_path / "bytes.toml")
     (tmp_path / "empty.toml").write_text("")

@@ -59,7 +59,7 @@ def test_bytes_that_a_rank_sends():
 def test_rates_and_times_as_users_write_them():
     assert [bits_per_second(text) for text in ("8kbit", "1.5mbit", "10gbit")] == [8000, 1_500_000, 10**10]
     assert [seconds_in(text) for text in ("2s", "1ms", "0.5us", "10ns")] == pytest.approx([2, 1e-3, 5e-7, 1e-8])
-    for text in ("1", "1 ms", "-1ms", "1m", "", "ms"):
+    for text in ("1", "1 m s", "-1ms", "1m", "", "ms"):
         with pytest.raises(ValueError, match="makes no sense"):
             seconds_in(text)
     assert math.isclose(seconds_in("0ms"), 0)

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from wavelet.simulation.cluster_file import bits_per_second
+from wavelet.text.quantities import bits_per_second
 
 INTERFACE = "eth0"
 """What every host calls its link."""
@@ -189,7 +189,7 @@ def cores_of(number: int, count: int) -> tuple[int, ...]:
 
 _FOLDER = Path("/run/netns")
 _NAME = re.compile(r"wavelet-(?P<pid>\d+)-(?P<started>\d+)-\d+-\w+")
-_ENDING = (signal.SIGTERM, signal.SIGHUP)
+_ENDING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP") if hasattr(signal, name))
 _SECONDS_TO_DIE = 5.0
 
 _numbers = itertools.count()

@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from torch.distributed.checkpoint.filesystem import CURRENT_DCP_VERSION, FileSystem, _StorageInfo
+from torch.distributed.checkpoint.filesystem import FileSystem
 from torch.distributed.checkpoint.metadata import (
-    _MEM_FORMAT_ENCODING,
     ChunkStorageMetadata,
     Metadata,
     MetadataIndex,
-    StorageMeta,
     TensorProperties,
     TensorStorageMetadata,
 )
+
+from wavelet._torch.serialization import PICKLED_NAMES, MemoryFormat, StorageInfo, new_index
 
 _NAME = ".metadata"
 _MARK = b"crc32"
@@ -56,8 +56,8 @@ def write_index(path: Path, entries: Mapping[str, Entry]) -> None:
     for key, entry in entries.items():
         described[key] = _described(entry.dtype, entry.size)
         place = MetadataIndex(key, described[key].chunks[0].offsets, 0)
-        stored[place] = _StorageInfo(entry.file, entry.offset, entry.length)
-    index = Metadata(described, storage_data=stored, storage_meta=StorageMeta(), version=CURRENT_DCP_VERSION)
+        stored[place] = StorageInfo(entry.file, entry.offset, entry.length)
+    index = new_index(described, stored)
     vars(index)["checksums"] = {key: entry.checksum for key, entry in entries.items()}
     data = pickle.dumps(index)
     with FileSystem().create_stream(path / _NAME, "wb") as stream:
@@ -107,7 +107,7 @@ def _described(dtype: torch.dtype, size: tuple[int, ...]) -> TensorStorageMetada
 
 
 def _member(kind: Any, name: str) -> Any:
-    if kind is not _MEM_FORMAT_ENCODING:
+    if kind is not MemoryFormat:
         raise pickle.UnpicklingError(f"it asks for {name!r} of {kind!r}, which no index has")
     return kind[name]
 
@@ -116,11 +116,10 @@ class _Unpickler(pickle.Unpickler):
     """Knows the classes of an index alone: any other pickle could run code of its writer."""
 
     _KNOWN: Iterable[tuple[str, str]] = {
-        *((Metadata.__module__, name) for name in ("Metadata", "MetadataIndex", "StorageMeta", "_MEM_FORMAT_ENCODING")),
+        *((Metadata.__module__, name) for name in ("Metadata", "MetadataIndex", "StorageMeta")),
         *((kind.__module__, kind.__name__) for kind in (ChunkStorageMetadata, TensorProperties, TensorStorageMetadata)),
-        (_StorageInfo.__module__, "_StorageInfo"),
+        *PICKLED_NAMES,
         ("torch", "Size"),
-        ("torch.serialization", "_get_layout"),
     }
 
     def find_class(self, module: str, name: str) -> Any:

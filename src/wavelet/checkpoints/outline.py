@@ -11,6 +11,8 @@ import numpy
 import torch
 from torch import Tensor
 
+from wavelet._torch.tensors import sparse_parts
+
 
 def flatten(value: Any, key: str, tensors: dict[str, Tensor]) -> list[Any]:
     """The outline of ``value``, whose tensors (not copied) go into ``tensors`` under names that begin with ``key``.
@@ -41,7 +43,7 @@ def _flat_tensor(tensor: Tensor, key: str, tensors: dict[str, Tensor]) -> list[A
     while key in tensors or f"{key}/indices" in tensors:  # as of the entries 1 and "1"
         key += "'"
     if tensor.layout is torch.sparse_coo:
-        tensors[f"{key}/indices"], tensors[f"{key}/values"] = tensor._indices(), tensor._values()
+        tensors[f"{key}/indices"], tensors[f"{key}/values"] = sparse_parts(tensor)
         return ["sparse", key, list(tensor.shape), tensor.is_coalesced()]
     if tensor.layout is not torch.strided:
         raise ValueError(f"{key} has the layout {tensor.layout}: only strided and sparse_coo tensors can be saved.")

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from wavelet.exchange.groups import private_group
 from wavelet.exchange.pulse import transport_line
 from wavelet.exchange.ranks import group_of
 
@@ -72,9 +73,8 @@ class Ranks:
         self.group: Any = None
         self.rank, self.size = 0, 1
         if dist.is_available() and dist.is_initialized():
-            members = None if group is None else dist.get_process_group_ranks(group_of(group))
             with _others():
-                self.group = dist.new_group(members, backend="gloo", use_local_synchronization=members is not None)
+                self.group = private_group(group_of(group), "gloo")
             self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         elif group is not None:
             raise ValueError("group was given, and torch.distributed is not initialised: initialise it first.")

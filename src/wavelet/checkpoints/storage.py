@@ -25,6 +25,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 if sys.platform == "linux":
     import fcntl
 
+from wavelet._torch.serialization import needs_zip_format, save_legacy
 from wavelet.checkpoints.index import Entry, flush_to_disk, read_index, write_index
 from wavelet.checkpoints.ranks import CheckpointError, Ranks, reason
 
@@ -138,7 +139,7 @@ def _dense(tensor: Tensor) -> Tensor:
 
 def _saved(tensor: Tensor) -> tuple[bytes, memoryview]:
     """What `torch.load` reads as this dense tensor, in two pieces; the larger one is not copied."""
-    if tensor.dtype in torch.storage._new_dtypes():  # written by the format below, but not read
+    if needs_zip_format(tensor.dtype):
         stream = io.BytesIO()
         torch.save(tensor, stream)
         return b"", stream.getbuffer()
@@ -155,7 +156,7 @@ def _header(dtype: torch.dtype, size: torch.Size, stride: tuple[int, ...]) -> by
     """What `torch.save` writes before the elements of such a tensor, in the format in which they come last."""
     tensor = torch.empty_strided(size, stride, dtype=dtype, device="cpu")
     beginning = _Beginning()
-    torch.save(tensor, cast(IO[bytes], beginning), _use_new_zipfile_serialization=False)
+    save_legacy(tensor, cast(IO[bytes], beginning))
     return bytes(beginning.kept[: beginning.length - tensor.nbytes])
 
 

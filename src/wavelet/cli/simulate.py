@@ -28,6 +28,7 @@ from wavelet.cli.options import (
     set_threads,
     waves_to_measure,
 )
+from wavelet.exchange.parsing import complete_choice_of
 from wavelet.report.machine import versions
 from wavelet.report.progress import Bar
 from wavelet.report.simulation import (
@@ -40,6 +41,9 @@ from wavelet.report.simulation import (
     rate_text,
     verdict,
 )
+from wavelet.simulation.strategies import MAX_PERIOD
+from wavelet.text.files import read_text
+from wavelet.text.quantities import bits_per_second
 from wavelet.text.tables import show
 
 if TYPE_CHECKING:
@@ -50,7 +54,6 @@ if TYPE_CHECKING:
     from wavelet.simulation.layers import Layers
     from wavelet.simulation.strategies import Strategy
 
-_MOST_PERIOD = 1000
 _AT_ONCE = 5
 """Bandwidths in a table, so that it fits a terminal."""
 _RATES = tuple(2.0**exponent for exponent in range(-6, 7))
@@ -64,7 +67,7 @@ def simulate(
         typer.Argument(metavar="[JOB]", help="A job to profile, or the JSON of wavelet profile.", show_default=False),
     ] = None,
     *,
-    period: Annotated[int, typer.Option(min=1, max=_MOST_PERIOD, help="H of local SGD and DreamDDP.")] = 8,
+    period: Annotated[int, typer.Option(min=1, max=MAX_PERIOD, help="H of local SGD and DreamDDP.")] = 8,
     waves: Annotated[str, typer.Option(help="Numbers of waves to simulate.")] = "2",
     budget: Annotated[str | None, typer.Option(help="Waves within so much memory.", show_default="free")] = None,
     ranks: Annotated[str | None, typer.Option(help="Efficiency over these, as 2,4,8.", show_default="none")] = None,
@@ -93,17 +96,19 @@ def simulate(
         described = read_cluster(cluster)
         for number in numbers:
             described.cluster.resized(number)
+    with refusing(TypeError, ValueError):
+        requested = [_strategy(text) for text in exchange or ()]
     if job is None:
         model = model_of_file(cluster, described, counts, budget)
     else:
         found = (
             read_profile(Path(job), counts)
-            if job.endswith(".json")
+            if job.lower().endswith(".json")
             else measure_profile(job, counts, seed=seed, batch_size=batch_size, threads=threads)
         )
         model = model_of_profile(Path(job).stem, found, counts, budget)
-    with refusing(TypeError, ValueError):
-        strategies = [*_strategies(model, described.bucket_bytes, period), *map(_strategy, exchange or ())]
+    with refusing(ValueError):
+        strategies = [*_strategies(model, described.bucket_bytes, period), *requested]
     setting = (strategies, lambda strategy: model.layers[strategy.waves])
     alone = model.layers[1].alone
     with Bar("simulating", None):
@@ -192,8 +197,6 @@ def _bandwidths(text: str | None) -> list[float]:
     Raises:
         Refusal: one is no rate.
     """
-    from wavelet.simulation.cluster_file import bits_per_second
-
     if text is None:
         return []
     try:
@@ -231,7 +234,7 @@ def _strategy(text: str) -> Strategy:
 
     dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)  # without which there is none
     try:
-        chosen = exchange.choice_of(text)()
+        chosen = complete_choice_of(text)()
         if not isinstance(chosen, exchange.Strategy):
             raise ValueError(f"{text} exchanges gradients, as DDP and Wavelet do in this table")
         return of_exchange(chosen, text)
@@ -311,16 +314,20 @@ def read_profile(path: Path, counts: Sequence[int]) -> Profile:
     """
     from wavelet.memory.profile import Profile
 
+    with refusing(ValueError):
+        text = read_text(path)
     try:
-        document = json.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise Refusal(f"{path} cannot be read: {error.strerror}") from error
+        document = json.loads(text)
     except ValueError as error:
         raise Refusal(f"{path} is no JSON: give what wavelet profile JOB --json FILE has written") from error
+    if isinstance(document, dict) and isinstance(document.get("plan"), dict):  # a plan contains its profile
+        document = document["plan"]
     if not isinstance(document, dict) or "profile" not in document:
         raise Refusal(f"{path} has no profile in it: give what wavelet profile JOB --json FILE has written")
-    with refusing(ValueError):
+    try:
         found = Profile.from_json(document["profile"])
+    except ValueError as error:
+        raise Refusal(f"{path}: {error}") from error
     missing = sorted({1, *counts} - found.timings.keys())
     if missing:
         wanted = ",".join(map(str, sorted({1, *counts})))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json as json_format
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -35,6 +36,7 @@ from wavelet.cli.options import (
 from wavelet.cli.ranks import is_first, num_ranks, seed_rank
 from wavelet.cli.saving import Every, Keep, Resume, Save, Saver, check_saving, make_saver
 from wavelet.cli.training import NUM_FINAL_LOSSES, Outcome, run
+from wavelet.exchange.parsing import complete_choice_of
 from wavelet.memory.plan import BudgetError
 from wavelet.report.outputfile import OutputFile
 from wavelet.text.tables import Table, mebibytes, show, significant
@@ -63,6 +65,13 @@ def train(
     device: Device = None,
     compile: Annotated[bool, typer.Option("--compile", help="Compile the model.")] = False,
     exchange: Annotated[str | None, typer.Option(help="How ranks agree, as 'LocalSGD(period=8)'.")] = None,
+    # Deprecated: these are arguments of --exchange now.
+    period: Annotated[int | None, typer.Option(hidden=True)] = None,
+    warmup: Annotated[int | None, typer.Option(hidden=True)] = None,
+    compress: Annotated[str | None, typer.Option(hidden=True)] = None,
+    max_norm: Annotated[float | None, typer.Option(hidden=True)] = None,
+    block_momentum: Annotated[float | None, typer.Option(hidden=True)] = None,
+    nesterov: Annotated[bool, typer.Option("--nesterov", hidden=True)] = False,
     plain: Annotated[bool, typer.Option("--plain", help="Train the ordinary loop, to compare.")] = False,
     report: Report = None,
     trace: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a Perfetto trace here.")] = None,
@@ -92,7 +101,15 @@ def train(
     _check(
         given(context, "waves", "update", "resync", "budget", "report", "trace", "save"), options, plain, steps, epochs
     )
-    choice = _exchange(exchange)
+    choice = _exchange(
+        exchange,
+        period=period,
+        warmup=warmup,
+        compress=compress,
+        max_norm=max_norm,
+        block_momentum=block_momentum,
+        nesterov=nesterov or None,
+    )
     at = check_saving(save, resume, given(context, "every", "resume", "keep"))
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
@@ -184,22 +201,28 @@ def _resync(text: str) -> int | str | None:
     raise Refusal(f"--resync {text} makes no sense: give auto, none or a whole number from 1")
 
 
-def _exchange(text: str | None) -> Choice | None:
-    """The engine's `exchange` from what was typed, which is what one would write in Python."""
-    from wavelet.exchange import choice_of
-
-    if text is None:
+def _exchange(text: str | None, **flags: Any) -> Choice | None:
+    """The engine's `exchange` from what was typed; ``flags`` are the deprecated ones, None unless they were given."""
+    flags = {name: value for name, value in flags.items() if value is not None}
+    typed = [f"--{name.replace('_', '-')}" for name in flags]
+    if text is None and not flags:
         return None
     if num_ranks() == 1:
-        raise Refusal("--exchange is for several ranks: begin with torchrun --nproc-per-node 2 -m wavelet")
+        option = typed[0] if text is None else "--exchange"
+        raise Refusal(f"{option} is for several ranks: begin with torchrun --nproc-per-node 2 -m wavelet")
+    text = "AllReduce" if text is None else text
     try:
-        make = choice_of(text)
+        make = complete_choice_of(text, **flags)
     except ValueError as error:
         raise Refusal(f"--exchange {error}") from error
     try:
-        return make()
+        choice = make()
     except (TypeError, ValueError) as error:
         raise Refusal(f"--exchange {text} makes no sense: {error}") from error
+    if flags and is_first():
+        verb = "is" if len(typed) == 1 else "are"
+        warnings.warn(f'{" and ".join(typed)} {verb} deprecated: write --exchange "{choice}"', stacklevel=2)
+    return choice
 
 
 def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | None, epochs: int | None) -> None:

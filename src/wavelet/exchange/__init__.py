@@ -5,13 +5,15 @@ from __future__ import annotations
 from wavelet.exchange.biased import BiasedLocalSGD
 from wavelet.exchange.bmuf import BMUF
 from wavelet.exchange.celgc import CELGC
-from wavelet.exchange.choice import AllReduce, Choice, check_exchange, choice_of, connect
+from wavelet.exchange.choice import AllReduce, Choice
 from wavelet.exchange.diloco import DiLoCo
 from wavelet.exchange.dream_ddp import DreamDDP
 from wavelet.exchange.easgd import EASGD
 from wavelet.exchange.exchange import Alone, Count, Exchange, Gradients, Setting, Share
+from wavelet.exchange.factory import check_exchange, connect
 from wavelet.exchange.gossip import Gossip
 from wavelet.exchange.high_loss import HighLossSampler
+from wavelet.exchange.parsing import choice_of
 from wavelet.exchange.parzen import ParzenSGD
 from wavelet.exchange.private import PrivateGossip
 from wavelet.exchange.pulse import ExchangeError

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import functools
 import inspect
-import math
-import os
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from wavelet.exchange.channel import Channel
-from wavelet.exchange.exchange import Alone, Exchange
-from wavelet.exchange.ranks import Ranks, group_of
+from wavelet.exchange.exchange import Exchange
+from wavelet.exchange.ranks import group_of
 
 
 @dataclass(frozen=True)
@@ -34,6 +30,7 @@ class Training:
         waves: how many, or ``"auto"``.
         clip_grad_norm: None where nothing is clipped.
         num_ranks: that train together.
+        loss_scaling: whether a GradScaler is enabled.
     """
 
     model: nn.Module
@@ -42,6 +39,7 @@ class Training:
     waves: int | str
     clip_grad_norm: float | None
     num_ranks: int
+    loss_scaling: bool = False
 
     def check_plain_sgd(self, why: str) -> None:
         """Refuse another optimizer.
@@ -60,7 +58,7 @@ class Training:
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
-class Choice(ABC):
+class Choice:
     """How ranks are to agree.
 
     Args:
@@ -113,9 +111,15 @@ class Choice(ABC):
         """
         return
 
-    @abstractmethod
     def make(self, channel: Channel) -> Exchange:
         """The exchange of one engine."""
+        return implementation(self, channel)
+
+
+@functools.singledispatch
+def implementation(choice: Choice, channel: Channel) -> Exchange:
+    """Build the exchange that runs ``choice``. `wavelet.exchange.factory` registers the built-in ones."""
+    raise TypeError(f"{type(choice).__name__} cannot run: derive it from Strategy, or override make().")
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,7 +134,7 @@ class AllReduce(Choice):
             group of its own among them.
         bucket_mb: MB (2²⁰ bytes) of gradients after which a bucket is closed; a model of less than eight times that is
             cut into about eight, of at least 256 KiB.
-        compress: ``"bf16"`` or ``"fp16"``, with error feedback; None for neither.
+        compress: ``"bf16"``, ``"fp16"`` or ``"powersgd"`` (rank 1, after 10 exchanges), each with error feedback.
         check_every: exchanges after which the ranks compare their weights; None for never.
         timeout: seconds after which a rank that does not take part is given up. Below the engine's ``timeout``.
 
@@ -140,119 +144,17 @@ class AllReduce(Choice):
 
     group: Any = None
     bucket_mb: float = 25
-    compress: Literal["bf16", "fp16"] | None = None
+    compress: Literal["bf16", "fp16", "powersgd"] | None = None
     check_every: int | None = None
     timeout: float = 60
 
     def __post_init__(self) -> None:
         check_number("bucket_mb", self.bucket_mb, "a number of MB above 0")
-        if self.compress not in (None, "bf16", "fp16"):
-            raise ValueError(f"compress={self.compress!r} is not known: use None, 'bf16' or 'fp16'.")
+        if self.compress not in (None, "bf16", "fp16", "powersgd"):
+            raise ValueError(f"compress={self.compress!r} is not known: use None, 'bf16', 'fp16' or 'powersgd'.")
         if self.check_every is not None:
             check_whole("check_every", self.check_every)
         super().__post_init__()
-
-    def make(self, channel: Channel) -> Exchange:
-        from wavelet.exchange.ordered import OrderedAllReduce
-
-        return OrderedAllReduce(self, channel)
-
-
-def choice_of(text: str) -> functools.partial[Choice]:
-    """What makes the exchange that ``text`` names as one would in Python, such as ``LocalSGD(period=8)``.
-
-    Raises:
-        ValueError: `wavelet.exchange` has none of this name, or it is no call with plain values.
-    """
-    from wavelet import exchange
-
-    own = (getattr(exchange, name) for name in exchange.__all__)
-    kinds = {each.__name__: each for each in own if isinstance(each, type) and issubclass(each, Choice)}
-    kinds = {name: kinds[name] for name in sorted(kinds) if kinds[name] not in (Choice, exchange.Strategy)}
-    name, _, arguments = text.partition("(")
-    if name not in kinds:
-        raise ValueError(f"{text} is not known: give one of {', '.join(kinds)}, as 'LocalSGD(period=8)'")
-    try:
-        call: Any = ast.parse(text if arguments else f"{name}()", mode="eval").body
-        named = {each.arg: ast.literal_eval(each.value) for each in call.keywords}
-        return functools.partial(kinds[name], *map(ast.literal_eval, call.args), **named)
-    except (AttributeError, SyntaxError, ValueError) as error:
-        raise ValueError(f"{text} makes no sense: {error}") from error
-
-
-def check_exchange(
-    choice: object,
-    timeout: float,
-    model: nn.Module,
-    optimizer: Optimizer,
-    *,
-    update: str,
-    waves: int | str,
-    clip: float | None,
-) -> Choice | None:
-    """The exchange that is wanted; None for a rank that trains alone.
-
-    Args:
-        choice: what the user gave as ``exchange``.
-        timeout, model, optimizer, update, waves, clip: as the engine was given them.
-
-    Raises:
-        ValueError: it is no exchange, it would outlast the engine's ``timeout``, the model has sparse gradients, or it
-            has no meaning with the rest; or torchrun has started several ranks that have not met.
-    """
-    if choice is None:
-        if not (dist.is_available() and dist.is_initialized()):
-            _check_no_others()
-            return None
-        if dist.get_world_size() == 1:
-            return None
-        choice = AllReduce(timeout=min(60.0, timeout / 2))
-    if isinstance(choice, str):
-        choice = choice_of(choice)()
-    if isinstance(choice, Alone):
-        return None
-    if not isinstance(choice, Choice):
-        what = f"the class {choice.__name__}" if isinstance(choice, type) else f"a {type(choice).__name__}"
-        raise ValueError(
-            f"exchange is {what}: make one of wavelet.exchange, such as AllReduce() or LocalSGD(period=8)."
-        )
-    if choice.timeout >= timeout:
-        raise ValueError(
-            f"the exchange gives up after {choice.timeout:g} s and the engine after timeout={timeout:g} s: the "
-            "exchange's timeout must be the shorter one, or nobody says which rank is missing."
-        )
-    for name, module in model.named_modules():
-        if getattr(module, "sparse", False) is True:
-            raise ValueError(f"{name!r} has sparse gradients, which ranks do not exchange: make it with sparse=False.")
-    num_ranks = dist.get_world_size(group_of(choice.group))
-    choice.check(Training(model, optimizer, update, waves, None if clip == math.inf else clip, num_ranks))
-    return None if num_ranks == 1 else choice
-
-
-def _check_no_others() -> None:
-    """Refuse to let ranks that torchrun has started train one model each, which nobody would notice."""
-    if "TORCHELASTIC_RUN_ID" in os.environ and int(os.environ.get("WORLD_SIZE", "1")) > 1:
-        raise ValueError(
-            f"torchrun has started {os.environ['WORLD_SIZE']} ranks, and they have not met: call "
-            "torch.distributed.init_process_group() first, or give exchange=wavelet.exchange.Alone() to train a model "
-            "on each."
-        )
-
-
-def connect(
-    choice: Choice | None, device: torch.device, facts: Mapping[str, Any], tensors: Sequence[Tensor]
-) -> Exchange:
-    """Meet the other ranks: all must have the same ``facts``, and ``tensors`` become those of rank 0.
-
-    Raises:
-        ValueError: the ranks differ.
-    """
-    if choice is None:
-        return Alone()
-    ranks = Ranks(group_of(choice.group), device, choice.timeout - min(6.0, choice.timeout / 4))
-    ranks.check_alike({**facts, **choice.facts()})
-    ranks.broadcast(tensors)
-    return choice.make(Channel(ranks))
 
 
 def check_number(name: str, value: object, allowed: str, *, least: float = 0, most: float = float("inf")) -> None:

@@ -17,6 +17,8 @@ class Compression:
 
     scales = True
     """Whether a bucket may hold gradients that have been divided already, without any difference in what is sent."""
+    collectives = 1
+    """How many collectives one bucket takes."""
 
     def first(self, wave: int, number: int, bucket: Bucket) -> Tensor | None:
         """What a bucket holds before the gradients come."""
@@ -92,6 +94,10 @@ class Lower(Compression):
             f"{wave} {number}": ("".join(checksum), error)
             for (wave, number, *checksum), error in zip(named, state.values(), strict=True)
         }
+
+    def merge_waves(self) -> None:
+        """Give wave 0 the errors of the last wave, which did the sending when the synchronous rule had replicas."""
+        self._errors = {f"0 {place.split()[1]}": self._errors[place] for place in sorted(self._errors)}
 
 
 CHUNK = 256

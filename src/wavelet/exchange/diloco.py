@@ -51,7 +51,7 @@ class DiLoCo(LocalSGD):
     def check(self, training: Training) -> None:
         super().check(training)
         if self.stream:
-            check_streams("DiLoCo(stream=True)", training)
+            check_streams("DiLoCo(stream=True)", self.period, training)
 
     def make(self, channel: Channel) -> Exchange:
         return Streaming(channel, self, measures=False, fills=False) if self.stream else super().make(channel)

@@ -48,7 +48,7 @@ class DreamDDP(Strategy):
         super().__post_init__()
 
     def check(self, training: Training) -> None:
-        check_streams("DreamDDP", training)
+        check_streams("DreamDDP", self.period, training)
 
     def make(self, channel: Channel) -> Exchange:
         return Streaming(channel, self, measures=self.measure, fills=self.fill)

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from wavelet._torch.distributed import set_shard_collectives
 from wavelet.exchange.pulse import ExchangeError
 
 
@@ -47,8 +48,7 @@ def send_both_ways(model: nn.Module, group: dist.ProcessGroup | None = None, tim
         timeout: seconds after which a rank that does not take part is given up; None: those of the group.
     """
     for number, module in enumerate(_sharded_modules(model)):
-        module.set_custom_all_gather(_Gather(group, number, timeout))
-        module.set_custom_reduce_scatter(_Reduce(group, number, timeout))
+        set_shard_collectives(module, _Gather(group, number, timeout), _Reduce(group, number, timeout))
 
 
 _gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
@@ -110,10 +110,11 @@ class _Reduce(_Collective):
         group = self._group or group
         if not input_tensor.is_cpu:
             return _reduce(output_tensor, input_tensor, op=op, group=group, async_op=async_op)
-        assert op in (dist.ReduceOp.SUM, dist.ReduceOp.AVG)
+        average = op == dist.ReduceOp.AVG
+        assert average or op == dist.ReduceOp.SUM
         parts = torch.empty_like(input_tensor).view(group.size(), -1)
         self._swap(input_tensor.chunk(group.size()), parts.unbind(), group)
         torch.sum(parts, 0, out=output_tensor.view(-1))
-        if op == dist.ReduceOp.AVG:
+        if average:
             output_tensor /= group.size()
         return None

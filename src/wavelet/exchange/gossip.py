@@ -53,7 +53,7 @@ class Gossip(Strategy):
 
     def check(self, training: Training) -> None:
         if self.stream:
-            check_streams("Gossip(stream=True)", training)
+            check_streams("Gossip(stream=True)", self.period, training)
 
     def make(self, channel: Channel) -> Exchange:
         return Streaming(channel, self, measures=False, fills=False) if self.stream else super().make(channel)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -19,6 +20,7 @@ from wavelet.exchange.channel import AmongRanks, Channel, Flight
 from wavelet.exchange.choice import AllReduce
 from wavelet.exchange.compression import Coarse, Compression, Lower
 from wavelet.exchange.exchange import Count, Gradients, Setting, Share
+from wavelet.exchange.power_sgd import PowerSGD
 from wavelet.exchange.pulse import ExchangeError
 
 _NUM_FACTS = 5
@@ -44,7 +46,9 @@ class OrderedAllReduce(AmongRanks):
         self._bucket_bytes = int(choice.bucket_mb * 2**20)
         self._check_every = choice.check_every
         self._compression = Compression()
-        if choice.compress is not None:
+        if choice.compress == "powersgd":
+            self._compression = PowerSGD(self.num_ranks)
+        elif choice.compress is not None:
             self._compression = Lower({"bf16": torch.bfloat16, "fp16": torch.float16}[choice.compress], self.num_ranks)
         self._coarse = Coarse(self.num_ranks)
         self._num_before = 0  # exchanges of the runs that this one continues
@@ -73,7 +77,7 @@ class OrderedAllReduce(AmongRanks):
         pattern = tuple(trained)
         layout = self._layout(pattern)
         is_coarse = wave in self._setting.predicting
-        size = is_coarse + len(layout.buckets)
+        size = 1 + len(layout.buckets) if is_coarse else self._compression.collectives * len(layout.buckets)
         factor = (1.0 if is_coarse else self._factor) * self._setting.inverse_scale(wave)
         first = _nothing if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
@@ -132,6 +136,8 @@ class OrderedAllReduce(AmongRanks):
         weight = flight.total if flight.weight is None else flight.weight
         if wave in self._setting.predicting:
             self._exchange_coarsely(flight, wave, weight or 1.0)
+        elif isinstance(self._compression, PowerSGD):
+            self._exchange_factors(flight, wave, self._compression)
         else:
             self._channel.wait(flight, lambda: flight.done)
             for number, flat in enumerate(flight.parcel.flats):
@@ -169,6 +175,8 @@ class OrderedAllReduce(AmongRanks):
         self._current = None
         self._num_before = state["num_exchanges"] - self._channel.num_opened
         self._compression.load_state_dict(state["compression"])
+        if isinstance(self._compression, Lower) and len(self._setting.weights) == 1:
+            self._compression.merge_waves()
 
     @property
     def overlaps(self) -> bool:  # type: ignore[override]
@@ -255,9 +263,22 @@ class OrderedAllReduce(AmongRanks):
                 )
         flight.gone.add(number)
         flat = flight.parcel.pack(number, gradients)
-        if wave not in self._setting.predicting:
+        if wave not in self._setting.predicting and not isinstance(self._compression, PowerSGD):
             packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
             self._channel.put(flight, wave, number + self._first, packed)
+
+    def _exchange_factors(self, flight: Flight, wave: int, compression: PowerSGD) -> None:
+        """Run PowerSGD in update order, because it starts from the previous exchange's factors and error."""
+        numbers = itertools.count(self._first)
+
+        def summed(tensor: Tensor) -> Tensor:
+            number = next(numbers)
+            self._channel.put(flight, wave, number, tensor)
+            self._channel.wait(flight, lambda: flight.has(number))
+            return flight.sent.pop(number)
+
+        flats = [flat for flat in flight.parcel.flats if flat is not None]
+        compression.reduce(flight.parcel.layout, flats, self._setting.weights[wave], summed)
 
     def _exchange_coarsely(self, flight: Flight, wave: int, weight: float) -> None:
         """Let the buckets become the mean over all parts, which together weigh ``weight``."""

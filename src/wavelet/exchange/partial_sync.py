@@ -51,6 +51,16 @@ class PartialSyncPlan:
         """For each iteration the seconds from the end of its computing until its last layer is sent."""
         return tuple(max(0.0, seconds - self.iteration_seconds) for seconds in self.sent_seconds)
 
+    @property
+    def wait_seconds(self) -> float:
+        """The total wait of a period."""
+        return math.fsum(self.waits)
+
+    @property
+    def period(self) -> int:
+        """The number of iterations after which the plan repeats."""
+        return len(self.assignment)
+
     def __str__(self) -> str:
         """A row for each iteration, or for several in a row that send the same."""
         columns = ("iteration", "layers", "again", "sending, ms", "waits, ms")

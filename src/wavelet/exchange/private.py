@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from dataclasses import dataclass
 
 import torch
@@ -44,10 +45,20 @@ class PrivateGossip(Gossip):
             raise ValueError("buffers, such as BatchNorm's statistics, would leave the rank without noise: use none.")
         if training.update == "predicted" and training.waves != 1:
             raise ValueError("waves would go on with gradients without noise: use update='synchronous', or waves=1.")
+        if training.loss_scaling and self.max_norm != float("inf"):
+            warnings.warn(
+                "PrivateGossip treats a gradient that overflows as zero, so the GradScaler never lowers its scale and "
+                "training can stall: use bfloat16 or float32 without a scaler.",
+                stacklevel=4,
+            )
 
     def gradient(self, me: Trajectory, gradients: list[Tensor]) -> None:
-        scale = self.max_norm / torch.stack(torch._foreach_norm(gradients)).norm()
-        torch._foreach_mul_(gradients, scale.clamp(max=1))
+        if self.max_norm != float("inf"):
+            # A gradient without a finite norm counts as zero. Raising or warning would reveal the record.
+            norm = torch.stack(torch._foreach_norm(gradients)).norm()
+            for each in gradients:
+                each.masked_fill_(~norm.isfinite(), 0)
+            torch._foreach_mul_(gradients, (self.max_norm / norm).nan_to_num(nan=0.0).clamp(max=1))
         for each in gradients if self.noise else ():
             real = torch.view_as_real(each) if each.is_complex() else each
             real.add_(_normal(real), alpha=self.noise * self.max_norm)

@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
+from wavelet._torch.distributed import default_store
+
 Result = TypeVar("Result")
 
 SECONDS = 1.0
@@ -139,7 +141,7 @@ class Pulse:
         return json.loads(self._asked.get(key)) if self._asked.check([key]) else {}
 
     def _connect(self) -> Store:
-        store = dist.distributed_c10d._get_default_store().clone()  # type: ignore[attr-defined]
+        store = default_store().clone()
         store.set_timeout(timedelta(seconds=_PATIENCE))
         return PrefixStore(f"wavelet/{self._name}", store)
 

@@ -11,13 +11,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from wavelet._torch.distributed import default_store
+from wavelet.exchange.groups import next_name, private_group
 from wavelet.exchange.pulse import ExchangeError
 
 NUM_GLOO_THREADS = 2
 PATIENCE = 600.0
 """Seconds in which all ranks must make their engines: far longer than an exchange may take."""
-
-_num_meetings = 0
 
 
 def group_of(group: Any) -> dist.ProcessGroup | None:
@@ -48,10 +48,8 @@ def _meet(members: Sequence[int]) -> None:
     Raises:
         ExchangeError: some do not come, naming them.
     """
-    global _num_meetings
-    _num_meetings += 1
-    store = dist.distributed_c10d._get_default_store()
-    names = {rank: f"wavelet meets {_num_meetings} {members} {rank}" for rank in members}
+    store, meeting = default_store(), next_name("meeting", members)
+    names = {rank: f"{meeting} {rank}" for rank in members}
     store.set(names[dist.get_rank()], "here")
     deadline = time.monotonic() + PATIENCE
     missing = [rank for rank in members if rank != dist.get_rank()]
@@ -81,13 +79,7 @@ class Ranks:
         _meet(members)
         self._on_cpu = device.type == "cpu"
         backend = "gloo" if self._on_cpu else f"cpu:gloo,{device.type}:{_accelerators_backend(group, device)}"
-        self.group: dist.ProcessGroup = dist.new_group(
-            None if group is None else members,
-            timeout=timedelta(seconds=timeout),
-            backend=backend,
-            use_local_synchronization=group is not None,
-            group_desc="wavelet",
-        )
+        self.group = private_group(group, backend, timedelta(seconds=timeout))
 
     def check_alike(self, facts: Mapping[str, Any]) -> None:
         """Refuse to train together what differs.

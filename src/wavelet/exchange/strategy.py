@@ -9,10 +9,9 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch import Tensor
 
-from wavelet.exchange.channel import Channel
 from wavelet.exchange.choice import Choice, Training, check_each, check_number, check_whole
 from wavelet.exchange.codecs import codec_of
-from wavelet.exchange.exchange import Exchange, Gradients
+from wavelet.exchange.exchange import Gradients
 
 
 @dataclass(eq=False)
@@ -200,12 +199,6 @@ class Strategy(Choice):
     def learn(self, me: Trajectory, told: list[float]) -> None:
         """Those sums, where there are any."""
         return
-
-    def make(self, channel: Channel) -> Exchange:
-        from wavelet.exchange.apart import Apart
-        from wavelet.exchange.letters import ByLetter
-
-        return (ByLetter if self.asynchronous else Apart)(channel, self)
 
 
 def _take(me: Trajectory, mean: list[Tensor]) -> None:

@@ -19,13 +19,18 @@ from wavelet.exchange.exchange import Count, Setting
 from wavelet.exchange.partial_sync import PartialSyncPlan, Schedule, Times, pieces_of
 from wavelet.exchange.strategy import Strategy, Trajectory
 
+MAX_PERIOD = 10_000
+"""The schedule has an entry for each update of a period."""
 
-def check_streams(name: str, training: Training) -> None:
+
+def check_streams(name: str, period: object, training: Training) -> None:
     """Refuse to send weights while a batch is computed where those are not the newest.
 
     Raises:
-        ValueError: they are not under this rule.
+        ValueError: they are not under this rule, or the period is too long to plan.
     """
+    if isinstance(period, int) and period > MAX_PERIOD:
+        raise ValueError(f"{name} plans each update of a period: use a period of at most {MAX_PERIOD:,}.")
     if training.update == "delayed" and training.waves != 1:
         raise ValueError(
             f"{name} sends weights while a batch is computed, and under update='delayed' those are not the newest: use "

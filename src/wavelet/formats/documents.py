@@ -20,13 +20,13 @@ def versioned(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_document(fields: Mapping[str, Any], kind: str) -> dict[str, Any]:
-    """Return the current fields of a ``"Profile"`` or a ``"Plan"``, without the version number.
+    """Return the current fields of the class named ``kind``, without the version number.
 
     Raises:
         NewerFormatError: a newer Wavelet wrote them.
     """
     values = dict(fields)
-    refuse_newer(f"the {kind.lower()}", values.pop("format_version", None), VERSION)
+    refuse_newer(f"the {kind}", values.pop("format_version", None), VERSION)
     if kind == "Profile" and "calls" in values:
         calls = values.pop("calls")
         values.setdefault("paths", [calls] if calls else [])

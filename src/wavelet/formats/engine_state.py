@@ -31,7 +31,12 @@ def _from_version_3(old: dict[str, Any]) -> dict[str, Any]:
     if old["update"] == "synchronous":  # the argument counted batches per wave
         state["accumulate_argument"] = old["accumulate"]
         state["accumulate"] = old["accumulate"] * old["waves"]
-        state["kept"] = {**old["kept"], "share": [float(sum(old["kept"]["num_folded"])), 1.0]}
+        # The sum was still multiplied by the loss scale. The weight of its batches was not stored: with a unit of 0,
+        # each counts as much as the next batch.
+        kept, scale = old["kept"], old["loss_scale"]["waves"][0] if old["loss_scale"] else 1.0
+        total = [None if gradient is None else gradient / scale for gradient in kept["total"]]
+        state["kept"] = {**kept, "total": total, "share": [float(sum(kept["num_folded"])), 1.0]}
+        state["unit"] = 0.0
     if old["exchange"] and "phase" in old["exchange"]:
         state["exchange"] = _strategy_state(old)
     return state

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import dataclass
+
+from wavelet.text.quantities import quantity
 
 _UNITS = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12} | {
     "KIB": 2**10,
@@ -12,7 +13,6 @@ _UNITS = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12} | {
     "GIB": 2**30,
     "TIB": 2**40,
 }
-_WRITTEN = re.compile(r"\s*(\d+\.?\d*|\.\d+)\s*([a-z]+)\s*", re.IGNORECASE)
 _ADVICE = "use a ratio such as '1.25x', or bytes such as '2GiB'"
 
 
@@ -34,13 +34,13 @@ class Budget:
             return value
         if isinstance(value, int) and not isinstance(value, bool) and value > 0:
             return cls(bytes=value)
-        match = _WRITTEN.fullmatch(value) if isinstance(value, str) else None
+        match = quantity(value) if isinstance(value, str) else None
         if match is None:
             raise ValueError(f"budget={value!r} makes no sense: {_ADVICE}.")
-        number, unit = float(match[1]), match[2].upper()
+        number, unit = match[0], match[1].upper()
         if number * 2**40 == math.inf:
-            raise ValueError(f"budget={match[0][:20]!r}… is more than there is: {_ADVICE}.")
-        if unit == "X":
+            raise ValueError(f"budget={str(value)[:20]!r}… is more than there is: {_ADVICE}.")
+        if unit in ("X", "×"):
             if number < 1:
                 raise ValueError(f"budget={value!r} is less than one wave needs: use at least '1x'.")
             return cls(ratio=number)

@@ -1,5 +1,6 @@
 """Planning how a model is sharded over ranks."""
 
+from wavelet.planning.deprecated import partial_sync
 from wavelet.planning.sharding import (
     COPIES,
     MOST_CHOICES,
@@ -20,6 +21,7 @@ __all__ = [
     "ShardingPlan",
     "SlicedLinear",
     "gathered_as_one",
+    "partial_sync",
     "plan_sharding",
     "shard",
 ]

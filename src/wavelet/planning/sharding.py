@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from wavelet._torch.modules import has_forward_hooks
 from wavelet.exchange.fsdp import send_both_ways
+from wavelet.formats.documents import versioned
 from wavelet.memory.budget import Budget
 from wavelet.memory.plan import BudgetError
 from wavelet.memory.profile import Profile, reading
@@ -75,7 +77,7 @@ class ShardingPlan:
 
     def to_json(self) -> dict[str, Any]:
         """Plain values that `from_json` takes."""
-        return asdict(self) | {"shards": [shard._asdict() for shard in self.shards]}
+        return versioned(asdict(self)) | {"shards": [shard._asdict() for shard in self.shards]}
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> ShardingPlan:
@@ -199,7 +201,7 @@ def _blocks_in(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]
 
 def _is_plain_linear(module: nn.Module) -> bool:
     """Whether it does what ``nn.Linear`` does, and nothing else."""
-    return type(module) is nn.Linear and not (module._forward_hooks or module._forward_pre_hooks)
+    return type(module) is nn.Linear and not has_forward_hooks(module)
 
 
 def _size(module: nn.Module) -> int:

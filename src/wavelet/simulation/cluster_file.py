@@ -13,6 +13,10 @@ from typing import Any
 from wavelet.memory.profile import Contention
 from wavelet.simulation.cluster import Cluster, Link
 from wavelet.simulation.layers import SHARED, Layers
+from wavelet.text.files import read_text
+from wavelet.text.quantities import bits_per_second, seconds_in
+
+__all__ = ["ClusterFile", "bits_per_second", "parse_cluster", "read_cluster", "seconds_in"]
 
 _CLUSTER = {
     "hosts": int,
@@ -68,12 +72,7 @@ def read_cluster(path: Path) -> ClusterFile:
     Raises:
         ValueError: it cannot be read, or something in it makes no sense: one sentence that begins with its name.
     """
-    try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise ValueError(f"{path} is no text in UTF-8") from error
+    text = read_text(path)
     try:
         return parse_cluster(text)
     except ValueError as error:
@@ -106,10 +105,13 @@ def _toml(text: str) -> dict[str, Any]:
         tomllib: Any = importlib.import_module("tomllib")
     except ImportError as error:
         raise ValueError("TOML needs Python 3.11 or newer: run this command with one") from error
+    # Text that was pasted from a web page brings no-break spaces, which TOML does not count as white space.
+    text = re.sub(r"[^\S\n]", " ", re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff")))
     try:
         found: dict[str, Any] = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"this is no TOML: {error}") from error
+        hint = '; replace typographic quotes by plain ones (")' if re.search("= *[“”„‘’]", text) else ""
+        raise ValueError(f"this is no TOML: {error}{hint}") from error
     return found
 
 
@@ -154,7 +156,7 @@ def _cluster(given: dict[str, Any]) -> Cluster:
     if ("straggler_probability" in given) != ("straggler_slowdown" in given):
         raise ValueError("[cluster] has one of straggler_probability and straggler_slowdown: give both, or neither")
     if "allreduce" in given:
-        given["all_reduce"] = given.pop("allreduce")
+        given["all_reduce"] = given.pop("allreduce").strip().lower()
     try:
         return Cluster(**given, **links)  # type: ignore[arg-type]
     except ValueError as error:
@@ -183,32 +185,3 @@ def _model(table: Any) -> Layers:
 
 def _listed(names: tuple[str, ...]) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}"
-
-
-_RATES = {"kbit": 10**3, "mbit": 10**6, "gbit": 10**9}
-_TIMES = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
-
-
-def bits_per_second(rate: str) -> int:
-    """The number behind a rate such as ``500mbit``.
-
-    Raises:
-        ValueError: it is not written so.
-    """
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)(kbit|mbit|gbit)", rate)
-    bits = round(float(match[1]) * _RATES[match[2]]) if match else 0
-    if bits < 1:
-        raise ValueError(f"the rate {rate!r} makes no sense: give a number with kbit, mbit or gbit, as 500mbit")
-    return bits
-
-
-def seconds_in(time: str) -> float:
-    """The seconds behind a time such as ``1ms``.
-
-    Raises:
-        ValueError: it is not written so.
-    """
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)(s|ms|us|ns)", time)
-    if match is None:
-        raise ValueError(f"the time {time!r} makes no sense: give a number with s, ms, us or ns, as 1ms")
-    return float(match[1]) * _TIMES[match[2]]

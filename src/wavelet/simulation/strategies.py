@@ -27,6 +27,9 @@ Build = Callable[[Dag, int], None]
 Mix = Callable[[Dag, int, float, Iterable[int]], int]
 """Adds an exchange of so many bytes of weights in an iteration, after some tasks; gives its place."""
 
+MAX_PERIOD = 1000
+"""Every iteration of two periods is simulated."""
+
 
 @dataclass(frozen=True)
 class Strategy:
@@ -186,6 +189,8 @@ def of_exchange(chosen: exchange.Strategy, name: str) -> Strategy:
     period = 1 if chosen.mixes else chosen.period
     if callable(period) or isinstance(chosen, exchange.BiasedLocalSGD):
         raise ValueError(f"{name} is not simulated: give a strategy under which all ranks have one period, a number")
+    if period > MAX_PERIOD:
+        raise ValueError(f"{name} is not simulated: the period can be at most {MAX_PERIOD:,}")
     codec, numbers = codec_of(chosen.compress), torch.zeros(2**16)
     share = 1.0 if codec is None else len(codec.pack(numbers)) / numbers.nbytes
 

@@ -86,10 +86,22 @@ def show(table: Table, console: Console | None = None) -> None:
 
 
 def as_text(table: Table, width: int = 80) -> str:
-    """`table` as plain text."""
-    from rich.console import Console as RichConsole
+    """`table` as plain text. Without rich, which only the command line requires, long cells are not wrapped."""
+    try:
+        from rich.console import Console as RichConsole
+    except ImportError:
+        return _aligned(table)
 
     console = RichConsole(file=io.StringIO(), width=width, highlight=False)
     show(table, console)
     text: str = console.file.getvalue()  # type: ignore[attr-defined]
     return "\n".join(line.rstrip() for line in text.splitlines()) + "\n"
+
+
+def _aligned(table: Table) -> str:
+    rows = [table.columns, *(cells for section in table.sections for cells in section)]
+    formats = [
+        f"{'>' if column[0] in table.numbers else '<'}{max(1, *map(len, column))}" for column in zip(*rows, strict=True)
+    ]
+    header, *body = ("   ".join(map(format, cells, formats)) for cells in rows)
+    return "".join(f"{line.rstrip()}\n" for line in (table.title, "", header, "-" * len(header), *body, ""))

@@ -1,0 +1,72 @@
+"""Private parts of `torch.distributed`."""
+
+from __future__ import annotations
+
+import copy
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+
+
+def default_store() -> Any:
+    """Return the key-value store of the default process group."""
+    return dist.distributed_c10d._get_default_store()
+
+
+def named_group(name: str, members: list[int], backend: str | None, timeout: timedelta | None) -> dist.ProcessGroup:
+    """Create a process group on its members alone, under a name that they agree on.
+
+    ``new_group(use_local_synchronization=True)`` cannot do this safely. Its name depends on how many groups each member
+    has, from torch 2.14 on it advances a counter that all ranks must agree on, and if the default group is bound to a
+    device it splits NCCL's communicator, which all ranks must join.
+    """
+    c10d: Any = dist.distributed_c10d
+    world, kind = c10d._get_default_group(), dist.Backend(backend or dist.get_backend())
+    device, world.bound_device_id = world.bound_device_id, None
+    try:
+        group: dist.ProcessGroup = c10d._new_process_group_helper(
+            len(members),
+            members.index(dist.get_rank()),
+            members,
+            kind,
+            default_store(),
+            name,
+            timeout=timeout or c10d._get_default_timeout(kind),
+            group_desc="wavelet",
+        )[0]
+    finally:
+        world.bound_device_id = device
+    c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(members)}
+    return group
+
+
+def set_shard_collectives(module: Any, all_gather: Any, reduce_scatter: Any) -> None:
+    """Give an FSDP2 module custom collectives. Torch 2.8 has no API for that, so there they replace its group."""
+    if hasattr(module, "set_custom_all_gather"):
+        module.set_custom_all_gather(all_gather)
+        module.set_custom_reduce_scatter(reduce_scatter)
+        return
+    parameters = module._get_fsdp_state()._fsdp_param_group
+    if parameters is None:
+        return
+    shared = parameters.mesh_info
+    parameters.mesh_info = copy.copy(shared)
+    parameters.mesh_info.shard_process_group = _RoutedGroup(shared.shard_process_group, all_gather, reduce_scatter)
+    if parameters.post_forward_mesh_info is shared:
+        parameters.post_forward_mesh_info = parameters.mesh_info
+
+
+class _RoutedGroup:
+    """Stands in for a process group, and routes the two collectives of torch 2.8's FSDP2 to functions."""
+
+    def __init__(self, group: Any, all_gather: Any, reduce_scatter: Any) -> None:
+        self.group: Any = group.group if isinstance(group, _RoutedGroup) else group
+        self.rank, self.size, self.group_name = group.rank, group.size, group.group_name
+        self._all_gather, self._reduce_scatter = all_gather, reduce_scatter
+
+    def _allgather_base(self, output: Any, given: Any, options: Any) -> Any:
+        return self._all_gather(output, given, self.group, options.asyncOp)
+
+    def _reduce_scatter_base(self, output: Any, given: Any, options: Any) -> Any:
+        return self._reduce_scatter(output, given, self.group, options.reduceOp, options.asyncOp)

@@ -1,0 +1,32 @@
+"""Process groups that only Wavelet uses."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+
+import torch.distributed as dist
+
+from wavelet._torch.distributed import named_group
+
+_uses: Counter[str] = Counter()
+
+
+def next_name(purpose: str, members: Sequence[int]) -> str:
+    """Return an unused name that is the same on all ``members``, whatever each has done with other ranks."""
+    key = f"wavelet-{purpose}-{hashlib.sha256(repr(list(members)).encode()).hexdigest()[:16]}"
+    _uses[key] += 1
+    return f"{key}-{_uses[key]}"
+
+
+def private_group(
+    like: dist.ProcessGroup | None, backend: str | None = None, timeout: timedelta | None = None
+) -> dist.ProcessGroup:
+    """Create another group of the ranks of ``like``, or of all ranks. Only its members call this."""
+    if like is None:
+        group: dist.ProcessGroup = dist.new_group(timeout=timeout, backend=backend, group_desc="wavelet")
+        return group
+    members = dist.get_process_group_ranks(like)
+    return named_group(next_name("group", members), members, backend, timeout)

@@ -1,0 +1,99 @@
+"""Reads an exchange from text such as ``LocalSGD(period=8)``. Nothing is evaluated."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import unicodedata
+from typing import Any
+
+from wavelet.exchange.biased import BiasedLocalSGD
+from wavelet.exchange.bmuf import BMUF
+from wavelet.exchange.celgc import CELGC
+from wavelet.exchange.choice import AllReduce, Choice
+from wavelet.exchange.diloco import DiLoCo
+from wavelet.exchange.dream_ddp import DreamDDP
+from wavelet.exchange.easgd import EASGD
+from wavelet.exchange.gossip import Gossip
+from wavelet.exchange.parzen import ParzenSGD
+from wavelet.exchange.private import PrivateGossip
+from wavelet.exchange.server import ParameterServer
+from wavelet.exchange.ssd_sgd import SSDSGD
+from wavelet.exchange.strategy import LocalSGD
+
+KINDS: tuple[type[Choice], ...] = (
+    AllReduce,
+    BiasedLocalSGD,
+    BMUF,
+    CELGC,
+    DiLoCo,
+    DreamDDP,
+    EASGD,
+    Gossip,
+    LocalSGD,
+    ParameterServer,
+    ParzenSGD,
+    PrivateGossip,
+    SSDSGD,
+)
+MAX_LENGTH = 10_000
+_EXAMPLE = "'LocalSGD(period=8)'"
+_WORDS = {"true": True, "false": False, "none": None, "inf": float("inf")}
+
+
+def choice_of(text: str) -> functools.partial[Choice]:
+    """Return a function that creates the exchange which ``text`` names, such as ``LocalSGD(period=8)``.
+
+    Letter case does not matter, and words need no quotes: ``localsgd(8, compress=int8)``.
+
+    Raises:
+        ValueError: the name or an argument is unknown, or the text is not one call with plain values.
+    """
+    if len(text) > MAX_LENGTH:
+        raise ValueError(f"{text[:20]}… is too long: an exchange has at most {MAX_LENGTH:,} characters")
+    name, bracket, rest = unicodedata.normalize("NFKC", text).strip().lower().partition("(")
+    kind = next((each for each in KINDS if each.__name__.lower() == name.strip()), None)
+    if kind is None:
+        names = ", ".join(each.__name__ for each in KINDS)
+        raise ValueError(f"{text} is not known: give one of {names}, as {_EXAMPLE}")
+    try:
+        positional, named = _arguments(f"call({rest}" if bracket else "call()")
+        inspect.signature(kind.__init__).bind_partial(None, *positional, **named)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"{text} makes no sense: {error}") from None
+    return functools.partial(kind, *positional, **named)
+
+
+def complete_choice_of(text: str, **more: Any) -> functools.partial[Choice]:
+    """Like `choice_of`, with ``more`` arguments; also raise a ValueError if a required one is missing."""
+    make: Any = choice_of(text)
+    if twice := sorted(make.keywords.keys() & more.keys()):
+        raise ValueError(f"{text} makes no sense: {twice[0]} is given twice")
+    try:
+        inspect.signature(make.func.__init__).bind(None, *make.args, **make.keywords, **more)
+    except TypeError as error:
+        raise ValueError(f"{text} makes no sense: {error}") from None
+    return functools.partial(make, **more)
+
+
+def _arguments(source: str) -> tuple[list[Any], dict[str, Any]]:
+    try:
+        call = ast.parse(source, mode="eval").body
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
+        call = None
+    if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
+        raise ValueError(f"give one name with its arguments in one pair of brackets, as {_EXAMPLE}")
+    named = {each.arg: _value(each.value, source) for each in call.keywords if each.arg}
+    if len(named) < len(call.keywords):
+        raise ValueError("give each argument once, as name=value")
+    return [_value(each, source) for each in call.args], named
+
+
+def _value(node: ast.expr, source: str) -> Any:
+    if isinstance(node, ast.Name):
+        return _WORDS.get(node.id, node.id)
+    try:
+        return ast.literal_eval(node)
+    except (TypeError, ValueError, RecursionError):
+        raise ValueError(f"{ast.get_source_segment(source, node)} is not a number, a word or a list") from None

@@ -1,0 +1,37 @@
+"""Planning functions of earlier releases, expressed through their successors."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Sequence
+
+from wavelet.exchange import partial_sync as successor
+from wavelet.exchange.choice import check_whole
+
+
+def partial_sync(
+    backward_seconds: Sequence[float],
+    communication_seconds: Sequence[float],
+    period: int,
+    *,
+    fill: bool = True,
+    after_seconds: float = 0.0,
+) -> successor.PartialSyncPlan:
+    """Divide layers among the iterations of a period. Deprecated: use `wavelet.exchange.partial_sync`.
+
+    Raises:
+        ValueError: the lists are empty or differ in length, or a time or the period is invalid.
+    """
+    warnings.warn(
+        "wavelet.planning.partial_sync is deprecated. It now calls wavelet.exchange.partial_sync.partial_sync, in "
+        "whose plans a layer may be sent from the start of an iteration.",
+        FutureWarning,
+        stacklevel=2,
+    )
+    check_whole("period", period)
+    if not len(backward_seconds) == len(communication_seconds) > 0:
+        raise ValueError("give backward_seconds and communication_seconds one entry for each layer.")
+    if not all(0 <= each < math.inf for each in (*backward_seconds, *communication_seconds, after_seconds)):
+        raise ValueError("all seconds must be finite and not negative.")
+    return successor.partial_sync(sum(backward_seconds) + after_seconds, communication_seconds, period, fill=fill)

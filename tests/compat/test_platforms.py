@@ -1,0 +1,40 @@
+"""The library works without its optional packages, and the command line without Unix-only names."""
+
+import json
+import re
+import sys
+
+import wavelet
+
+from ..processes import completed, run_code
+from . import programs
+
+WITHOUT_UNIX = """
+import os, signal, sys
+import torch._dynamo, torch.distributed.checkpoint
+
+for name in [name for name in sys.modules if name.partition(".")[0] == "wavelet"]:
+    del sys.modules[name]
+import typer, rich.console
+del signal.SIGHUP, signal.SIGKILL, signal.SIGCHLD
+for name in ("fork", "register_at_fork", "sched_getaffinity", "sched_setaffinity", "sysconf", "geteuid", "killpg"):
+    vars(os).pop(name, None)
+sys.modules["resource"] = None
+from wavelet.cli.app import run
+sys.exit(run({arguments}))
+"""
+
+
+def test_training_needs_no_unix_names(tmp_path):
+    arguments = [*programs.train_command("default", tmp_path / "run", 3), "--json", f"{tmp_path}/out.json"]
+    done = completed(run_code, WITHOUT_UNIX.format(arguments=arguments))
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_plan_prints_the_same_words_without_rich(recordings, monkeypatch):
+    plan = wavelet.Plan.from_json(json.loads((recordings / "cfec9d5/plan.json").read_text())["plan"])
+    expected = f"{plan}{plan.profile}"
+    monkeypatch.setitem(sys.modules, "rich.console", None)
+    found = f"{plan}{plan.profile}"
+    assert found != expected
+    assert re.findall(r"[\w.]+", found) == re.findall(r"[\w.]+", expected)
