@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import functools
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 
@@ -70,3 +72,20 @@ class _RoutedGroup:
 
     def _reduce_scatter_base(self, output: Any, given: Any, options: Any) -> Any:
         return self._reduce_scatter(output, given, self.group, options.reduceOp, options.asyncOp)
+
+
+def pin_shards(module: Any) -> None:
+    """Keep an FSDP2 module's shards in their memory, so that aliases of them stay valid.
+
+    Older versions of torch move padded shards at the first forward and at every ``state_dict()``.
+    """
+    parameters = module._get_fsdp_state()._fsdp_param_group if torch.__version__ < "2.11" else None
+    for each in () if parameters is None else parameters.fsdp_params:
+        each.reset_sharded_param = functools.partial(_reset_if_replaced, each)
+
+
+def _reset_if_replaced(shard: Any) -> None:
+    current = getattr(shard._module_info.module, shard._module_info.param_name)
+    storage = shard._sharded_param_data.untyped_storage()
+    if current is not shard.sharded_param or current._local_tensor.untyped_storage() is not storage:
+        type(shard).reset_sharded_param(shard)

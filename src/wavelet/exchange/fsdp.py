@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from wavelet._torch.distributed import set_shard_collectives
+from wavelet._torch.distributed import pin_shards, set_shard_collectives
 from wavelet.exchange.pulse import ExchangeError
 
 
@@ -48,6 +48,7 @@ def send_both_ways(model: nn.Module, group: dist.ProcessGroup | None = None, tim
         timeout: seconds after which a rank that does not take part is given up; None: those of the group.
     """
     for number, module in enumerate(_sharded_modules(model)):
+        pin_shards(module)
         set_shard_collectives(module, _Gather(group, number, timeout), _Reduce(group, number, timeout))
 
 
