@@ -58,3 +58,9 @@ def test_a_pasted_cluster_file(encoding, tmp_path):
 def test_a_huge_period_is_refused_before_the_job_is_loaded(name, capsys):
     assert run(["simulate", CLUSTER, "missing.py", "--exchange", f"{name}(1000000000)"]) == 2
     assert "at most 1,000" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("option", ["--waves", "--microbatches"])
+def test_a_huge_count_is_refused_before_the_job_is_loaded(option, capsys):
+    assert run(["train", "missing.py", option, "100000"]) == 2
+    assert "a whole number from 1 to 6" in capsys.readouterr().err

@@ -27,9 +27,11 @@ def whole(dropout=0.0):
 
 def sharded(dropout=0.0):
     model = whole(dropout)
-    for block in model:
-        fully_shard(block)
-    return fully_shard(model)
+    for module in (*model, model):
+        fully_shard(module)
+        if torch.__version__ < "2.9":  # gloo sums where it should average, in the plain loop too
+            module.set_force_sum_reduction_for_comms(True)
+    return model
 
 
 def loss(model, batch):

@@ -73,7 +73,7 @@ def plan(
     *,
     budget: Annotated[str, typer.Option(help="1.25x of one wave's step memory, or 2GiB in all.")],
     waves: Annotated[str, typer.Option(help="auto, or a number.")] = "auto",
-    update: Annotated[Rule, typer.Option(help="The update rule.")] = Rule.predicted,
+    update: Annotated[Rule | None, typer.Option(help="The update rule.", show_default="synchronous")] = None,
     accumulate: Accumulate = 1,
     ranks: Annotated[int | None, typer.Option(min=2, help="Shard the model over so many.", show_default="no")] = None,
     cluster: Annotated[
@@ -116,7 +116,11 @@ def plan(
             made = plan_sharding(loaded.model, found, ranks=ranks, budget=wanted, link=link)
         else:
             made = make_plan(
-                found, wanted, "auto" if waves == "auto" else int(waves), update=update.value, accumulate=accumulate
+                found,
+                wanted,
+                "auto" if waves == "auto" else int(waves),
+                update=(update or Rule.synchronous).value,
+                accumulate=accumulate,
             )
     if target:
         target.write({"command": "plan", **about(loaded, seed), "plan": made.to_json()})

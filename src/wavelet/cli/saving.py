@@ -216,14 +216,14 @@ class Saver:
 
     def _save(self) -> None:
         engine = self._loop.engine
-        run = {**self._run, "waves": engine.waves}
+        run = {**self._run, "waves": engine.waves, "update": engine.update}
         self._checkpoints.save(self.num_batches, engine=engine, batches=self._position, run=run)
         self._saved = self.num_batches
 
     def _check(self, step: int, saved: dict[str, Any]) -> None:
         for name, mine in self._run.items():
             theirs = saved.get(name)
-            if theirs != mine and not (name == "waves" and mine == "auto"):
+            if theirs != mine and (name, mine) not in (("waves", "auto"), ("update", None)):
                 raise Refusal(
                     f"the checkpoint of step {step} in {self._folder} was saved with {name} {theirs}, and this run has "
                     f"{name} {mine}: give the same, or another folder to --save"

@@ -40,12 +40,15 @@ from wavelet.exchange.parsing import complete_choice_of
 from wavelet.memory.plan import BudgetError
 from wavelet.report.outputfile import OutputFile
 from wavelet.text.tables import Table, mebibytes, show, significant
+from wavelet.training.arguments import MAX_WAVES
 
 if TYPE_CHECKING:
     from wavelet import Wavelet
     from wavelet.exchange import Choice
     from wavelet.jobs import Job
     from wavelet.memory.plan import Plan
+
+MAX_MICROBATCHES = 65_536
 
 
 def train(
@@ -54,8 +57,14 @@ def train(
     *,
     waves: Annotated[str, typer.Option(help="Waves on the device, or auto.")] = "2",
     budget: Annotated[str | None, typer.Option(help="1.25x of one wave's step memory, or 2GiB in all.")] = None,
-    update: Annotated[Rule, typer.Option(help="The update rule.")] = Rule.predicted,
+    update: Annotated[
+        Rule | None, typer.Option(help="The update rule.", show_default="synchronous, or a resumed run's")
+    ] = None,
     accumulate: Accumulate = 1,
+    microbatches: Annotated[
+        str | None, typer.Option(help="Microbatches per batch: auto, or a number.", show_default="auto")
+    ] = None,
+    no_trim: Annotated[bool, typer.Option("--no-trim", help="Keep the padding of each microbatch.")] = False,
     resync: Annotated[str, typer.Option(help="Updates between averaging waves: auto, none, or a number.")] = "auto",
     steps: Annotated[int | None, typer.Option(min=1, help="Batches to train.")] = None,
     epochs: Annotated[int | None, typer.Option(min=1, help="Passes over the data.", show_default="1")] = None,
@@ -91,16 +100,19 @@ def train(
     files = [file.path.resolve() for file in (target, page, traced, weights) if file]
     if len(set(files)) < len(files):
         raise Refusal("--json, --report, --trace and --model need a file each")
+    if update is None and given(context, "resync"):
+        update = Rule.neighbour  # the only rule that has it
     options: dict[str, Any] = {
-        "waves": _waves(waves),
-        "update": update.value,
+        "waves": _count("--waves", waves, MAX_WAVES),
+        "update": None if update is None else update.value,
         "accumulate": accumulate,
         "resync": _resync(resync),
+        "microbatches": None if microbatches is None else _count("--microbatches", microbatches, MAX_MICROBATCHES),
+        "trim": not no_trim,
     }
     options["budget"] = _budget(budget, options["waves"], pictures=bool(page or traced))
-    _check(
-        given(context, "waves", "update", "resync", "budget", "report", "trace", "save"), options, plain, steps, epochs
-    )
+    typed = given(context, "waves", "update", "microbatches", "no_trim", "resync", "budget", "report", "trace", "save")
+    _check(typed, options, plain, steps, epochs)
     choice = _exchange(
         exchange,
         period=period,
@@ -115,7 +127,7 @@ def train(
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
     seed_rank(seed)
     if plain:
-        options = {"waves": 1, "update": "plain", "accumulate": accumulate, "resync": None, "budget": None}
+        options |= {"waves": 1, "update": "plain", "resync": None, "trim": False}
     agreement = str(choice or "AllReduce()") if num_ranks() > 1 else None
     loop = _loop(loaded, options, compile, choice)
     saver: Saver | None = None
@@ -124,14 +136,11 @@ def train(
         settings = {"compile": compile, **options}
         saver = make_saver(save, loaded, loop, settings, epochs=None if steps else epochs or 1, every=every, keep=keep)
         saver.begin(at, force=force)
-    waves_of_warmup = 2 if waves == "auto" else options["waves"]
+    waves_of_warmup = 2 if options["waves"] == "auto" else options["waves"]
     with refusing(BudgetError), saver or contextlib.nullcontext():
         outcome = run(loaded, loop, waves_of_warmup, steps, epochs, record=bool(page or traced), saver=saver)
     plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
-    if plan is not None:
-        options["waves"] = plan.waves
-    elif isinstance(loop, WavesLoop):
-        options["waves"] = loop.engine.waves
+    options |= _decided(loop, outcome)
     if weights:
         _write_model(loaded, weights)
     if target:  # all files before anything is printed, which can fail
@@ -142,9 +151,20 @@ def train(
         _draw(loaded, seed, plan, outcome, page, traced)
     _show(loaded, options, outcome, plan, agreement)
     if isinstance(loop, WavesLoop):
+        if options["schedule"]:
+            print(f"Schedule: {options['schedule']}")
         _show_sending(loop.engine)
     if outcome.failure:
         raise outcome.failure
+
+
+def _decided(loop: Loop, outcome: Outcome) -> dict[str, Any]:
+    """Return the settings that the engine, its plan or a checkpoint decided."""
+    if not isinstance(loop, WavesLoop):
+        return {"schedule": None}
+    engine = loop.engine
+    schedule = str(engine.schedule) if outcome.fields["steps"] else None
+    return {"waves": (engine.plan or engine).waves, "update": engine.update, "schedule": schedule}
 
 
 def _write_model(job: Job, file: OutputFile) -> None:
@@ -171,13 +191,13 @@ def _draw(
         page.write_text(page_of_run(job, seed, plan, outcome.spans, batch, outcome.fields["samples_per_second"]))
 
 
-def _waves(text: str) -> int | str:
-    """The engine's `waves` from what was typed."""
-    if text == "auto":
-        return text
-    if text.isdecimal() and int(text) > 0:
+def _count(option: str, text: str, limit: int) -> int | str:
+    """Parse ``auto`` or a whole number up to ``limit``."""
+    if text.lower() == "auto":
+        return "auto"
+    if text.isdecimal() and 1 <= float(text) <= limit:
         return int(text)
-    raise Refusal(f"--waves {text} makes no sense: give auto or a whole number from 1")
+    raise Refusal(f"{option} {text} makes no sense: give auto or a whole number from 1 to {limit:,}")
 
 
 def _budget(text: str | None, waves: int | str, *, pictures: bool) -> int | str | None:
@@ -194,8 +214,8 @@ def _budget(text: str | None, waves: int | str, *, pictures: bool) -> int | str 
 
 def _resync(text: str) -> int | str | None:
     """The engine's `resync` from what was typed."""
-    if text in ("auto", "none"):
-        return None if text == "none" else text
+    if text.lower() in ("auto", "none"):
+        return None if text.lower() == "none" else "auto"
     if text.isdecimal() and int(text) > 0:
         return int(text)
     raise Refusal(f"--resync {text} makes no sense: give auto, none or a whole number from 1")
