@@ -213,7 +213,7 @@ def test_members_of_an_enum_are_read_as_every_python_writes_them():
     def read(value):
         return index._Unpickler(io.BytesIO(pickle.dumps(value))).load()
 
-    kind = index._MEM_FORMAT_ENCODING
+    kind = index.MemoryFormat
     assert read(Asks(kind, "TORCH_CONTIGUOUS_FORMAT")) is kind.TORCH_CONTIGUOUS_FORMAT
     with pytest.raises(pickle.UnpicklingError, match="which no index has"):
         read(Asks(index.Metadata, "__init__"))

@@ -53,7 +53,7 @@ def test_budgets_as_users_write_them(written, budget):
 
 
 @pytest.mark.parametrize(
-    "written", ["0.99x", "x", "", "2", "-1GiB", "1e9B", "2GiB/s", 0, -1, 1.5, True, None, "0B", "9" * 400 + "x"]
+    "written", ["0.99x", "x", "", "2", "-1GiB", "1e9", "2GiB/s", 0, -1, 1.5, True, None, "0B", "9" * 400 + "x"]
 )
 def test_budgets_that_make_no_sense(written):
     with pytest.raises(ValueError, match=r"makes no sense|less than one wave needs|more than there is"):
@@ -122,7 +122,7 @@ def test_json_that_is_none_of_ours_is_refused_in_one_sentence(kind):
         with pytest.raises(ValueError, match="is missing"):
             kind.from_json(wrong)
     fields = json.loads(text)
-    for name in fields:
+    for name in fields.keys() - {"calls"}:  # which is derived from the paths
         if name not in ("model", "device", "update", "paths", "accumulate", "one_wave_samples_per_second", "shapes"):
             for broken in ("zzz", -1, None, [], {"a": 1}):
                 if not (name == "smaller" and broken is None):

@@ -1,10 +1,38 @@
-"""Private parts of tensors."""
+"""Private parts of tensors and of operator dispatch."""
 
 from __future__ import annotations
 
+from typing import Any
+
+import torch
 from torch import Tensor
+from torch.utils import _python_dispatch, _pytree
+
+TorchDispatchMode = _python_dispatch.TorchDispatchMode
+without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
+tree_leaves = _pytree.tree_leaves
 
 
 def sparse_parts(tensor: Tensor) -> list[Tensor]:
     """Return the indices and the values of a COO tensor, which need not be coalesced."""
     return [tensor._indices(), tensor._values()]
+
+
+def version_of(tensor: Tensor) -> int:
+    """Return the counter of in-place writes; 0 for inference tensors, which have none."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def base_of(tensor: Tensor) -> Tensor | None:
+    """Return the tensor that this one is a view of."""
+    return tensor._base
+
+
+def storage_id(tensor: Tensor) -> int:
+    """Return a number that identifies a strided tensor's storage, even an empty one."""
+    return int(tensor.untyped_storage()._cdata)
+
+
+def schema_of(operator: Any) -> Any:
+    """Return the schema of an ATen operator."""
+    return operator._schema

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, TypeVar
 
+from wavelet._torch.distributed import default_store
+
 Result = TypeVar("Result")
 
 
@@ -67,13 +69,6 @@ def all_began_alike() -> bool:
     """Whether all ranks were given the same first batch; False if some have none yet."""
     names = [f"first batch of {rank}" for rank in range(num_ranks())]
     return num_ranks() > 1 and default_store().check(names) and len({default_store().get(name) for name in names}) == 1
-
-
-def default_store() -> Any:
-    """Names and values that all ranks can read and set."""
-    import torch.distributed as dist
-
-    return dist.distributed_c10d._get_default_store()
 
 
 def seed_rank(seed: int) -> None:

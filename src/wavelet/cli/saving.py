@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from wavelet._torch.distributed import default_store
 from wavelet.bench.loops import WavesLoop
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.cli.options import Refusal, refusing
-from wavelet.cli.ranks import default_store, num_ranks, speaker
+from wavelet.cli.ranks import num_ranks, speaker
 from wavelet.jobs.position import LoaderPosition
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet._torch.tensors import sparse_parts
 from wavelet.devices.shards import local
 
 
@@ -184,7 +185,7 @@ def parts_of(tensor: Tensor) -> list[Tensor]:
     if tensor.layout == torch.strided:
         return [tensor]
     if tensor.layout == torch.sparse_coo:
-        return [tensor._indices(), tensor._values()]
+        return sparse_parts(tensor)
     by_rows = tensor.layout in (torch.sparse_csr, torch.sparse_bsr)
     ends, places = (
         (tensor.crow_indices(), tensor.col_indices()) if by_rows else (tensor.ccol_indices(), tensor.row_indices())

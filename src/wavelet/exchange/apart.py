@@ -245,10 +245,7 @@ class Apart(AmongRanks):
             vars(mine).update(saved)
         self._trajectories[0].notes.clear()
         self._trajectories[0].notes.update(state["notes"])
-        numbers, samples = state["numbers"], state["seen"]
-        if len(self._coming) == 1:  # the synchronous rule used to have a replica per wave
-            numbers, samples = [max(numbers)], [sum(samples)]
-        for coming, number, seen in zip(self._coming, numbers, samples, strict=True):
+        for coming, number, seen in zip(self._coming, state["numbers"], state["seen"], strict=True):
             coming.number, coming.seen = number, seen
         self._trained, self._last_pattern = list(state["trained"]), ()
         self._begun = [()] * len(self._trajectories)

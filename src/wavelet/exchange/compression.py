@@ -95,10 +95,6 @@ class Lower(Compression):
             for (wave, number, *checksum), error in zip(named, state.values(), strict=True)
         }
 
-    def merge_waves(self) -> None:
-        """Give wave 0 the errors of the last wave, which did the sending when the synchronous rule had replicas."""
-        self._errors = {f"0 {place.split()[1]}": self._errors[place] for place in sorted(self._errors)}
-
 
 CHUNK = 256
 """Elements with one scale."""

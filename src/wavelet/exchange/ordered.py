@@ -175,8 +175,6 @@ class OrderedAllReduce(AmongRanks):
         self._current = None
         self._num_before = state["num_exchanges"] - self._channel.num_opened
         self._compression.load_state_dict(state["compression"])
-        if isinstance(self._compression, Lower) and len(self._setting.weights) == 1:
-            self._compression.merge_waves()
 
     @property
     def overlaps(self) -> bool:  # type: ignore[override]

@@ -26,7 +26,10 @@ def upgrade_document(fields: Mapping[str, Any], kind: str) -> dict[str, Any]:
         NewerFormatError: a newer Wavelet wrote them.
     """
     values = dict(fields)
-    refuse_newer(f"the {kind}", values.pop("format_version", None), VERSION)
+    version = values.pop("format_version", VERSION)
+    if not isinstance(version, int) or version < 1:
+        raise ValueError(f"'format_version' is {version!r}")
+    refuse_newer(f"the {kind}", version, VERSION)
     if kind == "Profile" and "calls" in values:
         calls = values.pop("calls")
         values.setdefault("paths", [calls] if calls else [])

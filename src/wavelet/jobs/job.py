@@ -13,8 +13,8 @@ import numpy
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
+from wavelet._torch.tensors import tree_leaves
 from wavelet.devices import move
 from wavelet.devices.device import RandomState, autocasting
 

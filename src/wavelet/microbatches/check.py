@@ -16,6 +16,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet._torch.autograd import has_gradient_hooks, next_node_number, node_number
 from wavelet.devices import move, tensors_in
 from wavelet.devices.device import Device, RandomState
 from wavelet.microbatches.cost import Cost
@@ -28,7 +29,6 @@ from wavelet.microbatches.verdict import Verdict, operators_of
 from wavelet.microbatches.weighting import SAMPLES, all_shares, count, known_shares
 from wavelet.training.loss import num_targets, split_result
 from wavelet.waves.graph import Graph
-from wavelet.waves.weight_gradients import has_gradient_hooks
 
 TOLERANCE, TOLERANCE_ON_GPU, TOLERANCE_IN_16_BITS = 5e-5, 3e-3, 4e-2
 """Relative differences that count as rounding. A GPU may multiply in TF32."""
@@ -185,7 +185,7 @@ class Check:
 
     def _run(self, microbatch: Microbatch, sandbox: Sandbox, projection: Projection | None) -> Result:
         """Run a forward, and a backward if there is a ``projection`` to fill."""
-        drawn, first_node = RandomState().others, torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
+        drawn, first_node = RandomState().others, next_node_number()
         torch.clear_autocast_cache()
         with sandbox, ExitStack() as stack:
             if projection is None:  # as cheap as no_grad, but the forward takes the path that it takes in training
@@ -203,7 +203,7 @@ class Check:
                 raise Unchecked("the loss draws random numbers from Python or NumPy")
             if projection is not None:
                 graph = Graph(loss)
-                if any(node._sequence_nr() < first_node for node in graph.nodes):
+                if any(node_number(node) < first_node for node in graph.nodes):
                     raise Unchecked("the loss uses a tensor that was computed with gradients before the call")
                 self._operators |= operators_of(graph)
                 self._project(loss, graph, projection)

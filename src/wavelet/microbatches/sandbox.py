@@ -11,8 +11,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from wavelet._torch.autograd import is_in_backward
+from wavelet._torch.tensors import TorchDispatchMode, schema_of, storage_id
 from wavelet.devices.device import Device, RandomState
 from wavelet.microbatches.cost import PER_ELEMENT
 from wavelet.microbatches.microbatch import Unchecked
@@ -111,7 +112,7 @@ class Sandbox(TorchDispatchMode):
         self.work = self.operators = self.weights = self.largest = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, schema = func.overloadpacket.__name__, func._schema
+        name, schema = func.overloadpacket.__name__, schema_of(func)
         given = dict(zip((each.name for each in schema.arguments), args, strict=False)) | (kwargs or {})
         if refusal := self._side_effect(func, name, given):
             self.refusal = refusal
@@ -134,7 +135,7 @@ class Sandbox(TorchDispatchMode):
             return "the loss communicates with other ranks"
         if given.get("generator") is not None:
             return "the loss draws from a random generator of its own"
-        if self.in_forward and torch._C._current_graph_task_id() != -1:
+        if self.in_forward and is_in_backward():
             return "the loss function runs a backward of its own"
         if (
             "batch_norm" in name
@@ -142,7 +143,7 @@ class Sandbox(TorchDispatchMode):
             and given.get("training", "with_update" in name)
         ):
             return "the forward updates running statistics"
-        for argument in func._schema.arguments if func._schema.is_mutable else ():
+        for argument in schema_of(func).arguments if schema_of(func).is_mutable else ():
             if argument.alias_info is not None and argument.alias_info.is_write:
                 for place in {_place(each) for each in _tensors(given.get(argument.name))} - self._own:
                     names = (
@@ -186,7 +187,7 @@ def _tensors(value: Any) -> list[Tensor]:
 
 
 def _place(tensor: Tensor) -> int:
-    return tensor.untyped_storage()._cdata if tensor.layout == torch.strided else 0
+    return storage_id(tensor) if tensor.layout == torch.strided else 0
 
 
 def _is_same(now: Any, before: Any) -> bool:

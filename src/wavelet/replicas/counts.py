@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from wavelet._torch.modules import buffer_table
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.replicas.replica import Replica
 from wavelet.waves.model_state import Slot, attributes_of, write
@@ -80,7 +81,7 @@ def _beside_means(replica: Replica, prints: list[int]) -> set[Any]:
         for index, (holder, old, new) in enumerate(zip(holders, prints, _prints(replica), strict=True))
         if old != new and index not in numbers
     }
-    slots = (slot for slot in attributes_of(replica.modules) if id(replica.modules[slot[0]]._buffers) in moved)
+    slots = (slot for slot in attributes_of(replica.modules) if id(buffer_table(replica.modules[slot[0]])) in moved)
     return {*slots, *(index for index in numbers if holders[index] in moved)}
 
 

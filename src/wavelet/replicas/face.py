@@ -9,11 +9,11 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from wavelet._torch.tensors import version_of, without_subclass_overrides
 from wavelet.devices import local
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.exchange.fsdp import is_sharded, reshard
@@ -115,7 +115,7 @@ class Face:
         """Make modes, ``requires_grad`` and plain attributes of an idle wave's replica those of the face."""
         self.attributes.look()
         replica.set_attributes(self.attributes)
-        with torch._C.DisableTorchFunctionSubclass():  # which the guard is asked by
+        with without_subclass_overrides():  # which the guard is asked by
             trainable = [parameter.requires_grad for parameter in self.parameters]
         replica.set_modes(training=[module.training for module in self._modules], trainable=trainable)
 
@@ -272,7 +272,7 @@ def _values_in(state: Any) -> Iterator[Any]:
 
 
 def _version(value: Any) -> int:
-    return value._version if isinstance(value, Tensor) and not value.is_inference() else 0
+    return version_of(value) if isinstance(value, Tensor) else 0
 
 
 def _are_same(now: list[tuple[Any, int]], before: list[tuple[Any, int]]) -> bool:

@@ -11,6 +11,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from wavelet._torch.tensors import without_subclass_overrides
+
 _ELEMENTS = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 """Attributes of a tensor that give its elements; all others tell of it without them."""
 _METHODS = frozenset({"requires_grad_", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex"})
@@ -31,7 +33,7 @@ class _Guarded:
         cls, function: Any, types: Any, arguments: tuple[Any, ...] = (), named: dict[str, Any] | None = None
     ) -> Any:
         if _leaves_elements(function):
-            with torch._C.DisableTorchFunctionSubclass():
+            with without_subclass_overrides():
                 return function(*arguments, **(named or {}))
         cls._newest()
         return function(*arguments, **(named or {}))

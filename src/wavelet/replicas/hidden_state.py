@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from wavelet._torch.tensors import version_of
 from wavelet.devices import tensors_in
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.waves.compiling import is_compiled
@@ -32,7 +33,7 @@ def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> It
         ValueError: naming the attributes.
     """
     before: dict[str, tuple[Tensor, int]] = {
-        name: (tensor, _version(tensor))
+        name: (tensor, version_of(tensor))
         for name, tensor in plain_values(model, Tensor, but)
         if not isinstance(tensor, nn.Parameter)  # as an RNN lists them
     }
@@ -47,7 +48,7 @@ def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> It
     changed = sorted(
         name
         for name, (tensor, version) in before.items()
-        if id(tensor) in read and (after.get(name) is not tensor or _version(tensor) != version)
+        if id(tensor) in read and (after.get(name) is not tensor or version_of(tensor) != version)
     )
     if changed:
         raise ValueError(
@@ -145,7 +146,3 @@ class _Reads(TorchFunctionMode):
 
 _SHAPE_AND_KIND = frozenset({"__get__", "size", "dim", "numel", "__len__", "is_floating_point", "is_contiguous"})
 """Asking these is not reading: a table may be built anew for a longer batch."""
-
-
-def _version(tensor: Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version

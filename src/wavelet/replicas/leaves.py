@@ -6,9 +6,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 from weakref import WeakValueDictionary
 
-import torch
 from torch import Tensor, nn
 
+from wavelet._torch.autograd import next_node_number
+from wavelet._torch.tensors import base_of
 from wavelet.devices import tensors_in
 
 
@@ -31,7 +32,7 @@ class Leaves:
 
     def begin(self) -> None:
         """A forward begins."""
-        self._began = _num_nodes()
+        self._began = next_node_number()
 
     def check(self, loss: Tensor, own: Iterable[Tensor], batch: Any) -> bool:
         """Whether nothing may run beside the backward of ``loss``, for it is not known yet what it trains.
@@ -49,12 +50,12 @@ class Leaves:
         """
         if self._num_waves == 1:
             return False
-        num_nodes = _num_nodes() - self._began
+        num_nodes = next_node_number() - self._began
         self._num_forwards += 1
         if num_nodes in self._known and self._num_forwards & (self._num_forwards - 1):
             return False
         given = tensors_in(batch)
-        allowed = {id(tensor) for tensor in (*own, *given, *(part._base for part in given))}
+        allowed = {id(tensor) for tensor in (*own, *given, *(base_of(part) for part in given))}
         others = {id(leaf): leaf for leaf in _leaves(loss) if id(leaf) not in allowed}
         for number, leaf in others.items():
             is_parameter = isinstance(leaf, nn.Parameter)
@@ -72,11 +73,6 @@ class Leaves:
         self._open.discard(num_nodes)
         self._known.add(num_nodes)
         return False
-
-
-def _num_nodes() -> int:
-    """Of all graphs that this thread has made so far."""
-    return torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
 
 
 def _leaves(loss: Tensor) -> Iterator[Tensor]:

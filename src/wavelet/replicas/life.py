@@ -8,8 +8,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-import torch
-
+from wavelet._torch.compiler import is_tracing
 from wavelet.devices import Device
 from wavelet.exchange import Exchange, ExchangeError
 from wavelet.replicas.face import Face
@@ -114,7 +113,7 @@ class Life:
         """
         if not self.running or self._waves is None:
             return
-        if torch._guards.TracingContext.try_get() is not None:
+        if is_tracing():
             raise RuntimeError("a compiled model is used while it is trained: call engine.drain() first.")
         if (self._calls.is_entered and self._waves.is_callers_thread()) or self._waves.is_wave_thread():
             raise ValueError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from types import MethodType
 from typing import Any
@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim import optimizer as torch_optimizer
 
+from wavelet._torch.optimizers import drop_post_step_hooks, step_hook_tables
 from wavelet.devices import bytes_of, local
 from wavelet.devices.batches import holds_values
 from wavelet.updates.gradients import Gradients, copy_all
@@ -70,7 +70,7 @@ class OptimizerCopy:
     def _take(self, optimizer: Optimizer) -> None:
         self.optimizer = optimizer
         for each in _family(optimizer) if self._predicts else ():
-            each._optimizer_step_post_hooks = OrderedDict()
+            drop_post_step_hooks(each)
 
     def move_to(self, parameters: Sequence[nn.Parameter]) -> None:
         """Update what ``parameters`` hold from now on; optimizers may ask which of them require a gradient."""
@@ -219,12 +219,7 @@ class OptimizerCopy:
 
 
 def _only_reads(optimizer: Optimizer) -> bool:
-    hooks = (
-        optimizer._optimizer_step_pre_hooks,
-        optimizer._optimizer_step_post_hooks,
-        torch_optimizer._global_optimizer_pre_hooks,
-        torch_optimizer._global_optimizer_post_hooks,
-    )
+    hooks = step_hook_tables(optimizer)
     known = type(optimizer) in _THAT_ONLY_READ and not any(hooks)
     return known and not any(group.get("nesterov") for group in optimizer.param_groups)
 

@@ -17,8 +17,8 @@ from typing import Any
 import numpy
 import torch
 from torch import nn
-from torch.utils.checkpoint import _StopRecomputationError
 
+from wavelet._torch.autograd import StopRecomputationError
 from wavelet.waves.turns import Turns
 
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
@@ -93,7 +93,7 @@ def _guarded(baton: Callable[[], AbstractContextManager[None]], plain: Any, *, f
         try:
             with plain:
                 yield
-        except _StopRecomputationError:  # the checkpoint has all that it needs
+        except StopRecomputationError:  # the checkpoint has all that it needs
             _refuse_draws(others, drawn)
             raise
         finally:

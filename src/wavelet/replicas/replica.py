@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
+from wavelet._torch.autograd import gradient_hooks
+from wavelet._torch.modules import hook_tables
 from wavelet.devices import local, parts_of
 from wavelet.replicas.hidden_state import plain_values
 from wavelet.waves.compiling import compile_as, compiled_forward, refuse_graphs
@@ -237,7 +239,7 @@ def _copy_extras(old: nn.Parameter, new: nn.Parameter) -> None:
     if not (new.is_floating_point() or new.is_complex()):
         return  # it has no gradient, and so no hooks
     new.requires_grad_(True)  # or no hook can be registered
-    for hook in (old._backward_hooks or {}).values():
+    for hook in gradient_hooks(old):
         new.register_hook(hook)
     for post_hook in (getattr(old, "_post_accumulate_grad_hooks", None) or {}).values():
         new.register_post_accumulate_grad_hook(post_hook)
@@ -270,7 +272,7 @@ def _places(tensor: Tensor) -> list[int]:
 
 
 def _hooks_of(module: nn.Module) -> Iterator[Any]:
-    for hooks in (module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks):
+    for hooks in hook_tables(module):
         yield from hooks.values()
 
 

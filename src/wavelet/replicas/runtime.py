@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from wavelet._torch.modules import BatchNorm
 from wavelet.devices.device import RandomState
 from wavelet.exchange import Share
 from wavelet.memory import NewPath
@@ -390,7 +390,7 @@ class ReplicaRuntime(Runtime):
         self._device, self.exchange, self._rule, self._waves, self._forward, self.memory = made
         self.waves, self._turns = made.waves.num_waves, made.waves.turns
         self._rounds = Rounds(made.rule, self._face.read())
-        norms = any(isinstance(module, _BatchNorm) for module in self._face.model.modules())
+        norms = any(isinstance(module, BatchNorm) for module in self._face.model.modules())
         least = 2 if norms else 1  # BatchNorm refuses one sample
         self._division = Division(self.waves, least, self.options.words.whole, again=self.options.request is None)
         self._life.begin(made)

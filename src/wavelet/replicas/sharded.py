@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from wavelet.devices.shards import local
 from wavelet.exchange.exchange import Gradients
 from wavelet.exchange.fsdp import send_both_ways
+from wavelet.exchange.groups import private_group
 from wavelet.replicas.replica import Replica
 
 
@@ -98,9 +99,7 @@ class _Through(torch.autograd.Function):
 
 def new_group(spread: Any) -> dist.ProcessGroup:
     """Another process group of the ranks that a parameter is spread over."""
-    ranks = dist.get_process_group_ranks(spread.device_mesh.get_group())
-    made: dist.ProcessGroup = dist.new_group(ranks, use_local_synchronization=True)
-    return made
+    return private_group(spread.device_mesh.get_group())
 
 
 def _plain(spread: nn.Parameter, ranks: dist.ProcessGroup) -> nn.Parameter:

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import batch_norm, cross_entropy, nll_loss
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from wavelet._torch.modules import BatchNorm
+from wavelet._torch.tensors import TorchDispatchMode, schema_of
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.exchange.fsdp import is_sharded
@@ -137,7 +137,7 @@ def _compare(
     keep_apart: Callable[[nn.Module], None],
 ) -> _Found:
     with _copied(model, options, device) as (replica, random_state):
-        normalizes = any(isinstance(each, _BatchNorm) and each.training for each in replica.model.modules())
+        normalizes = any(isinstance(each, BatchNorm) and each.training for each in replica.model.modules())
         keep_apart(replica.model)
         few_weights = _smallest(replica.parameters)
         for parameter in replica.parameters:
@@ -249,7 +249,7 @@ class _SameNoise(TorchDispatchMode):
             drawn.append(func(*map(own, args), **{name: own(value) for name, value in named.items()}))
         for generator, state in zip(self._generators, states, strict=True):
             generator.set_state(state)
-        if func._schema.is_mutable:
+        if schema_of(func).is_mutable:
             return args[0]
         return torch.cat(drawn) if isinstance(drawn[0], Tensor) else tuple(map(torch.cat, zip(*drawn, strict=True)))
 

@@ -3,6 +3,7 @@
 import os
 import platform
 import subprocess
+import sys
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -65,8 +66,11 @@ def peak_resident_bytes() -> int:
     high_water = _first_value("/proc/self/status", "VmHWM")
     if high_water is not None:
         return int(high_water.split()[0]) * 1024
+    if sys.platform == "win32":
+        import psutil
+
+        return int(psutil.Process().memory_info().peak_wset)
     import resource
-    import sys
 
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024

@@ -12,10 +12,10 @@ from typing import Any, Literal
 import numpy
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.loss import _Loss
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from wavelet._torch.modules import Loss
 from wavelet.devices import local
 from wavelet.devices.device import RandomState
 from wavelet.exchange import Choice
@@ -194,7 +194,7 @@ def check_objects(
         raise ValueError(f"optimizer is a {type(optimizer).__name__}: it must be a torch.optim.Optimizer.")
     if not callable(loss):
         raise ValueError(f"loss is a {type(loss).__name__}: it must be a function of (model, batch).")
-    if isinstance(loss, _Loss):
+    if isinstance(loss, Loss):
         raise ValueError(
             f"loss is a {type(loss).__name__}, which takes outputs and targets: give a function of (model, batch) that "
             "runs the model and calls it."

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from torch import nn
 from torch.optim import Optimizer
 
+from wavelet._torch.optimizers import mark_stepped
 from wavelet.exchange import Exchange
 from wavelet.memory.plan import Plan
 from wavelet.schedules import Schedule
@@ -114,7 +115,7 @@ class Runtime(ABC):
 
     def _step_scheduler(self) -> None:
         for optimizer in members(self.optimizer):
-            optimizer._opt_called = True  # type: ignore[attr-defined]  # or schedulers would warn
+            mark_stepped(optimizer)
         if self.scheduler is not None:
             check_scheduler(self.scheduler, self._scheduled)
             self.scheduler.step()

@@ -18,6 +18,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet._torch.modules import buffer_table
 from wavelet.updates.gradients import copy_all
 
 Values = Sequence[Tensor | None]
@@ -33,10 +34,10 @@ class BufferSlots:
         seen: set[int] = set()
         self._slots: list[tuple[dict[str, Tensor | None], str]] = []
         for module in model.modules():
-            for name, buffer in module._buffers.items():
+            for name, buffer in buffer_table(module).items():
                 if buffer is None or id(buffer) not in seen:
                     seen.add(id(buffer))
-                    self._slots.append((module._buffers, name))
+                    self._slots.append((buffer_table(module), name))
 
     def __len__(self) -> int:
         return len(self._slots)

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from wavelet._torch.autograd import has_gradient_hooks as has_gradient_hooks  # noqa: PLC0414
 from wavelet.waves.graph import Graph, has_hooks
 
 
@@ -155,11 +156,6 @@ _READERS = {
     "ConvolutionBackward0": _convolution,
     "EmbeddingBackward0": _lookup,
 }
-
-
-def has_gradient_hooks(tensor: Tensor) -> bool:
-    """Whether somebody is waiting for the tensor's whole gradient."""
-    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
 
 
 def _is_plain(parameter: Tensor) -> bool:

@@ -1,0 +1,65 @@
+"""Private parts of `torch.compile`."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import torch
+from torch import nn
+
+
+def is_tracing() -> bool:
+    """Return whether the compiler is tracing on this thread."""
+    return torch._guards.TracingContext.try_get() is not None
+
+
+def is_compiled(model: nn.Module) -> bool:
+    """Whether the model or a part of it was compiled, by us or by the user."""
+    return any(
+        isinstance(module, torch._dynamo.OptimizedModule)
+        or module._compiled_call_impl is not None
+        or hasattr(module.forward, "_torchdynamo_orig_callable")
+        for module in model.modules()
+    )
+
+
+def refuse_graphs(model: nn.Module) -> None:
+    """Refuse CUDA graphs made by the compiler, which belong to one thread: a wave's backward runs in another.
+
+    Raises:
+        ValueError: with what to do instead.
+    """
+    if "torch._dynamo" not in sys.modules:
+        return
+    for name, module in model.named_modules():
+        contexts = [*_contexts(module._compiled_call_impl), *_contexts(module.forward)]
+        if isinstance(module, torch._dynamo.OptimizedModule):
+            contexts.append(module.dynamo_ctx)
+        if any((getattr(context, "compiler_config", None) or {}).get("triton.cudagraphs") for context in contexts):
+            raise ValueError(
+                f"{name or 'the model'!r} is compiled with CUDA graphs (mode='reduce-overhead'), which cannot be used "
+                "from several threads: compile it in the default mode, or use waves=1."
+            )
+
+
+def _contexts(function: Any) -> list[Any]:
+    """The compiler's settings behind a function that it has wrapped."""
+    cells = [cell.cell_contents for cell in getattr(function, "__closure__", None) or ()]
+    return [part for part in cells if isinstance(part, torch._dynamo.eval_frame._TorchDynamoContext)]
+
+
+def compile_as(model: nn.Module, fresh: nn.Module) -> None:
+    """Compile in place the parts of ``fresh`` whose originals in ``model`` were: copying has dropped that.
+
+    Raises:
+        ValueError: this version of torch does not show how a part was compiled.
+    """
+    for (name, old), new in zip(model.named_modules(), fresh.modules(), strict=True):
+        call = old._compiled_call_impl
+        if call is None:
+            continue
+        contexts = _contexts(call)
+        if not contexts:
+            raise ValueError(f"{name or 'the model'!r} was compiled in place by .compile(): use compile=True instead.")
+        new._compiled_call_impl = contexts[0](new._call_impl)

@@ -1,0 +1,28 @@
+"""Private parts of `torch.optim`."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any
+
+from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+
+
+def step_hook_tables(optimizer: Optimizer) -> tuple[dict[int, Any], ...]:
+    """Return the dicts of hooks around a step: the optimizer's own and the global ones."""
+    return (
+        optimizer._optimizer_step_pre_hooks,
+        optimizer._optimizer_step_post_hooks,
+        _global_optimizer_pre_hooks,
+        _global_optimizer_post_hooks,
+    )
+
+
+def drop_post_step_hooks(optimizer: Optimizer) -> None:
+    """Give the optimizer an empty table of post-step hooks, leaving a shared one unchanged."""
+    optimizer._optimizer_step_post_hooks = OrderedDict()
+
+
+def mark_stepped(optimizer: Any) -> None:
+    """Keep schedulers from warning that they were stepped before the optimizer."""
+    optimizer._opt_called = True
