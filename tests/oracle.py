@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import nn
 
+from wavelet.in_place import update
 from wavelet.replicas import optimizer as optimizers
 
 from .models import loss as cross_entropy_of
@@ -88,6 +89,8 @@ class Serial:
         self, model, make_optimizer, *, rule, waves, loss=cross_entropy_of, accumulate=1, clip=None, resync=None,
         scale=None, before_step=None,
     ):  # fmt: skip
+        # The default rule is the plain loop, with the fused optimizer kernel unless one wave was asked for.
+        self.fused, waves = rule == "synchronous" and waves > 1, 1 if rule == "synchronous" else waves
         self.model, self.rule, self.waves, self.loss = copy.deepcopy(model), rule, waves, loss
         self.accumulate, self.clip, self.resync, self.before_step = accumulate, clip, resync, before_step
         self.live = list(self.model.parameters())
@@ -215,7 +218,7 @@ class Serial:
         finite = not self.scale or all(bool(g.isfinite().all()) for g in total if g is not None)
         if self.scale:
             own = [self.waves - 1] if self.rule == "predicted" else [wave]
-            self._update_scale(range(self.waves) if self.rule == "synchronous" else own, finite)
+            self._update_scale(own, finite)
         if self.rule == "neighbour":
             self._window = [*self._window, mean if finite else [None] * len(mean)][-self.waves :]
             mean = divided(added(self._window), self.waves)
@@ -266,6 +269,10 @@ class Serial:
             p.grad = gradient.clone() if used else None
         if self.clip is not None:
             nn.utils.clip_grad_norm_(parameters, self.clip)
+        if self.fused and type(optimizer) in update.FUSED:
+            for group in optimizer.param_groups:
+                if group["fused"] is None and group["foreach"] is None and not torch.is_tensor(group["lr"]):
+                    group["fused"] = True
         optimizer.step()
         self._num_updates += counts
 

@@ -34,3 +34,8 @@ def gradient_hooks(tensor: Tensor) -> list[Any]:
 def has_gradient_hooks(tensor: Tensor) -> bool:
     """Return whether a hook sees the gradient, before or after it is accumulated."""
     return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+
+
+def gradient_hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
+    """Return the dicts that hold those hooks."""
+    return [each for each in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks) if each]

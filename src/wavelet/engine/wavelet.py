@@ -117,7 +117,16 @@ class Wavelet:
         optimizer = together(optimizer)
         arguments.check_objects(model, optimizer, loss, scheduler, grad_scaler, after_update, replicate)
         check_streams(streams)
-        tuning = Tuning.of(microbatches, trim, fused, all_threads, split, divide=bool(divide), is_plain=waves == 1)
+        tuning = Tuning.of(
+            microbatches,
+            trim,
+            fused,
+            all_threads,
+            split,
+            divide=bool(divide),
+            is_plain=waves == 1,
+            bounded=budget is not None,
+        )
         if update is None and isinstance(plan, Plan):
             update = plan.update
 

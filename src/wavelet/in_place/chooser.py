@@ -43,12 +43,14 @@ class Choice(NamedTuple):
         schedule: their order.
         verdict: what is known about batches of its kind, unless nothing needs to be.
         watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
+        prepare: called before each forward.
     """
 
     split: Split
     schedule: Schedule
     verdict: Verdict | None = None
     watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
+    prepare: Callable[[], None] | None = None
 
 
 class Chooser:

@@ -85,6 +85,8 @@ class BatchGradient:
         if not split.is_whole:
             torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
         own = {} if split.is_whole or is_rehearsed else self._take()
+        if self._choice.prepare is not None:
+            self._choice.prepare()
         with self._choice.watch(index, turns) as watcher:
             loss, given, outputs = run_loss(self._model, self._options, microbatch.batch)
         reported = num_targets(loss) if given is None and split.reported else given

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,8 +15,6 @@ from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.samples import shared_out
 from wavelet.microbatches.splitter import Split
 from wavelet.waves.model_state import ABSENT, write
-from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Watcher
 
 _REASON = "the loaded state comes from an earlier release, and keeps its way of splitting"
 
@@ -60,11 +56,9 @@ class ReleasedSplit:
         }
         attributes = {(index, name): vars(model.modules[index]).get(name, ABSENT) for index, name in self.attributes}
 
-        @contextmanager
-        def watch(index: int, turns: Turns) -> Iterator[Watcher]:
+        def prepare() -> None:
             write(attributes, model.modules)
             for place, value in buffers.items():
                 model.buffers.put(place, value.clone())
-            yield Watcher()
 
-        return Choice(split, schedules.serial(count, threads), watch=watch)
+        return Choice(split, schedules.serial(count, threads), prepare=prepare)

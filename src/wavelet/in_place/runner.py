@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from wavelet import schedules
 from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import RandomState
+from wavelet.exchange import Exchange
+from wavelet.in_place.budget.keeper import Keeper
 from wavelet.in_place.chooser import Choice, Chooser
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.model import Model
 from wavelet.in_place.released import ReleasedSplit
+from wavelet.memory import NewPath
+from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches.microbatch import Unchecked
 from wavelet.microbatches.splitter import TOO_SMALL, Split
 from wavelet.microbatches.verdict import Verdict
@@ -26,6 +32,7 @@ from wavelet.waves.executor import Executor
 from wavelet.waves.model_state import ABSENT, Look, Slot, write
 
 logger = logging.getLogger("wavelet")
+_MAX_RETRIES = 5
 
 
 class Runner:
@@ -33,47 +40,65 @@ class Runner:
 
     Attributes:
         schedule: of the last batch.
+        keeper: of the budget, if there is one.
         released: how batches are split, if a state of an earlier release says so.
         is_spoiled: whether the last batch failed after it had begun to add to earlier gradients.
     """
 
-    def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
+    def __init__(
+        self, model: Model, optimizer: Optimizer, device: Device, exchange: Exchange, options: Options, waves: int
+    ) -> None:
         self._model, self._device, self._options = model, device, options
         self.chooser = Chooser(model, device, options, waves)
+        self.keeper = (
+            Keeper(model, optimizer, device, exchange, options, self.chooser, waves) if options.request else None
+        )
         self.schedule = Schedule("undecided")
         self.released: ReleasedSplit | None = None
         self.is_spoiled = False
-        self._executor, self._reuse = Executor(model.device, options.timeout), MemoryReuse()
+        self._executor, self._reuse = (
+            Executor(model.device, options.timeout, bounded=self.keeper is not None),
+            MemoryReuse(),
+        )
         self._logged: set[tuple[Any, ...]] = set()
         self._buffers: list[Tensor | None] = []
         self._counters: set[Slot] = set()
-        self._num_runs = 0
+        self._num_runs = self._num_failures = 0
+        self._is_last = self._accumulates = False
 
-    def choose(self, batch: Any, *, is_last: bool, refusal: str = "") -> Choice:
-        """Choose how a batch runs, which may run the gradient check; ``is_last`` says whether an update follows."""
-        if self._model.is_stale():
-            self._model.refresh()
-        if self.released is not None:
-            return self.released.choose(self._model, batch, is_last=is_last)
-        if self.chooser.is_tiny(batch):
-            return Choice(Split.whole(batch, TOO_SMALL), schedules.serial(1, torch.get_num_threads()))
-        self._model.refresh()
-        if self._model.device.type == "cpu":
-            self._reuse.start()
-        return self.chooser.choose(batch, refusal)
+    def choose(self, batch: Any, *, is_last: bool, accumulates: bool) -> Choice:
+        """Choose how a batch runs, which may run the gradient check and measure memory.
+
+        Args:
+            batch: as the user gave it.
+            is_last: whether an update follows it.
+            accumulates: whether memory must be left for the gradient of earlier batches.
+        """
+        self._is_last, self._accumulates, self._num_failures = is_last, accumulates, 0
+        return self._choose(batch)
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
         """Run a batch. If the loss does something unchecked, check again; if it still does, run the batch whole."""
-        was_checked = False
+        was_checked, refusal = False, ""
         while True:
+            is_new_path = False
             try:
                 return self._attempt(choice, demand)
             except Unchecked as error:
-                reason = str(error)
-            assert choice.verdict is not None
-            if not was_checked:
-                choice.verdict.due, choice.verdict.weightings = 0, []
-            choice, was_checked = self.choose(batch, is_last=False, refusal=reason if was_checked else ""), True
+                assert choice.verdict is not None
+                if was_checked:
+                    refusal = str(error)
+                else:
+                    choice.verdict.due, choice.verdict.weightings, was_checked = 0, [], True
+            except NewPath:
+                is_new_path = True
+            except Exception as error:
+                if not self._may_retry(error):
+                    raise
+            self._release()
+            if is_new_path and self.keeper is not None:
+                self.keeper.learn_path()
+            choice = self._choose(batch, refusal)
 
     def close(self) -> None:
         """End the threads, and stop keeping freed memory."""
@@ -87,6 +112,7 @@ class Runner:
             "attributes": [(*slot, value) for slot, value in self._counted().items() if value is not ABSENT],
             "in_place": {
                 "verdicts": {kind: each.state_dict() for kind, each in self.chooser.verdicts.items()},
+                "budget": self.keeper and self.keeper.state_dict(),
                 "released": self.released and vars(self.released),
             },
         }
@@ -99,8 +125,53 @@ class Runner:
         self._counters = set(counters)
         own = state.get("in_place") or {"verdicts": {}, "released": vars(ReleasedSplit.of(state))}
         self.chooser.verdicts = {kind: Verdict.from_state(each) for kind, each in own["verdicts"].items()}
+        if self.keeper is not None and own.get("budget"):
+            self.keeper.load_state_dict(own["budget"])
         keeps_split = own["released"] and not self._options.tuning.is_explicit
         self.released = ReleasedSplit(**own["released"]) if keeps_split else None
+
+    def _choose(self, batch: Any, refusal: str = "") -> Choice:
+        if self._model.is_stale():
+            self._model.refresh()
+        released = self.released and self.released.choose(self._model, batch, is_last=self._is_last)
+        if self.chooser.is_tiny(batch):
+            return released or Choice(Split.whole(batch, TOO_SMALL), schedules.serial(1, torch.get_num_threads()))
+        self._model.refresh()
+        if self._model.device.type == "cpu":
+            self._reuse.start()
+        if self.keeper is None:
+            return released or self.chooser.choose(batch, refusal)
+        while True:
+            try:
+                choice = self.keeper.choose(
+                    batch, refusal, accumulates=self._accumulates, split=released.split if released else None
+                )
+                return choice._replace(prepare=released.prepare) if released else choice
+            except Exception as error:
+                if not self._may_retry(error):
+                    raise
+            self._release()
+
+    def _may_retry(self, error: Exception) -> bool:
+        """Whether an allocation has failed under a budget; later plans then take less. DDP cannot start over."""
+        self._num_failures += 1
+        if (
+            self.keeper is None
+            or not is_allocation_failure(error)
+            or self._num_failures > _MAX_RETRIES
+            or self._model.wrappers
+        ):
+            return False
+        logger.warning(
+            "An allocation failed within the budget, so the batch is repeated in less memory: %s", str(error)
+        )
+        self.keeper.shrink()
+        return True
+
+    def _release(self) -> None:
+        """Free the activations of a failed attempt, which its traceback holds in a reference cycle."""
+        gc.collect()
+        self._device.give_back()
 
     def _attempt(self, choice: Choice, demand: Demand) -> BatchGradient:
         model, random_state, counters = self._model, RandomState(self._device), self._counted()

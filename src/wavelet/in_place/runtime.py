@@ -34,7 +34,7 @@ from wavelet.training.step import FinishedStep, Step
 from wavelet.updates import LossScale, members
 from wavelet.updates.gradients import all_finite, divide_, take_gradients
 from wavelet.waves.turns import NoProgressError
-from wavelet.waves.watcher import Event
+from wavelet.waves.watcher import Event, timed
 
 
 class InPlaceRuntime(Runtime):
@@ -50,7 +50,6 @@ class InPlaceRuntime(Runtime):
                 "streams='separate' needs an asynchronous rule such as update='predicted'; the current stream is used.",
                 stacklevel=4,
             )
-        self._runner = Runner(self._model, self._device, options, waves)
         self._scale = LossScale.of(options.grad_scaler, 1)
         self._needs_closure = any(map(needs_closure, members(optimizer)))
         self._accumulated, self._calls, self._hooks = Accumulated(), OneCall(), ExitStack()
@@ -75,6 +74,7 @@ class InPlaceRuntime(Runtime):
                 bounded=options.request is not None,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
+        self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
 
     @property
     def schedule(self) -> Schedule:
@@ -82,7 +82,8 @@ class InPlaceRuntime(Runtime):
 
     @property
     def checking(self) -> bool:
-        return self._runner.chooser.splitter.checking
+        keeper = self._runner.keeper
+        return self._runner.chooser.splitter.checking or (keeper is not None and keeper.meter.measuring)
 
     @property
     def num_checks(self) -> int:
@@ -94,7 +95,7 @@ class InPlaceRuntime(Runtime):
 
     @property
     def plan(self) -> Plan | None:
-        return None
+        return self._runner.keeper and self._runner.keeper.plan
 
     def step(self, batch: Any) -> Step:
         with self._call():
@@ -104,7 +105,7 @@ class InPlaceRuntime(Runtime):
             if self._needs_closure:
                 return self._step_with_closure(batch)
             updates = self._accumulated.count + 1 == self.accumulate
-            choice = self._runner.choose(batch, is_last=updates)
+            choice = self._runner.choose(batch, is_last=updates, accumulates=self.accumulate > 1)
             self._accumulated.give(self._model.parameters)
             try:
                 gradient = self._accumulate(batch, choice, updates=updates)
@@ -114,7 +115,10 @@ class InPlaceRuntime(Runtime):
 
     def backward(self, batch: Any, scale: float, *, sync: bool) -> Step:
         with self._call(), ExitStack() as stack:
-            choice, ranks = self._runner.choose(batch, is_last=True), self._ranks
+            if self._runner.keeper is not None:
+                self._runner.keeper.fuses = False
+            accumulates = any(each.grad is not None for each in self._model.parameters)
+            choice, ranks = self._runner.choose(batch, is_last=True, accumulates=accumulates), self._ranks
             self._uses_backward = True
             if (scaler := self.options.grad_scaler) is not None:  # it must have scaled something before it can step
                 scale *= float(scaler.scale(torch.ones((), device=self._model.device)))
@@ -209,10 +213,13 @@ class InPlaceRuntime(Runtime):
                 self._ranks.remember_weights(closely=True)
 
     def record(self) -> list[Event]:
-        return []
+        assert self._runner.keeper is not None
+        self._runner.keeper.log = []
+        return self._runner.keeper.log
 
     def stop_recording(self) -> None:
-        return
+        if (keeper := self._runner.keeper) is not None and keeper.log is not None:
+            keeper.log[:], keeper.log = timed(keeper.log, self._device), None
 
     @contextmanager
     def _call(self) -> Iterator[None]:
@@ -267,8 +274,11 @@ class InPlaceRuntime(Runtime):
         if (ranks := self._ranks) is None:
             return self._runner.run(batch, choice, demand)
 
+        unreported = [batch]
+
         def last_backward(gradient: BatchGradient) -> Any:
-            ranks.after_forward(batch)
+            if unreported:  # a batch that is repeated counts once
+                ranks.after_forward(unreported.pop())
             return ranks.last_backward(gradient) if sends else nullcontext()
 
         self._is_exchanging = True
@@ -312,7 +322,7 @@ class InPlaceRuntime(Runtime):
         def closure() -> Any:
             take_gradients(self._model.parameters)
             gradient = self._runner.run(
-                batch, self._runner.choose(batch, is_last=True), Demand(lambda weight: 1.0, 1.0)
+                batch, self._runner.choose(batch, is_last=True, accumulates=False), Demand(lambda weight: 1.0, 1.0)
             )
             evaluations[1:] = [(gradient, update.clip(self.optimizer, self.options.settings.clip_grad_norm))]
             return gradient.loss()

@@ -32,9 +32,7 @@ def clip(optimizer: Optimizer, max_norm: float | None) -> Tensor | None:
 def step(optimizer: Optimizer, *, fused: bool) -> None:
     """Step each optimizer. Its groups say ``fused`` only meanwhile, so what it saves loads into the plain loop."""
     for member in members(optimizer):
-        groups = (
-            [each for each in member.param_groups if _can_fuse(member, each)] if fused and type(member) in FUSED else []
-        )
+        groups = [each for each in member.param_groups if is_fused(member, each)] if fused else []
         for group in groups:
             group["fused"] = True
         try:
@@ -44,7 +42,10 @@ def step(optimizer: Optimizer, *, fused: bool) -> None:
                 group["fused"] = None
 
 
-def _can_fuse(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    """Whether `step` can use the fused kernel for a group."""
+    if type(optimizer) not in FUSED:
+        return False
     if group["fused"] is not None or group["foreach"] is not None or group["differentiable"] or group["capturable"]:
         return False
     if any(isinstance(each, Tensor) for each in (group["lr"], *group["betas"])):

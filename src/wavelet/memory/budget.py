@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from dataclasses import dataclass
 
+import torch
+
+from wavelet.memory.available import available_bytes
 from wavelet.text.quantities import quantity
 
 _UNITS = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12} | {
@@ -22,6 +26,15 @@ class Budget:
 
     ratio: float | None = None
     bytes: int | None = None
+    is_auto: bool = False
+
+    def resolved(self, device: torch.device, held: int) -> Budget:
+        """Give ``"auto"`` its bytes: the ``held`` ones of the model, and three quarters of what is free."""
+        if not self.is_auto or self.bytes is not None:
+            return self
+        total = held + 3 * available_bytes(device) // 4
+        logging.getLogger("wavelet").info("budget='auto' takes %.1f MiB", total / 2**20)
+        return Budget(bytes=total, is_auto=True)
 
     @classmethod
     def of(cls, value: object) -> Budget:
@@ -32,6 +45,8 @@ class Budget:
         """
         if isinstance(value, Budget):
             return value
+        if isinstance(value, str) and value.strip().lower() == "auto":
+            return cls(is_auto=True)
         if isinstance(value, int) and not isinstance(value, bool) and value > 0:
             return cls(bytes=value)
         match = quantity(value) if isinstance(value, str) else None

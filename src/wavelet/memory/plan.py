@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+import torch
 from torch import nn
 
 from wavelet.formats.documents import versioned
@@ -46,6 +47,7 @@ class Plan:
         samples_per_second: predicted.
         one_wave_samples_per_second: predicted for one wave with all threads, where that was measured.
         profile: what it was planned from.
+        baseline_bytes: on a CPU, resident memory stays below this plus the budget; 0 where that is not promised.
     """
 
     waves: int
@@ -59,6 +61,15 @@ class Plan:
     samples_per_second: float
     one_wave_samples_per_second: float | None
     profile: Profile
+    baseline_bytes: int = 0
+
+    def check_exchange(self, resting_bytes: int) -> None:
+        """Raise a ValueError if the ranks' exchange holds more than the plan has counted."""
+        if resting_bytes > self.profile.exchange_bytes:
+            raise ValueError(
+                "the plan does not count what the exchange of these ranks holds: give budget= instead, or the plan of "
+                "an engine that had the same exchange and a budget."
+            )
 
     def check(self, model: nn.Module, waves: int | str, update: str, accumulate: int) -> int:
         """The number of waves, unless it is used for anything else than it was made for.
@@ -140,7 +151,8 @@ def make_plan(
     """
     if not isinstance(profile, Profile):
         raise ValueError(f"profile is a {type(profile).__name__}: it must come from wavelet.profile().")
-    allowed, update = Budget.of(budget), update or "synchronous"
+    allowed = Budget.of(budget).resolved(torch.device(profile.device), profile.parameter_bytes)
+    update = update or "synchronous"
     check_waves(waves)
     if waves != "auto":
         return _plan_for(profile, allowed, waves, update, accumulate)
@@ -243,11 +255,11 @@ def _seconds_alone(timing: Timing) -> float:
 
 
 def _too_small(profile: Profile, allowed: int, one_wave: int, resting: int) -> str:
-    left = _at_least(allowed) if allowed > 0 else "nothing"
-    given = f"the budget leaves {left} for step memory, and one wave alone needs {_at_least(one_wave)}"
+    left = at_least(allowed) if allowed > 0 else "nothing"
+    given = f"the budget leaves {left} for step memory, and one wave alone needs {at_least(one_wave)}"
     samples = _samples_that_fit(profile, allowed)
     smaller = f", or batches of {samples} samples instead of {profile.samples}" if samples else ""
-    return f"{given}: allow at least {_at_least(resting + one_wave)}{smaller}."
+    return f"{given}: allow at least {at_least(resting + one_wave)}{smaller}."
 
 
 def _samples_that_fit(profile: Profile, allowed: int) -> int | None:
@@ -260,7 +272,7 @@ def _samples_that_fit(profile: Profile, allowed: int) -> int | None:
     return int((allowed - always) / each) if each > 0 and allowed > always + each else None
 
 
-def _at_least(count: int) -> str:
+def at_least(count: int) -> str:
     """Bytes as MiB with a unit, rounded up: so many are enough."""
     return f"{math.ceil(count / 2**20 * 10) / 10:,.1f} MiB"
 
@@ -298,6 +310,8 @@ def plan_table(plan: Plan) -> Table:
     """What is promised and predicted."""
     table = Table(f"Plan: {plan.waves} wave{'s' * (plan.waves > 1)}, {plan.update}", ("", "value"), numbers=("value",))
     table.row("budget, resting and step", _mib(plan.budget_bytes))
+    if plan.baseline_bytes:
+        table.row("resident baseline, on top of the budget", _mib(plan.baseline_bytes))
     table.row("resting memory", _mib(plan.resting_bytes))
     table.row("step memory of one wave alone", _mib(plan.one_wave_step_bytes))
     ratio = plan.peak_step_bytes / plan.one_wave_step_bytes

@@ -187,6 +187,10 @@ class SecondsRecorder(Watcher):
         self._position = 0
         self._moments: dict[int, float] = {0: self._now()}
 
+    def restart(self) -> None:
+        """The step begins now."""
+        self._moments[0] = self._now()
+
     def starts(self, block: int) -> None:
         if block > 1:  # what comes before belongs to the first block
             self._moments[block - 1] = self._now()

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import torch
 from torch import nn
 
+from wavelet.devices import bytes_of
 from wavelet.memory.budget import Budget
 from wavelet.memory.plan import Plan, check_waves
 
@@ -41,7 +43,9 @@ class Request:
         if budget is None and plan is None:
             return None
         check_waves(waves)
-        return cls(None if budget is None else Budget.of(budget), plan, block_names(model, blocks))
+        device = next((each.device for each in model.parameters()), torch.device("cpu"))
+        allowed = None if budget is None else Budget.of(budget).resolved(device, sum(map(bytes_of, model.parameters())))
+        return cls(allowed, plan, block_names(model, blocks))
 
 
 def block_names(model: nn.Module, blocks: object) -> tuple[str, ...] | None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy
 import torch
@@ -24,7 +24,7 @@ from wavelet.microbatches.microbatch import Microbatch, Result, Unchecked
 from wavelet.microbatches.outputs import learn_ways
 from wavelet.microbatches.padding import Side, needed_widths, sample_lengths, trim
 from wavelet.microbatches.rows import Rows
-from wavelet.microbatches.sandbox import ModuleState, Sandbox
+from wavelet.microbatches.sandbox import DroppedActivations, ModuleState, Sandbox
 from wavelet.microbatches.verdict import Verdict, operators_of
 from wavelet.microbatches.weighting import SAMPLES, all_shares, count, known_shares
 from wavelet.training.loss import num_targets, split_result
@@ -35,6 +35,13 @@ TOLERANCE, TOLERANCE_ON_GPU, TOLERANCE_IN_16_BITS = 5e-5, 3e-3, 4e-2
 _WIDE_ENOUGH = 32
 
 Projection = dict[int, Tensor]
+
+
+class Room(NamedTuple):
+    """The bytes that a budget leaves, and a context in which a forward keeps as few activations as it can."""
+
+    bytes: int
+    recomputing: Callable[[], AbstractContextManager[Any]]
 
 
 class Mismatch(Unchecked):
@@ -65,7 +72,7 @@ class Check:
         state: of the rehearsal.
         padding_ids: the token ids that may mean padding.
         needs_outputs: whether an output that cannot be merged fails the check.
-        room: the bytes that the check may take, under a budget.
+        room: what the check may take, under a budget.
     """
 
     def __init__(
@@ -77,24 +84,33 @@ class Check:
         padding_ids: Sequence[int],
         *,
         needs_outputs: bool,
-        room: int | None,
+        room: Room | None,
     ) -> None:
         self._model, self._loss, self._device, self._state = model, loss, device, state
         self._padding_ids, self._needs_outputs, self._room = padding_ids, needs_outputs, room
         self._tolerance = TOLERANCE if device.device.type == "cpu" else TOLERANCE_ON_GPU
+        self._dropped = DroppedActivations(model)
+        self._cost: Cost | None = None
         self._operators: set[str] = set()
         self._directions: dict[int, Tensor] = {}
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
         """Count the work in a forward of the two shortest samples."""
         few = self._narrowed(rows, _by_length(rows, sides)[:2], sides)
-        sandbox = Sandbox(self._model)
+        sandbox, before = Sandbox(self._model), self._dropped.bytes
         self._run(_whole(few), sandbox, None)
         elements = max(1, elements_of(few.batch))
-        return Cost(max(1, sandbox.work) / elements, sandbox.operators, sandbox.weights, sandbox.largest / elements)
+        return Cost(
+            max(1, sandbox.work) / elements,
+            sandbox.operators,
+            sandbox.weights,
+            sandbox.largest / elements,
+            (self._dropped.bytes - before) / elements,
+        )
 
     def compare_gradients(self, rows: Rows, verdict: Verdict) -> Verdict:
         """Return ``verdict`` with the weightings under which a few samples have the same gradient split and unsplit."""
+        self._cost = verdict.cost
         few = self._narrowed(rows, self._choose(rows, verdict), verdict.sides)
         groups = list(range(verdict.min_rows)), list(range(verdict.min_rows, few.size))
         microbatches = [make_microbatch(few, each, verdict.sides, self._padding_ids) for each in groups]
@@ -129,7 +145,7 @@ class Check:
         """Keep the weightings under which the whole batch, or as much of it as fits, has the same loss when split."""
         verdict = replace(verdict, sizes=sorted({*verdict.sizes, rows.size}))
         if self._room is not None and verdict.cost is not None:
-            fitting = int(rows.size * self._room / max(1, verdict.cost.inference_bytes(elements_of(rows.batch))))
+            fitting = int(rows.size * self._room.bytes / max(1, verdict.cost.inference_bytes(elements_of(rows.batch))))
             if fitting < 2 * verdict.min_rows:
                 return verdict
             if fitting < rows.size:
@@ -187,12 +203,10 @@ class Check:
         """Run a forward, and a backward if there is a ``projection`` to fill."""
         drawn, first_node = RandomState().others, next_node_number()
         torch.clear_autocast_cache()
-        with sandbox, ExitStack() as stack:
-            if projection is None:  # as cheap as no_grad, but the forward takes the path that it takes in training
-                stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_only_numbers, lambda saved: saved))
-            loss, weight, outputs = split_result(
-                self._loss(self._model, move(microbatch.batch, self._device.device, copy=True))
-            )
+        with sandbox:
+            with self._saving_memory(microbatch, has_backward=projection is not None):
+                batch = move(microbatch.batch, self._device.device, copy=True)
+                loss, weight, outputs = split_result(self._loss(self._model, batch))
             sandbox.in_forward = False
             result = Result(microbatch, loss.detach(), num_targets(loss) if weight is None else weight, outputs)
             if sandbox.refusal:
@@ -210,6 +224,13 @@ class Check:
         if sandbox.is_rough:
             self._tolerance = TOLERANCE_IN_16_BITS
         return result
+
+    def _saving_memory(self, microbatch: Microbatch, *, has_backward: bool) -> AbstractContextManager[Any]:
+        if not has_backward:
+            return self._dropped
+        if self._room and self._cost and self._cost.training_bytes(elements_of(microbatch.batch)) > self._room.bytes:
+            return self._room.recomputing()
+        return nullcontext()
 
     def _project(self, loss: Tensor, graph: Graph, projection: Projection) -> None:
         def take(leaf: Tensor) -> None:
@@ -237,10 +258,6 @@ class Check:
                 self._directions[size] = torch.from_numpy(numpy.random.default_rng(size).standard_normal(size))
             gradient = gradient.flatten(1) @ self._directions[size].to(gradient)
         return gradient.flatten().cpu().double()
-
-
-def _only_numbers(saved: Tensor) -> Tensor | None:
-    return saved.detach() if saved.numel() == 1 else None
 
 
 def _whole(rows: Rows) -> Microbatch:

@@ -41,12 +41,18 @@ class Cost(NamedTuple):
         operators: how many it calls.
         weights: how many weights its products and convolutions read.
         largest: the bytes of its largest tensor, for each element of the batch.
+        saved: the bytes of its activations, likewise.
     """
 
     per_element: float
     operators: int
     weights: int
     largest: float
+    saved: float
+
+    def training_bytes(self, elements: int) -> float:
+        """Estimate the memory of a forward and its backward."""
+        return (self.saved + 3 * self.largest) * elements
 
     def inference_bytes(self, elements: int) -> float:
         """Estimate the memory of a forward that keeps no activations."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import warnings
+import weakref
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -90,6 +91,27 @@ def rehearsal(model: nn.Module, device: Device) -> Iterator[ModuleState]:
 def eager() -> Any:
     """Run compiled code as it was written: compiling for a few samples would take longer than all else."""
     return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+
+
+class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
+    """Makes a forward as cheap in memory as ``no_grad`` does, while it takes the path that it takes in training.
+
+    Attributes:
+        bytes: of the activations that it would have kept.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(self._drop, lambda saved: saved)
+        self._known = weakref.WeakSet(
+            each.untyped_storage() for each in (*model.parameters(), *model.buffers()) if each.layout == torch.strided
+        )
+        self.bytes = 0
+
+    def _drop(self, saved: Tensor) -> Tensor | None:
+        if saved.layout == torch.strided and (storage := saved.untyped_storage()) not in self._known:
+            self._known.add(storage)
+            self.bytes += storage.nbytes()
+        return saved.detach() if saved.numel() == 1 else None  # such as a cross-entropy's number of targets
 
 
 class Sandbox(TorchDispatchMode):

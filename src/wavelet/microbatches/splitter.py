@@ -10,8 +10,9 @@ from typing import Any
 from torch import nn
 
 from wavelet.devices import Device
+from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches import cost
-from wavelet.microbatches.check import Check, Inconclusive, Mismatch, elements_of, make_microbatch
+from wavelet.microbatches.check import Check, Inconclusive, Mismatch, Room, elements_of, make_microbatch
 from wavelet.microbatches.microbatch import Microbatch, Unchecked
 from wavelet.microbatches.padding import find_sides, sample_lengths
 from wavelet.microbatches.rows import Rows, fields_of
@@ -68,7 +69,8 @@ class Wish:
         threads: of one wave.
         overlaps: whether the device has room for two waves.
         padding_ids: the token ids that may mean padding.
-        room: the bytes that a check may take, under a budget.
+        room: what a check may take, under a budget.
+        fixed: the samples of each microbatch, where a budget has chosen them.
     """
 
     count: int | None
@@ -77,7 +79,8 @@ class Wish:
     threads: int
     overlaps: bool
     padding_ids: Sequence[int]
-    room: int | None = None
+    room: Room | None = None
+    fixed: list[list[int]] | None = None
 
     def is_worthwhile(self, rows: Rows, verdict: Verdict) -> bool:
         """Whether the batch would be split at all."""
@@ -138,7 +141,7 @@ class Splitter:
         if is_due or not (verdict.refusal or rows.size in verdict.sizes):
             self._check(rows, verdict, wish, gradients=is_due)
         while verdict.weightings:
-            if split := wish.split(rows, verdict, wish.groups(rows, verdict)):
+            if split := wish.split(rows, verdict, wish.fixed or wish.groups(rows, verdict)):
                 return split
             if is_due:
                 return Split.whole(rows.batch, "the check could not tell what the loss is a mean over")
@@ -166,6 +169,8 @@ class Splitter:
                     else check.compare_losses(rows, verdict, wish.groups)
                 )
         except Exception as error:
+            if wish.room and is_allocation_failure(error):
+                raise
             found = replace(verdict, refusal=_reason(error), weightings=[])
             if not verdict.refusal and (isinstance(error, Inconclusive) or not isinstance(error, Unchecked)):
                 due = verdict.seen + 1  # this batch may be the odd one
@@ -210,6 +215,8 @@ def _first_match(check: Check, rows: Rows, verdict: Verdict, wish: Wish) -> Verd
             except Unchecked:
                 raise
             except Exception as error:
+                if is_allocation_failure(error):
+                    raise
                 failure = Inconclusive(_reason(error))
         untrimmed = untrimmed or str(failure)
     raise failure

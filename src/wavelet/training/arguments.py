@@ -64,7 +64,16 @@ class Tuning:
 
     @classmethod
     def of(
-        cls, microbatches: Any, trim: Any, fused: Any, all_threads: Any, split: Any, *, divide: bool, is_plain: bool
+        cls,
+        microbatches: Any,
+        trim: Any,
+        fused: Any,
+        all_threads: Any,
+        split: Any,
+        *,
+        divide: bool,
+        is_plain: bool,
+        bounded: bool,
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
 
@@ -81,7 +90,7 @@ class Tuning:
                 raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
-        count: Any = 1 if not divide else microbatches or (1 if is_plain else "auto")
+        count: Any = 1 if not divide else microbatches or (1 if is_plain and not bounded else "auto")
         return cls(count, trim, fused, all_threads, split, microbatches is not None)
 
 

@@ -58,7 +58,7 @@ RULES = {
         ),
         Rule(
             "synchronous",
-            lambda waves, batches: Held(1, 1, int(waves * batches > 1)),
+            lambda waves, batches: Held(1, 1, (waves * batches > 1) + (batches > 1)),
             whole_rounds=True,
             shares_weights=True,
         ),

@@ -27,11 +27,12 @@ class Accumulation:
     Attributes:
         postponed: for each backward, the rows of tied embeddings, which are added when all backwards are done. They
             come last in a backward and the output layer comes first, so ordering them would serialize the backwards.
+        postpones: whether that is allowed. A budget cannot count on it, since the rows pile up.
         tied: the ids of those embeddings.
     """
 
-    def __init__(self, turns: Turns) -> None:
-        self.turns = turns
+    def __init__(self, turns: Turns, *, postpones: bool = False) -> None:
+        self.turns, self.postpones = turns, postpones
         self.backwards: list[Backward] = []
         self.postponed: list[list[Callable[[], None]]] = []
         self.tied: set[int] = set()
@@ -126,7 +127,11 @@ class Backward:
         taken = {leaf for each in self.weights for leaf in each.leaves}
         self._leaves = [tensor for leaf, tensor in graph.leaves.items() if leaf not in taken and tensor.requires_grad]
         dense = {each.leaves[0] for each in self.weights if not isinstance(each, Lookup)}
-        self._tied = {each for each in self.weights if ordered and isinstance(each, Lookup) and each.leaves[0] in dense}
+        self._tied = {
+            each
+            for each in self.weights
+            if ordered and accumulation.postpones and isinstance(each, Lookup) and each.leaves[0] in dense
+        }
         self.pending = Counter(map(id, self._leaves))
         self.pending.update(
             id(parameter) for each in self.weights if each not in self._tied for parameter in each.parameters

@@ -57,10 +57,11 @@ class Executor:
     Args:
         device: where the model is.
         timeout: seconds without progress before a wait raises `NoProgressError`.
+        bounded: whether there is a memory budget.
     """
 
-    def __init__(self, device: torch.device, timeout: float) -> None:
-        self._device, self._timeout = device, timeout
+    def __init__(self, device: torch.device, timeout: float, *, bounded: bool = False) -> None:
+        self._device, self._timeout, self._bounded = device, timeout, bounded
         self._lanes: dict[int, _Lane] = {}
         self._turns = Turns(timeout)
         weakref.finalize(self, _stop, self._lanes)
@@ -73,7 +74,7 @@ class Executor:
         """
         turns, threads = self._turns, torch.get_num_threads()
         turns.caller = threading.get_ident()
-        accumulation = Accumulation(turns)
+        accumulation = Accumulation(turns, postpones=not self._bounded)
         try:
             obstacle = self._run(schedule, work, accumulation, threads)
             use_threads(threads)

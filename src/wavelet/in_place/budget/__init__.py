@@ -1,0 +1,1 @@
+"""Keeping a memory budget in place: it chooses the microbatches, their overlap, and which blocks are recomputed."""

@@ -1,0 +1,346 @@
+"""Planning each batch before it runs, so that it stays within the budget in every state that the waves can reach."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import lru_cache, partial, reduce
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from wavelet import schedules
+from wavelet.devices import Device, bytes_of, num_samples, tensors_in
+from wavelet.devices.device import RandomState
+from wavelet.exchange import Exchange
+from wavelet.in_place.budget.fitting import Fitting
+from wavelet.in_place.budget.footprint import Footprint, elements
+from wavelet.in_place.budget.meter import Meter
+from wavelet.in_place.budget.recompute import recomputable, recomputing
+from wavelet.in_place.budget.resting import Resting
+from wavelet.in_place.chooser import Choice, Chooser
+from wavelet.in_place.model import Model
+from wavelet.memory.available import resident_bytes
+from wavelet.memory.edges import BlockEdges
+from wavelet.memory.gates import NewPath, Passage
+from wavelet.memory.interlock import Interlock, least_budget
+from wavelet.memory.plan import SMALL_BYTES, BudgetError, Plan, at_least, chain_of, one_wave_bytes, predict
+from wavelet.memory.profile import Profile, Timing, model_print, shapes_in
+from wavelet.memory.recorders import BlockBytes
+from wavelet.memory.search import best_interlock
+from wavelet.microbatches.check import Room
+from wavelet.microbatches.padding import needed_widths, sample_lengths, trim
+from wavelet.microbatches.rows import Rows
+from wavelet.microbatches.splitter import Split, Wish
+from wavelet.training.arguments import Options
+from wavelet.waves.turns import Turns
+from wavelet.waves.watcher import Event, Watcher
+
+_ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
+"""Room, in microbatches: at the first two waves hardly wait for each other, and below the second one wave is faster."""
+_ALLOWANCE = 128 * 2**20
+"""For kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""
+
+_best_interlock, _least_budget = lru_cache(best_interlock), lru_cache(least_budget)
+
+
+class Keeper:
+    """Makes the `Choice` for each batch under a budget.
+
+    Attributes:
+        plan: of the batch that has taken the most memory so far.
+        log: where to write what the waves do, if anybody wants to know.
+        fuses: whether the engine makes the optimizer step, with a fused kernel where it can.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        optimizer: Optimizer,
+        device: Device,
+        exchange: Exchange,
+        options: Options,
+        chooser: Chooser,
+        waves: int,
+    ) -> None:
+        assert options.request is not None
+        self._model, self._device, self._options, self._chooser, self._waves = model, device, options, chooser, waves
+        self._budget, self._given = options.request.budget, options.request.plan
+        self._resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
+        self.meter = Meter(model, device, options, options.request.blocks)
+        self.plan = self._given
+        self.log: list[Event] | None = None
+        self.fuses = options.tuning.fused
+        self._footprints: dict[str, Footprint] = {}
+        self._cap = math.inf  # on the bytes for activations, after an allocation has failed
+        self._used = self._num_passages = 0
+        self._other_bytes: int | None = None
+        self._measure_path: Any = None
+        if model.device.type not in ("cpu", "cuda"):
+            raise ValueError(
+                f"memory cannot be measured on {model.device.type!r}: leave the budget out, and pass microbatches=N."
+            )
+        if self._given is not None:
+            self._given.check_exchange(exchange.resting_bytes())
+
+    def choose(self, batch: Any, refusal: str, *, accumulates: bool, split: Split | None = None) -> Choice:
+        """Plan a batch; ``split`` gives microbatches that must stay as they are.
+
+        Raises:
+            BudgetError: nothing fits; the message gives the smallest budget that would.
+        """
+        resting = self._resting(accumulates=accumulates, fused=self.fuses)
+        if self._other_bytes is None:
+            self._other_bytes = self._measure_baseline(resting)
+        # The batch is held twice: as it was given, and as microbatches.
+        held = 2 * sum(bytes_of(each) for each in tensors_in(batch) if each.device == self._model.device)
+        allowed, blocks = self._allowed(resting, held), recomputable(self._model.module)
+        room, wish, verdict = min(self._cap, allowed), self._chooser.wish(), None
+        wish.min_count = 2 if room < math.inf else math.ceil(self._waves / self._options.settings.accumulate)
+        wish.room = Room(int(max(0, room) if room < math.inf else self._used), partial(recomputing, blocks))
+        if split is None:
+            split, verdict = self._chooser.split(batch, wish, refusal)
+        fitting, groups = self._fitting(batch, split, room)
+        recomputed = 0
+        if room == math.inf:
+            for each in split.microbatches:
+                fitting.measure(each.batch, 0, exactly=split.is_whole and not self._used)
+        else:
+            if split.verdict is not None and not wish.count:
+                split, groups = self._cut(batch, split, wish, fitting, groups)
+                if not groups:
+                    return self.choose(batch, split.reason, accumulates=accumulates)
+            recomputed = fitting.fewest_recomputed(groups)
+            for group in groups:
+                if fitting.peak(group, recomputed, room) == math.inf:
+                    fitting.measure(fitting.select(group), recomputed, exactly=True)
+        profile = self._profile(split, fitting, recomputed, resting, held)
+        if profile.peak > allowed:
+            needed = one_wave_bytes(profile)
+            how = (
+                f"The batch stays whole because {split.reason}"
+                if split.is_whole
+                else "The microbatches are as small as they may be"
+            )
+            raise BudgetError(
+                f"the budget leaves {at_least(max(0, int(allowed) + needed - profile.peak))} for step memory, and one "
+                f"wave alone needs {at_least(needed)}: allow at least {at_least(resting.total + needed)}. {how}, and "
+                f"{recomputed} blocks are recomputed."
+            )
+        schedule = self._chooser.schedule(split, verdict, shares_work=False)
+        if recomputed or (room < _LEAST_FOR_OVERLAP * profile.peak and self._given is None):
+            schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
+            if recomputed or not split.is_whole:
+                split.reason += (
+                    f"; the budget needs {recomputed} of {len(blocks)} blocks recomputed"
+                    if recomputed
+                    else "; the budget has room for one wave"
+                )
+        interlock = self._plan(profile, schedule, resting, allowed)
+        return Choice(split, schedule, verdict, partial(self._watch, split, fitting, recomputed, interlock, []))
+
+    def shrink(self) -> None:
+        """An allocation has failed: plan with half of what the last batch was allowed to hold."""
+        if self._used:
+            self._cap = min(self._cap, self._used) / 2
+
+    def learn_path(self) -> None:
+        """Measure the microbatch whose forward has raised `NewPath`."""
+        measure, self._measure_path = self._measure_path, None
+        measure()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what later plans depend on."""
+        footprints = {key: each.state_dict() for key, each in self._footprints.items()}
+        return {
+            "bytes": self._budget and self._budget.bytes,
+            "cap": self._cap,
+            "used": self._used,
+            "footprints": footprints,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore it, unless the budget is another. An automatic budget is the saved one while that still fits."""
+        if (
+            (budget := self._budget)
+            and budget.is_auto
+            and budget.bytes
+            and state["bytes"]
+            and state["bytes"] <= 1.1 * budget.bytes
+        ):
+            self._budget = budget = replace(budget, bytes=state["bytes"])
+            logging.getLogger("wavelet").info("budget='auto' continues with the saved %s", at_least(state["bytes"]))
+        if state["bytes"] == (budget and budget.bytes):
+            self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
+            self._cap, self._used = state["cap"], state["used"]
+
+    def _allowed(self, resting: Resting, held: int) -> float:
+        """Return the bytes for activations; infinite under a ratio, which follows from the microbatches."""
+        if self._given is not None:
+            return self._given.budget_bytes - self._given.resting_bytes - self._given.profile.batch_bytes - SMALL_BYTES
+        assert self._budget is not None
+        return math.inf if self._budget.bytes is None else self._budget.bytes - resting.total - held - SMALL_BYTES
+
+    def _measure_baseline(self, resting: Resting) -> int:
+        if self._model.device.type != "cpu" or not resident_bytes():
+            return 0
+        for each in self._model.parameters:  # weights in a mapped file are resident only once they have been read
+            each.detach().sum()
+        return max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
+
+    def _fitting(self, batch: Any, split: Split, room: float) -> tuple[Fitting, list[list[int]]]:
+        """Return the fitting for a batch, and the samples of its microbatches, the longest first."""
+        found, verdict = Rows.of(batch, self._options.tuning.split), split.verdict
+        rows = Rows(batch, 1, lambda _: batch, is_aligned=False) if isinstance(found, str) else found
+        sides, kind = verdict.sides if verdict else [], f"{self._chooser.kind(batch)}/{verdict is not None}"
+
+        def select(samples: list[int]) -> Any:
+            some = batch if split.is_whole and len(samples) == rows.size else rows.select(samples)
+            return trim(some, sides, needed_widths(some, sides))[0]
+
+        def footprint(recomputed: int) -> Footprint:
+            return self._footprints.setdefault(f"{kind}/{recomputed}", Footprint())
+
+        if self._given is not None and not self._footprints:
+            known = self._given.profile
+            timed = elements(known.shapes[0]), known.timing(self._waves).seconds
+            self._footprints[f"{kind}/0"] = Footprint(
+                known.blocks, [(each, known.bytes) for each in known.shapes], list(known.paths), timed=timed
+            )
+        threads = max(1, torch.get_num_threads() // (self._waves if verdict else 1))
+        blocks = [] if self._model.is_compiled() else recomputable(self._model.module)
+        min_rows = verdict.min_rows if verdict else rows.size if self._model.is_compiled() else 2
+        lengths = sample_lengths(rows, sides).sum(1).tolist()
+        groups = [sorted(each.rows or range(rows.size), key=lambda row: -lengths[row]) for each in split.microbatches]
+        return Fitting(self.meter, footprint, blocks, select, min_rows, room, verdict is not None, threads), groups
+
+    def _cut(
+        self, batch: Any, split: Split, wish: Wish, fitting: Fitting, groups: list[list[int]]
+    ) -> tuple[Split, list[list[int]]]:
+        """Make the microbatches small enough. Returns no groups if the check does not cover the smaller ones."""
+        rows = Rows.of(batch, self._options.tuning.split)
+        assert not isinstance(rows, str)
+        assert split.verdict is not None
+        recomputed = fitting.fewest_recomputed([groups[0][: fitting.min_rows]])
+        overlaps = wish.overlaps and self._waves > 1 and not recomputed and self._given is None
+        limit = fitting.room / (_ROOM_FOR_OVERLAP if overlaps else 1)
+        smaller = [each for group in groups for each in fitting.cut(group, recomputed, limit)]
+        if len(smaller) > len(groups):
+            split = self._chooser.splitter.split(rows, split.verdict, replace(wish, fixed=smaller))
+        return split, [] if split.is_whole else smaller
+
+    def _profile(self, split: Split, fitting: Fitting, recomputed: int, resting: Resting, held: int) -> Profile:
+        """Describe a microbatch that is at every block as large as any of this batch."""
+        footprint, shapes = fitting.footprint(recomputed), [shapes_in(each.batch) for each in split.microbatches]
+        bounds = [bound for each in shapes if (bound := footprint.bound(each))]
+        assert len(bounds) == len(shapes)
+        most, middle = reduce(BlockBytes.most, bounds), split.microbatches[len(shapes) // 2]
+        return Profile(
+            model="",
+            device=self._model.device.type,
+            blocks=footprint.blocks,
+            paths=tuple(filter(None, footprint.paths)),
+            bytes=most if self._given else replace(most, turn=max(most.turn, resting.update)),
+            timings={self._waves: Timing(fitting.threads, footprint.seconds(shapes_in(middle.batch)))},
+            samples=len(middle.rows) or num_samples(middle.batch),
+            shapes=tuple(dict.fromkeys(shapes)),
+            batch_bytes=self._given.profile.batch_bytes if self._given else held,
+            parameter_bytes=resting.parameters,
+            gradient_bytes=resting.gradients,
+            buffer_bytes=resting.buffers,
+            optimizer_bytes=resting.optimizer,
+            library_bytes=resting.library,
+            exchange_bytes=resting.exchange,
+        )
+
+    def _plan(self, profile: Profile, schedule: schedules.Schedule, resting: Resting, allowed: float) -> Interlock:
+        one_wave, chain = one_wave_bytes(profile), chain_of(profile, self._waves)
+        beside = one_wave - profile.peak
+        if self._budget is not None:
+            allowed = self._budget.step_bytes(one_wave=one_wave, resting=resting.total) - beside
+        if schedule.waves > 1:
+            interlock = _best_interlock(chain, self._waves, int(max(profile.peak, min(self._cap, allowed))))
+        else:  # every microbatch waits until those before it are done
+            interlock = Interlock(((profile.num_blocks + 1,) * (self._waves - 1),) * profile.num_blocks)
+        self._used = _least_budget(chain, interlock)
+        peak, total, known = self._used + beside, resting.total + int(allowed) + beside, self.plan
+        if (
+            known is None
+            or peak > known.peak_step_bytes
+            or (
+                known is not self._given
+                and (resting.total != known.resting_bytes or one_wave > known.one_wave_step_bytes)
+            )
+        ):
+            profile = replace(profile, model=model_print(self._model.module))
+            speed = predict(profile, interlock, "synchronous", schedule.microbatches)
+            baseline = self._other_bytes and self._other_bytes + total // 8  # an eighth for holes in the heap
+            peak = min(max(peak, known.peak_step_bytes if known else 0), int(allowed) + beside)
+            self.plan = Plan(
+                self._waves,
+                "synchronous",
+                self._options.settings.accumulate,
+                interlock,
+                total,
+                resting.total,
+                one_wave,
+                peak,
+                speed,
+                None,
+                profile,
+                baseline or 0,
+            )
+        return interlock
+
+    @contextmanager
+    def _watch(
+        self,
+        split: Split,
+        fitting: Fitting,
+        recomputed: int,
+        interlock: Interlock,
+        passages: list[Passage],
+        index: int,
+        turns: Turns,
+    ) -> Iterator[Watcher]:
+        """Surround a forward, which waits before each block until the backwards before it have freed enough."""
+        footprint, drawn, blocks = fitting.footprint(recomputed), RandomState(self._device), fitting.blocks[:recomputed]
+        self._num_passages += 1 if index else self._waves - self._num_passages % self._waves  # the first is the tick
+        passages.insert(
+            0, Passage(self._num_passages, 0, interlock, passages[: self._waves - 1], turns, self._device, self.log)
+        )
+        awaited = {position for entry in interlock.entries for position in entry}
+        which = {"blocks": interlock.gates(), "positions": awaited} if self.log is None else {}
+        edges = BlockEdges(
+            self._model.module, footprint.blocks, footprint.paths if any(footprint.paths) else None, **which
+        )
+
+        def measure() -> None:
+            now, known = RandomState(self._device), len(footprint.paths)
+            drawn.restore()
+            try:
+                self.meter.measure(
+                    footprint, split.microbatches[index].batch, blocks, direct=fitting.direct, threads=fitting.threads
+                )
+            finally:
+                now.restore()
+            if len(footprint.paths) == known:  # it cannot be repeated, and must not stop every attempt
+                footprint.paths.append(
+                    {
+                        name: max(footprint.paths[-1].get(name, 0), edges.calls.get(name, 0))
+                        for name in {*footprint.paths[-1], *edges.calls}
+                    }
+                )
+
+        try:
+            with recomputing(blocks), edges.forward(passages[0]):
+                yield passages[0]
+        except NewPath:
+            self._measure_path = measure
+            raise
+        finally:
+            edges.remove()
