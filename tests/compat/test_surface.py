@@ -24,8 +24,6 @@ def test_documented_names_exist(old):
 
 def test_calls_mean_the_same(old):
     for name, before in old["documented"].items():
-        if name in old["modules"]:
-            continue
         now = surface.parameters(name)
         for key, (position, default) in before.items():
             assert key in now, name

@@ -1,6 +1,6 @@
 """Planning how a model is sharded over ranks."""
 
-from wavelet.planning.deprecated import partial_sync
+from wavelet.planning.partial_sync import partial_sync
 from wavelet.planning.sharding import (
     COPIES,
     MOST_CHOICES,

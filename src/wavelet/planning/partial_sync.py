@@ -1,4 +1,4 @@
-"""Planning functions of earlier releases, expressed through their successors."""
+"""The deprecated `partial_sync` of release ef82622, expressed through its successor."""
 
 from __future__ import annotations
 
