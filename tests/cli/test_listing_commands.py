@@ -11,14 +11,14 @@ NAMES = ["char-lstm", "char-gpt", "digits-cnn", "digits-mobile", "mlp-small-ops"
 
 
 def test_the_command_line_knows_every_rule():
-    assert [rule.value for rule in Rule] == list(RULES)
+    assert {rule.value for rule in Rule} == set(RULES)
 
 
 def test_jobs(wavelet, tmp_path):
     done = wavelet("jobs", "--json", "jobs.json")
     assert (done.returncode, done.stderr) == (0, "")
     document = json.loads((tmp_path / "jobs.json").read_text())
-    assert document.keys() == {"schema_version", "command", "versions", "jobs"}
+    assert document.keys() == {"schema_version", "command", "versions", "jobs", "pretrained"}
     assert (document["schema_version"], document["command"]) == (1, "jobs")
     assert [job["job"] for job in document["jobs"]] == NAMES
     for job in document["jobs"]:

@@ -18,6 +18,7 @@ from wavelet.bench.launch import RunFailed
 from wavelet.cli.advise import advise
 from wavelet.cli.bench import bench
 from wavelet.cli.doctor import doctor
+from wavelet.cli.fine_tuning import with_fine_tuning
 from wavelet.cli.jobs import jobs
 from wavelet.cli.options import Refusal
 from wavelet.cli.plan import plan, profile
@@ -32,7 +33,7 @@ UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 for command in (jobs, train, profile, plan, advise, simulate, bench, doctor):
-    app.command()(command)
+    app.command()(with_fine_tuning(command))
 
 
 @app.callback(invoke_without_command=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from wavelet.cli.options import Force, Json, json_file, load_job
+from wavelet.jobs.suite import JOBS
 from wavelet.report.machine import versions
 from wavelet.text.tables import Table, count, show
 
@@ -19,8 +20,13 @@ def jobs(json: Json = None, force: Force = False) -> None:
     for entry in entries:
         table.row(entry["job"], entry["what"], count(entry["parameters"]), str(entry["samples_per_batch"]))
     show(table)
+    table = Table("Jobs on pretrained models", ("job", "what", "in --data FOLDER"))
+    for name, named in JOBS.items():
+        table.row(name, named.what, named.file or "–")
+    show(table)
+    pretrained = [{"job": name, "what": job.what, "model": job.model, "file": job.file} for name, job in JOBS.items()]
     if target:
-        target.write({"command": "jobs", "versions": versions(), "jobs": entries})
+        target.write({"command": "jobs", "versions": versions(), "jobs": entries, "pretrained": pretrained})
 
 
 def _entry(name: str, what: str) -> dict[str, Any]:

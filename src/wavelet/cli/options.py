@@ -8,6 +8,7 @@ import itertools
 import os
 import sys
 from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -18,7 +19,10 @@ from wavelet.report.machine import machine, versions
 from wavelet.report.outputfile import JsonFile, OutputFile
 
 if TYPE_CHECKING:
-    from wavelet.jobs import Job
+    from wavelet.jobs import FineTuning, Job
+
+FINE_TUNING: ContextVar[FineTuning | None] = ContextVar("fine_tuning", default=None)
+"""What the running command was given as ``--data`` and its companions."""
 
 
 class Refusal(Exception):
@@ -28,13 +32,15 @@ class Refusal(Exception):
 class Rule(str, enum.Enum):
     """The update rules, the default first."""
 
-    predicted = "predicted"
     synchronous = "synchronous"
+    predicted = "predicted"
     neighbour = "neighbour"
     delayed = "delayed"
 
 
-JobName = Annotated[str, typer.Argument(metavar="JOB", help="A built-in job, or path.py or path.py:function.")]
+JobName = Annotated[
+    str, typer.Argument(metavar="JOB", help="A built-in job, path.py, path.py:function, or a Hugging Face model.")
+]
 Seed = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="Of all random generators.")]
 BatchSize = Annotated[int | None, typer.Option(min=1, help="Samples in a batch.", show_default="the job's own")]
 Json = Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Also write the results here.")]
@@ -161,8 +167,15 @@ def given(context: typer.Context, *names: str) -> list[str]:
     ]
 
 
+def is_pretrained(spec: str) -> bool:
+    """Whether the running command takes `spec` as a job on a pretrained model."""
+    from wavelet.jobs.suite import JOBS
+
+    return spec in JOBS or FINE_TUNING.get() is not None
+
+
 def load_job(spec: str, *, seed: int, batch_size: int | None, device: str | None = "cpu") -> Job:
-    """A built-in job, or one from a file, on the device that was asked for.
+    """A built-in job, one from a file, or a pretrained model, on the device that was asked for.
 
     Raises:
         Refusal: there is no such job or device, it cannot have this batch size, or its data are not installed.
@@ -174,7 +187,7 @@ def load_job(spec: str, *, seed: int, batch_size: int | None, device: str | None
 
     chosen = choose_device(device)
     with refusing(ValueError, ImportError):
-        job = wavelet.jobs.load(spec, seed=seed, batch_size=batch_size, device=chosen)
+        job = wavelet.jobs.load(spec, seed=seed, batch_size=batch_size, device=chosen, fine_tuning=FINE_TUNING.get())
     if device is None and torch.cuda.device_count() and next(job.model.parameters()).is_cpu and is_first():
         print("wavelet: this runs on the CPU, and there is a GPU: --device cuda uses it.", file=sys.stderr)
     return job

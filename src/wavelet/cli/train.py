@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from wavelet.bench.loops import Loop, PlainLoop, WavesLoop
+from wavelet.cli.fine_tuning import model_folder, save_model
 from wavelet.cli.options import (
     Accumulate,
     BatchSize,
@@ -96,7 +97,8 @@ def train(
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
     target = json_file(json, force)
-    page, traced, weights = (output_file(path, force) for path in (report, trace, model))
+    folder = model_folder(job, model, force)
+    page, traced, weights = (output_file(path, force) for path in (report, trace, None if folder else model))
     files = [file.path.resolve() for file in (target, page, traced, weights) if file]
     if len(set(files)) < len(files):
         raise Refusal("--json, --report, --trace and --model need a file each")
@@ -141,6 +143,8 @@ def train(
         outcome = run(loaded, loop, waves_of_warmup, steps, epochs, record=bool(page or traced), saver=saver)
     plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
     options |= _decided(loop, outcome)
+    if folder:
+        save_model(loaded, folder)
     if weights:
         _write_model(loaded, weights)
     if target:  # all files before anything is printed, which can fail

@@ -2,5 +2,16 @@
 
 from wavelet.jobs.job import Evaluation, Job, kept_random_state, set_seeds
 from wavelet.jobs.loading import JobFileError, describe, load, names
+from wavelet.jobs.pretrained import FineTuning
 
-__all__ = ["Evaluation", "Job", "JobFileError", "describe", "kept_random_state", "load", "names", "set_seeds"]
+__all__ = [
+    "Evaluation",
+    "FineTuning",
+    "Job",
+    "JobFileError",
+    "describe",
+    "kept_random_state",
+    "load",
+    "names",
+    "set_seeds",
+]

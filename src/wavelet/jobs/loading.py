@@ -1,4 +1,4 @@
-"""From what a user types to a job: a built-in name, ``path.py`` or ``path.py:function``."""
+"""From what a user types to a job: a built-in name, ``path.py``, ``path.py:function`` or a Hugging Face model."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from types import ModuleType
 from typing import Any, cast
 
 from wavelet.jobs.job import Job, set_seeds
+from wavelet.jobs.pretrained import FineTuning, text_job
+from wavelet.jobs.suite import JOBS, named_job
 
 _DESCRIPTIONS = {
     "char-lstm": "two-layer LSTM on the characters of Python's standard library",
@@ -45,19 +47,28 @@ class JobFileError(RuntimeError):
     """The user's job file raised an exception, which is this one's ``__cause__``."""
 
 
-def load(spec: str, *, seed: int = 0, batch_size: int | None = None, device: str = "cpu") -> Job:
+def load(
+    spec: str,
+    *,
+    seed: int = 0,
+    batch_size: int | None = None,
+    device: str = "cpu",
+    fine_tuning: FineTuning | None = None,
+) -> Job:
     """Make the job that `spec` names.
 
     The global random generators of PyTorch, NumPy and Python are set to `seed` first. A job file is run as an import
     would run it, with its folder first on ``sys.path``; the folder stays there, so that later imports work too.
 
     Args:
-        spec: a built-in job, ``path.py`` (its function ``job``) or ``path.py:function``.
+        spec: a built-in job, ``path.py`` (its function ``job``) or ``path.py:function``; with `fine_tuning`, the
+            name or folder of a Hugging Face model.
 
     Keyword Args:
         seed: 0 to 2**32 - 1; handed to the function if it takes ``seed``, and the job's `Job.seed` in any case.
         batch_size: samples in one batch of one rank, for a function that takes ``batch_size``; None: the job's own.
         device: where to move the model and the optimizer's state; ``"cpu"`` leaves them where the job has put them.
+        fine_tuning: the data and settings for a pretrained model.
 
     Raises:
         ValueError: no such job, file or function; a function that takes or returns something else; an argument out
@@ -67,6 +78,15 @@ def load(spec: str, *, seed: int = 0, batch_size: int | None = None, device: str
     if batch_size is not None and (not isinstance(batch_size, int) or isinstance(batch_size, bool) or batch_size < 1):
         raise ValueError(f"batch_size={batch_size!r} is not possible: give a whole number from 1.")
     set_seeds(seed)
+    if spec in JOBS and not (fine_tuning and Path(spec).is_dir() and Path(fine_tuning.data or "").is_file()):
+        return _on(device, named_job(spec, fine_tuning, seed=seed, batch_size=batch_size))
+    if fine_tuning is not None:
+        if spec in names() or spec.endswith(".py") or ".py:" in spec:
+            raise ValueError(f"{spec} has its own data and settings: --data and its options need a Hugging Face model.")
+        if fine_tuning.data is None:
+            raise ValueError(f"The model {spec} needs texts to train on: give --data FILE.")
+        examples = fine_tuning.read(fine_tuning.data)
+        return _on(device, text_job(spec, examples, fine_tuning, seed=seed, batch_size=batch_size))
     if spec in names():
         function = built_in(spec)
         return _on(device, function(**_arguments(function, spec, seed, batch_size)))
@@ -92,8 +112,8 @@ def _on(device: str, job: Job) -> Job:
 def _split(spec: str) -> tuple[Path, str]:
     path, name = (spec, "job") if spec.endswith(".py") else spec.rpartition(":")[::2]
     if not path.endswith(".py"):
-        nearest = "".join(f" (did you mean {near}?)" for near in get_close_matches(spec, names(), n=1))
-        allowed = f"{', '.join(names())}, or a file as path.py or path.py:function"
+        nearest = "".join(f" (did you mean {near}?)" for near in get_close_matches(spec, [*names(), *JOBS], n=1))
+        allowed = f"{', '.join(names())}, or a file as path.py or path.py:function, or a Hugging Face model with --data"
         raise ValueError(f"There is no job {spec!r}{nearest}: name one of {allowed}.")
     return Path(path), name
 

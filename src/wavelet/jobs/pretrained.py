@@ -1,0 +1,266 @@
+"""A job that fine-tunes a Hugging Face model on texts: classification or causal language modelling."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import math
+import random
+import warnings
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, DistributedSampler
+
+from wavelet.jobs.batches import num_ranks, own_rank
+from wavelet.jobs.datafile import Examples, read_examples
+from wavelet.jobs.job import Job, set_seeds
+
+Sample = tuple[list[int], int | None]
+"""The tokens of a text, and its class if it has one."""
+
+_MAX_LENGTH = 512
+_MAX_HELD_OUT = 1000
+
+
+class ModelUnavailable(ValueError):
+    """The model is neither a folder nor cached, and cannot be downloaded."""
+
+
+@dataclass(frozen=True)
+class FineTuning:
+    """The data and settings of a fine-tuning job. Each field is a command-line option of the same name.
+
+    Args:
+        data: the training file; for a benchmark job, the folder that holds it.
+        validation: a file like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
+        task: ``"classification"`` or ``"lm"``; by default the columns decide.
+        lora: the rank of LoRA adapters; by default all weights train.
+        learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA.
+        max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
+    """
+
+    data: str | None = None
+    validation: str | None = None
+    task: str | None = None
+    text_column: str | None = None
+    label_column: str | None = None
+    lora: int | None = None
+    learning_rate: float | None = None
+    max_length: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.task not in (None, "classification", "lm"):
+            raise ValueError(f"--task {self.task} is not known: give classification or lm.")
+        if self.task == "lm" and self.label_column:
+            raise ValueError("--task lm uses no labels: leave out --label-column.")
+        if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
+            raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
+
+    def read(self, path: str | Path, like: Examples | None = None) -> Examples:
+        """Read a data file; with `like`, one for the same task and classes."""
+        labelled = like.labels is not None if like else None if self.task is None else self.task != "lm"
+        return read_examples(
+            Path(path).expanduser(),
+            labelled=labelled,
+            text_column=self.text_column,
+            label_column=self.label_column,
+            classes=set(like.labels) if like and like.labels else None,
+        )
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class PretrainedJob(Job):
+    """A job whose model can be saved in the format of transformers. Image models have no `tokenizer`."""
+
+    tokenizer: Any = None
+
+    def save_pretrained(self, folder: Path) -> None:
+        """Write the model and its tokenizer. LoRA adapters are merged, so that loading needs no PEFT."""
+        model: Any = self.model
+        with _quiet_transformers():
+            if hasattr(model, "merge_and_unload"):
+                model = copy.deepcopy(model).merge_and_unload()
+            model.save_pretrained(folder)
+            if self.tokenizer is not None:
+                self.tokenizer.save_pretrained(folder)
+
+
+def text_job(
+    source: str, examples: Examples, settings: FineTuning, *, seed: int = 0, batch_size: int | None = None
+) -> PretrainedJob:
+    """Fine-tune the model `source` on shuffled batches that are padded to their longest text.
+
+    Raises:
+        ValueError: the model cannot be loaded, or does not suit the examples.
+        ImportError: transformers or PEFT is not installed.
+    """
+    classes = sorted(set(examples.labels or ()), key=lambda label: (len(label) if label.isdecimal() else 0, label))
+    if len(classes) == 1:
+        raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
+    held_out = settings.read(settings.validation, like=examples) if settings.validation else None
+    config = _configuration(source, classes)
+    tokenizer = _tokenizer(source, config, settings.max_length)
+    samples = _tokenize(examples, tokenizer, config, warn=settings.max_length is None)
+    if held_out:
+        validation = _tokenize(held_out, tokenizer, config, warn=False)
+    else:
+        random.Random(0).shuffle(samples)  # every seed holds out the same examples
+        count = min(len(samples) // 10, _MAX_HELD_OUT)
+        validation, samples = samples[:count], samples[count:]
+    validation.sort(key=lambda sample: len(sample[0]))
+
+    kind = "AutoModelForSequenceClassification" if classes else "AutoModelForCausalLM"
+    model = load_model(kind, source, seed, config=config, ignore_mismatched_sizes=bool(classes))
+    if settings.lora:
+        model = _with_lora(model, settings.lora, "SEQ_CLS" if classes else "CAUSAL_LM")
+    size = min(batch_size or (32 if classes else 8), len(samples))
+    loader: Any = functools.partial(
+        DataLoader, batch_size=size, collate_fn=functools.partial(_collate, pad=tokenizer.pad_token_id)
+    )
+    dataset: Any = samples
+    return PretrainedJob(
+        model,
+        adamw(model, settings),
+        classification_loss if classes else _next_token_loss,
+        loader(dataset, sampler=DistributedSampler(dataset, num_ranks(), own_rank(), seed=seed)),
+        validation=loader(validation) if validation else None,
+        metric=_accuracy if classes else None,
+        clip_grad_norm=1.0,
+        seed=seed,
+        name=Path(source).name or source,
+        tokenizer=tokenizer,
+    )
+
+
+def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
+    """Load a model with the auto class `kind`, in float32 and training mode. `seed` initializes a new head."""
+    set_seeds(seed)
+    model: nn.Module = _from_pretrained(kind, source, dtype=torch.float32, **options)
+    for parameter in model.parameters():
+        # Weights that stay mapped from their file would count as resident memory only once they are touched.
+        parameter.data = parameter.data.clone()
+    return model.train()
+
+
+def adamw(model: nn.Module, settings: FineTuning) -> torch.optim.Optimizer:
+    """AdamW over the trainable parameters, with the choice of kernel left to torch."""
+    rate = settings.learning_rate or (2e-4 if settings.lora else 5e-5)
+    return torch.optim.AdamW([parameter for parameter in model.parameters() if parameter.requires_grad], lr=rate)
+
+
+def classification_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
+    """The loss that the model computes itself."""
+    return model(**batch).loss
+
+
+def _next_token_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
+    return model(**batch, use_cache=False).loss
+
+
+def _accuracy(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:
+    return torch.eq(model(**batch).logits.argmax(-1), batch["labels"]).float().mean()
+
+
+def _configuration(source: str, classes: Sequence[str]) -> Any:
+    config = _from_pretrained("AutoConfig", source)
+    if classes:
+        if set(classes) != set(config.id2label.values()):  # a head trained on these classes keeps its order
+            config.id2label = dict(enumerate(classes))
+        config.label2id = {label: index for index, label in config.id2label.items()}
+        config.problem_type = "single_label_classification"
+        return config
+    # An encoder loads as a causal model too, but it sees the token that it has to predict.
+    masked = type(config) in _require("transformers").MODEL_FOR_MASKED_LM_MAPPING
+    if config.is_encoder_decoder or (masked and not getattr(config, "is_decoder", False)):
+        raise ValueError(f"{source} is not a causal language model: give data with labels, or a model such as GPT-2.")
+    return config
+
+
+def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
+    """Load the tokenizer, and make it agree with `config` on padding and length."""
+    tokenizer = _from_pretrained("AutoTokenizer", source, padding_side="right")
+    if len(tokenizer) <= len(tokenizer.all_special_tokens):
+        raise ValueError(f"{source} has no tokenizer: save one there with tokenizer.save_pretrained.")
+    if tokenizer.pad_token is None:
+        if tokenizer.eos_token is None:
+            raise ValueError(f"The tokenizer of {source} cannot pad: set its pad_token and save it again.")
+        tokenizer.pad_token = tokenizer.eos_token
+    if config.problem_type:  # a decoder classifies by the last token that is not padding
+        config.pad_token_id = tokenizer.pad_token_id
+    positions = getattr(config, "max_position_embeddings", None) or -1
+    limit = min(tokenizer.model_max_length, positions if positions > 0 else math.inf)
+    if max_length and max_length > limit:
+        raise ValueError(f"--max-length {max_length} is more than {source} takes: give at most {limit}.")
+    tokenizer.model_max_length = max_length or min(limit, _MAX_LENGTH)
+    return tokenizer
+
+
+def _tokenize(examples: Examples, tokenizer: Any, config: Any, *, warn: bool) -> list[Sample]:
+    end = "" if examples.labels else tokenizer.eos_token or ""
+    tokens: list[list[int]] = []
+    for start in range(0, len(examples.texts), 256):  # the tokenizer's own records are far larger than the tokens
+        tokens += tokenizer([text + end for text in examples.texts[start : start + 256]], truncation=True)["input_ids"]
+    limit = tokenizer.model_max_length
+    if warn and (count := sum(len(row) == limit for row in tokens)):
+        warnings.warn(f"{count} of {len(tokens)} texts are cut off at {limit} tokens (--max-length).", stacklevel=2)
+    if examples.labels is None:
+        return [(row, None) for row in tokens]
+    return [(row, config.label2id[label]) for row, label in zip(tokens, examples.labels, strict=True)]
+
+
+def _collate(samples: Sequence[Sample], pad: int) -> dict[str, Tensor]:
+    rows = [torch.tensor(tokens, dtype=torch.long) for tokens, _ in samples]
+    classes = [label for _, label in samples]
+    tokens = pad_sequence(rows, batch_first=True, padding_value=pad)
+    mask = pad_sequence([torch.ones_like(row) for row in rows], batch_first=True)
+    labels = tokens.masked_fill(mask == 0, -100) if classes[0] is None else torch.tensor(classes)
+    return {"input_ids": tokens, "attention_mask": mask, "labels": labels}
+
+
+def _with_lora(model: Any, rank: int, task: str) -> Any:
+    peft = _require("peft")
+    targets = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, "all-linear")
+    config = peft.LoraConfig(r=rank, task_type=task, target_modules=targets, lora_dropout=0.05)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself for GPT-2
+        return peft.get_peft_model(model, config).train()
+
+
+def _from_pretrained(kind: str, source: str, **options: Any) -> Any:
+    with _quiet_transformers() as transformers:
+        try:
+            return getattr(transformers, kind).from_pretrained(source, trust_remote_code=False, **options)
+        except (OSError, ValueError) as error:
+            cause = str(error).strip().partition("\n")[0]
+            raise ModelUnavailable(f"The model {source} cannot be loaded: {cause}") from error
+
+
+@contextlib.contextmanager
+def _quiet_transformers() -> Iterator[Any]:
+    """Hide the progress bars of transformers, and its report that a new head is untrained."""
+    transformers = _require("transformers")
+    logging = transformers.logging
+    verbosity, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield transformers
+    finally:
+        logging.set_verbosity(verbosity)
+        if bars:
+            logging.enable_progress_bar()
+
+
+def _require(package: str) -> Any:
+    try:
+        return import_module(package)
+    except ImportError as error:
+        raise ImportError(f"This job needs {package} ({error}): pip install 'wavelet-train[pretrained]'") from error

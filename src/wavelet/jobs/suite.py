@@ -1,0 +1,128 @@
+"""The named jobs on pretrained models: six for the benchmark, and one for the demo."""
+
+from __future__ import annotations
+
+import ast
+import sysconfig
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from wavelet.jobs.batches import RandomBatches
+from wavelet.jobs.datafile import Examples
+from wavelet.jobs.pretrained import FineTuning, PretrainedJob, adamw, classification_loss, load_model, text_job
+
+_BANKING, _GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
+_ORIGINS = {
+    _BANKING: "banking_data/train.csv of github.com/PolyAI-LDN/task-specific-datasets",
+    _GSM8K: "grade_school_math/data/test.jsonl of github.com/openai/grade-school-math",
+}
+_MINILM, _DISTILBERT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilbert-base-uncased"
+_PACKAGES = ("asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "urllib", "xml")
+_DEFAULTS = FineTuning()
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A named job. `steps` is the number of batches in a benchmark round, enough for a second or more on two cores."""
+
+    what: str
+    model: str
+    file: str | None = None
+    settings: FineTuning = _DEFAULTS
+    steps: int = 1
+
+
+DEMO = "minilm-docstrings"
+JOBS = {
+    "minilm": Entry("MiniLM on Banking77", _MINILM, _BANKING, steps=3),
+    "distilbert": Entry("DistilBERT on Banking77", _DISTILBERT, _BANKING),
+    "distilgpt2": Entry("DistilGPT-2 on GSM8K questions", "distilbert/distilgpt2", _GSM8K, FineTuning(task="lm")),
+    "lora": Entry(
+        "SmolLM2-135M with LoRA on GSM8K questions",
+        "HuggingFaceTB/SmolLM2-135M-Instruct",
+        _GSM8K,
+        FineTuning(task="lm", lora=8),
+    ),
+    "resnet50": Entry("ResNet-50 on noise images of 128 pixels", "microsoft/resnet-50"),
+    "distilbert-unpadded": Entry(
+        "DistilBERT on Banking77 texts joined to 32 tokens", _DISTILBERT, _BANKING, FineTuning(max_length=32)
+    ),
+    DEMO: Entry(
+        "MiniLM on the standard library's docstrings",
+        _MINILM,
+        settings=FineTuning(learning_rate=2e-4, max_length=64),
+        steps=5,
+    ),
+}
+IN_MEAN = ("minilm", "distilbert", "distilgpt2", "lora", "resnet50")
+BENCHMARK = (*IN_MEAN, "distilbert-unpadded")
+
+
+def data_file(name: str, folder: str | None) -> Path | None:
+    """The data file of a named job, or None if it needs none.
+
+    Raises:
+        ValueError: the file is not in `folder`; the message says where to get it.
+    """
+    file = JOBS[name].file
+    if file is None:
+        return None
+    path = Path(folder or "", file).expanduser()
+    if folder is None or not path.is_file():
+        raise ValueError(f"The job {name} needs --data FOLDER with {file} in it, which is {_ORIGINS[file]}.")
+    return path
+
+
+def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int | None) -> PretrainedJob:
+    """Build a job of `JOBS`. Settings in `given` override its own."""
+    entry = JOBS[name]
+    overrides = {key: value for key, value in asdict(given or _DEFAULTS).items() if value is not None}
+    settings = replace(entry.settings, **overrides)
+    if entry.file is None and settings.data and not Path(settings.data).expanduser().is_dir():
+        raise ValueError(f"The job {name} has its own data: name a model, such as {_MINILM}, to train on yours.")
+    if name == "resnet50":
+        if unused := overrides.keys() - {"data", "learning_rate"}:
+            raise ValueError(f"The job {name} does not take --{min(unused).replace('_', '-')}: leave it out.")
+        return replace(_image_job(entry.model, settings, seed, batch_size or 16), name=name)
+    path = data_file(name, settings.data)
+    examples = settings.read(path) if path else docstrings()
+    if name == "distilbert-unpadded":
+        assert settings.max_length is not None
+        examples = _joined(examples, settings.max_length)
+    return replace(text_job(entry.model, examples, settings, seed=seed, batch_size=batch_size), name=name)
+
+
+def docstrings() -> Examples:
+    """The first paragraphs of the docstrings in nine standard packages, each labelled with its package."""
+    root = Path(sysconfig.get_paths()["stdlib"])
+    found: dict[str, str] = {}
+    for package in _PACKAGES:
+        for path in sorted((root / package).rglob("*.py")):
+            if "test" in path.relative_to(root).parts:
+                continue
+            for node in ast.walk(ast.parse(path.read_bytes())):
+                documented = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+                if documented and (text := ast.get_docstring(node)):  # type: ignore[arg-type]
+                    found.setdefault(" ".join(text.partition("\n\n")[0].split()), package)
+    if not found:
+        raise ValueError(f"There are no Python sources in {root}: use a Python that comes with its sources.")
+    return Examples(list(found), list(found.values()))
+
+
+def _joined(examples: Examples, length: int) -> Examples:
+    """Continue each text with the following ones up to `length` words, so that truncation leaves no padding."""
+    texts = examples.texts
+    joined = (" ".join(texts[(start + step) % len(texts)] for step in range(length)) for start in range(len(texts)))
+    return Examples([" ".join(text.split()[:length]) for text in joined], examples.labels)
+
+
+def _image_job(source: str, settings: FineTuning, seed: int, batch_size: int) -> PretrainedJob:
+    def noise(indexes: Tensor) -> dict[str, Tensor]:
+        return {"pixel_values": torch.randn(len(indexes), 3, 128, 128), "labels": indexes}
+
+    model = load_model("AutoModelForImageClassification", source, seed)
+    loader = RandomBatches(1000, batch_size, noise)
+    return PretrainedJob(model, adamw(model, settings), classification_loss, loader, clip_grad_norm=1.0, seed=seed)

@@ -1,0 +1,80 @@
+"""Data files as people save them give the clean file's examples, or an error that names the line."""
+
+import pytest
+
+from wavelet.jobs.datafile import read_examples
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*only line")
+
+CLEAN = 'text,label\n"Café, please",a\n"Say ""no""",b\n'
+TEXTS = ["Café, please", 'Say "no"']
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(content, suffix="csv", **options):
+        path = tmp_path / f"data.{suffix}"
+        path.write_bytes(content.encode() if isinstance(content, str) else content)
+        return read_examples(path, **options)
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("content", "suffix"),
+    [
+        *((CLEAN.encode(encoding), "csv") for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be")),
+        *((CLEAN.replace("\n", end), "CSV") for end in ("\r\n", "\r", "\n\n,\n", ",,\n")),
+        ("Text\nExported today, at noon\n\n" + CLEAN, "csv"),
+        ('sep=;\n Category ;TEXT\na;Café, please\nb;Say "no"', "csv"),
+        ('text\tlabel\nCafé, please\ta\n"Say ""no"""\tb\n'.encode("utf-16"), "txt"),
+        ('{"Text": "Café, please", "label": "a"}\n\n{"label": "b", "text": "Say \\"no\\""}', "jsonl"),
+    ],
+)
+def test_forms_of_one_file(read, content, suffix):
+    assert read(content, suffix) == (TEXTS, ["a", "b"])
+
+
+def test_a_guessed_encoding_is_reported(read):
+    with pytest.warns(UserWarning, match="line 2 .* Windows-1252"):
+        assert read(CLEAN.encode("cp1252")).texts == TEXTS
+
+
+def test_a_class_with_one_example_is_reported(read):
+    with pytest.warns(UserWarning, match="only line 6 has the label '4'"):
+        read(CLEAN + "x,a\ny,b\nTotal,4\n")
+
+
+def test_quotes_and_line_breaks(read):
+    assert read('text\tlabel\n"open\ta\nclose"\tb\n', "tsv").texts == ['"open', 'close"']
+    assert read('text,label\r\n"two\r\nlines",a\r\n').texts == ["two\nlines"]
+
+
+def test_choosing_columns(read):
+    assert read("one, two\n\nthree\n", "txt") == (["one, two", "three"], None)
+    assert read(CLEAN, labelled=False) == (TEXTS, None)
+    assert read("Mail Body,Team\nhi,0\n", text_column="mail body", label_column="team") == (["hi"], ["0"])
+
+
+@pytest.mark.parametrize(
+    ("content", "suffix", "message"),
+    [
+        (CLEAN + "one, two,a\n", "csv", "line 4 has 3 fields"),
+        (CLEAN + '"two\nlines",a\nalone\n', "csv", "line 6 has no value for 'label'"),
+        (CLEAN + '"open,a\nmore,b\n', "csv", "line 4 has a misplaced quote"),
+        (CLEAN + "x,A\n", "csv", "line 4 .* one spelling"),
+        (CLEAN + "x,c\n", "csv", "line 4 .* not in the training data"),
+        (CLEAN.encode() + b"caf\xe9,a\n", "csv", "line 4 is not valid UTF-8"),
+        ("text,label,Label\nx,a,b\n", "csv", "line 1 has two columns"),
+        ("text,team\nx,a\n", "csv", "--label-column"),
+        ("text,class,intent\nx,a,b\n", "csv", "could be class or intent"),
+        ("x,a\n", "csv", "add a header"),
+        ("text,label\n", "csv", "no examples"),
+        ('{"text": "x"}\n{"text"\n', "jsonl", "line 2 is not JSON"),
+        ('{"text": ["x"]}\n', "jsonl", "line 1 has several values"),
+        ("PK", "xlsx", "save it as .csv"),
+    ],
+)
+def test_errors_name_the_cause(read, content, suffix, message):
+    with pytest.raises(ValueError, match=message):
+        read(content, suffix, classes="ab")
