@@ -91,7 +91,7 @@ class Residual(nn.Module):
 
 
 def resnet() -> tuple[nn.Module, Loss]:
-    """With BatchNorm, whose statistics are those of a part."""
+    """With BatchNorm, which couples the samples of a batch."""
     blocks = [Residual(16), Residual(16), nn.AvgPool2d(4), Residual(16)]
     return nn.Sequential(nn.Conv2d(3, 16, 3, padding=1), *blocks, nn.Flatten(), nn.Linear(1024, 10)), _classes
 
@@ -338,7 +338,7 @@ def families() -> Iterator[Family]:
         _hugging(hf.WhisperForConditionalGeneration, hf.WhisperConfig, **whisper),
         lambda count: {"input_features": torch.randn(count, 16, 64), "labels": torch.randint(1, 128, (count, 12))},
     )
-    yield Family("ResNet", resnet, images(), note="BatchNorm has the statistics of a part, as under DDP")
+    yield Family("ResNet", resnet, images())
     yield Family("U-Net, a denoiser", unet, images())
     yield Family("LSTM", _module(lambda: Recurrent(nn.LSTM), _next_token), text)
     yield Family("GRU", _module(lambda: Recurrent(nn.GRU), _next_token), text)
@@ -352,7 +352,7 @@ def families() -> Iterator[Family]:
         "MoCo: momentum encoder, queue", moco, rows, options={"after_update": Contrastive.follow}, note="`after_update`"
     )
     yield Family("distillation from a frozen teacher", distillation, rows)
-    yield Family("LoRA", lora, rows, note="the frozen weights are there once")
+    yield Family("LoRA", lora, rows)
     yield Family(
         "embeddings with sparse gradients",
         _module(Bag),

@@ -1,36 +1,37 @@
-"""Each family of models: is it the plain loop's training, and how fast?
+"""Each family of models and each built-in job: does the default engine compute the plain loop's gradient, and how fast?
 
     python benchmarks/models/run.py --json benchmarks/models/results.json
 
-*Plain loop's*: ten updates with ``update="synchronous"`` end with the weights of a plain loop that takes the same parts
-of each batch, one after the other. *Reproducible*: with the default rule two runs, one of them disturbed, end with the
-same bits. *Memory*: with ``budget="1x"``, the most that memray sees the engine hold, over what was promised. *Speed*:
-samples a second of the default rule over the plain loop's with whole batches, in turn.
+README.md beside this file explains the columns.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
+import math
 import random
-import statistics
 import sys
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
 
 import wavelet
-from wavelet.microbatches.samples import Samples
+import wavelet.jobs
+from wavelet.devices.allocator import allocator_in_use
 from wavelet.report.machine import machine, versions
 from wavelet.report.progress import Bar
-from wavelet.text.tables import Table, as_text, significant
+from wavelet.text.tables import Table, as_text, ratio
 from wavelet.training.loss import split_result
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -38,72 +39,49 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from memory.worker import most_held
 from models.families import NUM_SAMPLES, Family, families
 
-NUM_UPDATES = 10
-NUM_WAVES = 2
+COLUMNS = ("model", "speed", "low–high", "plain ms", "extra ms", "gradient", "as if large", "reproducible", "memory")
 
 
 @dataclass(frozen=True)
 class Row:
-    """What was found of a family.
-
-    Args:
-        name: of the family.
-        equal: ``bitwise``, ``to rounding`` with the largest difference beside it, or what was refused.
-        reproducible: whether two runs of the default rule had the same bits, whatever the timing.
-        held: in a budget of ``"1x"``, the most memory over what was promised.
-        speed: over the plain loop's, for each round.
-        note: of the family.
-    """
+    """The results of one family. The times are those of a step, for each round."""
 
     name: str
-    equal: str
+    schedule: str
+    plain_ms: Sequence[float]
+    wavelet_ms: Sequence[float]
+    gradient_error: float
+    large_gradient_error: float
+    large_schedule: str
     reproducible: bool
-    held: float
-    speed: Sequence[float]
+    held: float | None
     note: str
 
+    @property
+    def speed(self) -> list[float]:
+        """Over the plain loop's, for each round."""
+        return [plain / ours for plain, ours in zip(self.plain_ms, self.wavelet_ms, strict=True)]
 
-def plain_parts(family: Family, batches: Sequence[Any]) -> list[Tensor]:
-    """The weights after a loop that takes each batch in parts."""
-    model, loss, optimizers = made(family)
-    samples, follows = Samples(), family.options.get("after_update", lambda _: None)
-    weights = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    for batch in batches:
-        total: list[Tensor | None] = [None] * len(weights)
-        parts = samples.divide(batch, NUM_WAVES)
-        for part in parts:
-            with autocasting(family):
-                value, _, _ = split_result(loss(model, part.batch))
-            value.backward()
-            gradients = [parameter.grad for parameter in weights]
-            total = [
-                new if old is None else old if new is None else old + new
-                for old, new in zip(total, gradients, strict=True)
-            ]
-            model.zero_grad()
-        for parameter, gradient in zip(weights, total, strict=True):
-            parameter.grad = None if gradient is None else gradient / len(parts)
-        for optimizer in optimizers:
-            optimizer.step()
-        model.zero_grad()
-        with torch.no_grad():
-            follows(model)
-    return list(model.parameters())
+    @property
+    def extra_ms(self) -> float:
+        """The median time that the engine adds to a step."""
+        return median(ours - plain for plain, ours in zip(self.plain_ms, self.wavelet_ms, strict=True))
 
 
-def waves(family: Family, batches: Sequence[Any], *, sleeps: bool = False, **options: Any) -> list[Tensor]:
-    """The weights after the engine."""
-    model, loss, optimizers = made(family)
-    pauses = random.Random(1)
+def built_in(name: str) -> Family:
+    """A built-in job as a family, with the job's own batch size, optimizer and clipping."""
+    job = wavelet.jobs.load(name)
 
-    def disturbed(replica: nn.Module, batch: Any) -> Any:
-        time.sleep(pauses.choice([0, 0.003]) if sleeps else 0)
-        return loss(replica, batch)
+    def optimizers(model: nn.Module) -> list[torch.optim.Optimizer]:
+        return [type(job.optimizer)([{**job.optimizer.defaults, "params": model.parameters()}])]
 
-    with wavelet.Wavelet(model, optimizers, disturbed, **family.options, **options) as engine:
-        for batch in batches:
-            engine.step(batch)
-    return list(model.parameters())
+    return Family(
+        name,
+        lambda: (wavelet.jobs.load(name).model, job.loss),
+        lambda _: next(iter(job.loader)),
+        optimizers,
+        {"clip_grad_norm": job.clip_grad_norm},
+    )
 
 
 def made(family: Family) -> tuple[nn.Module, Any, list[torch.optim.Optimizer]]:
@@ -136,115 +114,175 @@ def autocasting(family: Family) -> Any:
     return nullcontext() if dtype is None else torch.autocast("cpu", dtype=dtype)
 
 
-def compared(mine: Sequence[Tensor], theirs: Sequence[Tensor]) -> str:
-    """In words."""
-    if all(map(torch.equal, mine, theirs)):
-        return "bitwise"
-    furthest = max(
-        ((a - b).abs().max() / b.abs().max().clamp(min=1e-6)).item()
-        for a, b in zip(mine, theirs, strict=True)
-        if a.numel()
-    )
-    return f"to rounding ({furthest:.0e})" if furthest < 1e-3 else f"NO ({furthest:.0e})"
+def as_if_large() -> Any:
+    """Inside, the engine schedules these small models as it would schedule large ones."""
+    return mock.patch("wavelet.microbatches.cost.MIN_WORK", 0)
 
 
-def speeds(family: Family, batches: Sequence[Any], seconds: float, rounds: int) -> list[float]:
-    """Of the default rule over the plain loop, in turn."""
-    found = []
-    for _ in range(rounds):
-        torch.set_num_threads(NUM_WAVES)
+def without_dropout(model: nn.Module) -> None:
+    """Set every dropout probability to zero. The model stays in training mode, so BatchNorm still couples samples."""
+    for module in model.modules():
+        if isinstance(module, nn.Dropout):
+            module.p = 0.0
+        for name, value in vars(module).items():
+            if "dropout" in name and isinstance(value, float):
+                setattr(module, name, 0.0)
+
+
+def gradient_error(family: Family, batch: Any) -> tuple[float, str]:
+    """The relative L2 distance of the engine's gradient from the unsplit plain loop's, and the engine's schedule."""
+    plain, loss, _ = made(family)
+    without_dropout(plain)
+    with autocasting(family):
+        value, _, _ = split_result(loss(plain, batch))
+    value.backward()
+    model, loss, optimizers = made(family)
+    without_dropout(model)
+    with wavelet.Wavelet(model, optimizers, loss, **family.options) as engine:
+        engine.backward(batch)
+        if [each.grad is None for each in model.parameters()] != [each.grad is None for each in plain.parameters()]:
+            return math.inf, str(engine.schedule)
+        ours, expected = flat_gradient(model), flat_gradient(plain)
+        return float((ours - expected).norm() / expected.norm()), str(engine.schedule)
+
+
+def flat_gradient(model: nn.Module) -> Tensor:
+    """All gradients in one vector."""
+    return torch.cat([each.grad.to_dense().flatten() for each in model.parameters() if each.grad is not None]).double()
+
+
+def reproducible(family: Family, batches: Sequence[Any], **options: Any) -> bool:
+    """Whether two runs with dropout end with the same bits, though one of them sleeps at random."""
+
+    def weights(pause: float) -> Iterator[Tensor]:
         model, loss, optimizers = made(family)
+        pauses = random.Random(1)
 
-        def step(batch: Any, model: nn.Module = model, loss: Any = loss, optimizers: Any = optimizers) -> None:
-            model.zero_grad()
-            with autocasting(family):
-                value, _, _ = split_result(loss(model, batch))
-            value.backward()
-            for optimizer in optimizers:
-                optimizer.step()
+        def disturbed(model: nn.Module, batch: Any) -> Any:
+            time.sleep(pauses.choice([0, pause]))
+            return loss(model, batch)
 
-        plain = rate(step, batches, seconds)
-        model, loss, optimizers = made(family)
-        with wavelet.Wavelet(model, optimizers, loss, **family.options) as engine:
-            found.append(rate(engine.step, batches, seconds, engine.drain) / plain)
-    return found
+        with wavelet.Wavelet(model, optimizers, disturbed, **family.options, **options) as engine:
+            for batch in batches:
+                engine.step(batch)
+        return model.parameters()
+
+    return all(map(torch.equal, weights(0), weights(0.003)))
 
 
-def rate(
-    step: Callable[[Any], Any], batches: Sequence[Any], seconds: float, end: Callable[[], None] = lambda: None
-) -> float:
-    """Batches a second, after a few."""
-    for batch in batches[:6]:
-        step(batch)
-    end()
-    count, start = 0, time.perf_counter()
-    while time.perf_counter() - start < seconds:
-        step(batches[count % len(batches)])
-        count += 1
-    end()
-    return count / (time.perf_counter() - start)
+def plain_step(family: Family) -> Callable[[Any], None]:
+    """The plain loop's step, doing all that the family's options ask of the engine."""
+    model, loss, optimizers = made(family)
+    forward = torch.compile(model) if family.options.get("compile") else model
+    clip, after_update = family.options.get("clip_grad_norm"), family.options.get("after_update")
+
+    def step(batch: Any) -> None:
+        with autocasting(family):
+            value = loss(forward, batch)
+        (value["loss"] if isinstance(value, dict) else value).backward()
+        if clip:
+            nn.utils.clip_grad_norm_(model.parameters(), clip)
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+        if after_update:
+            with torch.no_grad():
+                after_update(model)
+
+    return step
 
 
-def checked(family: Family, num_updates: int = NUM_UPDATES) -> tuple[str, bool]:
-    """How the plain loop's rule compares with it, and whether the default rule is reproducible."""
-    torch.manual_seed(2)
-    batches = [family.batch(NUM_SAMPLES) for _ in range(num_updates)]
-    torch.set_num_threads(1)
-    equal = compared(waves(family, batches, update="synchronous"), plain_parts(family, batches))
-    quiet, disturbed = waves(family, batches), waves(family, batches, sleeps=True)
-    return equal, all(map(torch.equal, quiet, disturbed))
+def step_times(family: Family, batches: Sequence[Any], seconds: float, rounds: int) -> list[list[float]]:
+    """Milliseconds a step of the plain loop and of the engine, which take turns on the same batches."""
+
+    def timed(step: Callable[[Any], Any], count: int) -> float:
+        start = time.perf_counter()
+        for batch in itertools.islice(itertools.cycle(batches), count):
+            step(batch)
+        return 1e3 * (time.perf_counter() - start) / count
+
+    model, loss, optimizers = made(family)
+    times: list[list[float]] = [[], []]
+    with wavelet.Wavelet(model, optimizers, loss, **family.options) as engine:
+        steps = plain_step(family), engine.step
+        for step in steps:
+            timed(step, 3)
+        count = math.ceil(1e3 * seconds / min(timed(step, 2) for step in steps))
+        for number in range(rounds):
+            for index in (1, 0) if number % 2 else (0, 1):
+                times[index].append(timed(steps[index], count))
+    return times
 
 
-def study(family: Family, seconds: float, rounds: int) -> Row:
+def study(family: Family, seconds: float, rounds: int, *, memory: bool) -> Row:
     """All that the table says of a family."""
-    try:
-        equal, same = checked(family)
-    except ValueError as error:
-        return Row(family.name, f"refused: {error}", False, 0.0, [], family.note)
-    larger = [family.batch(4 * NUM_SAMPLES) for _ in range(8)]
-    rates = speeds(family, larger, seconds, rounds)
-    return Row(family.name, equal, same, budget_kept(family, larger), rates, family.note)
+    torch.manual_seed(2)
+    batches = [family.batch(4 * NUM_SAMPLES) for _ in range(8)]
+    error, schedule = gradient_error(family, batches[0])
+    times = step_times(family, batches, seconds, rounds)
+    with as_if_large():
+        large = gradient_error(family, batches[0])
+        same = reproducible(family, batches[:3])
+    held = budget_kept(family, batches) if memory else None
+    return Row(family.name, schedule, *times, error, *large, same, held, family.note)
+
+
+def cells(row: Row) -> list[str]:
+    """A line of the table."""
+    return [
+        row.name,
+        ratio(median(row.speed)),
+        f"{min(row.speed):.2f}–{max(row.speed):.2f}",
+        f"{median(row.plain_ms):.2f}",
+        f"{row.extra_ms:+.2f}",
+        *(f"{error:.0e}" if error else "0" for error in (row.gradient_error, row.large_gradient_error)),
+        "yes" if row.reproducible else "NO",
+        ratio(row.held),
+        row.schedule,
+    ]
 
 
 def table(rows: Sequence[Row]) -> str:
     """For people."""
-    shown = Table(
-        "Models", ("model", "plain loop's", "reproducible", "memory", "speed", ""), numbers=("memory", "speed")
-    )
+    shown = Table("Models", (*COLUMNS, "schedule"), numbers=COLUMNS[1:])
     for row in rows:
-        speed = significant(statistics.median(row.speed)) if row.speed else "–"
-        shown.row(row.name, row.equal, "yes" if row.reproducible else "NO", f"{row.held:.2f}", speed, row.note)
-    return as_text(shown)
+        shown.row(*cells(row))
+    return as_text(shown, width=220)
 
 
 def markdown(rows: Sequence[Row]) -> str:
     """For the documentation."""
-    head = "| model | plain loop's | reproducible | memory | speed | |\n|---|---|---|--:|--:|---|"
-    lines = [head]
-    for row in rows:
-        same, speed = "yes" if row.reproducible else "no", statistics.median(row.speed or [0])
-        lines.append(f"| {row.name} | {row.equal} | {same} | {row.held:.2f} | {speed:.2f} | {row.note} |")
-    return "\n".join(lines)
+    lines = [[*COLUMNS, "schedule", ""], ["---", *["--:"] * len(COLUMNS[1:]), "---", "---"]]
+    lines += [[*cells(row), row.note] for row in rows]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", help="names that contain this")
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each timed run")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", default="", help="names that contain one of these, separated by commas")
+    parser.add_argument("--seconds", type=float, default=0.2, help="of each timed run")
+    parser.add_argument("--rounds", type=int, default=8)
+    parser.add_argument("--memory", action="store_true", help="also measure whether a budget is kept")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--markdown", action="store_true", help="print the table as docs/models.md has it")
     given = parser.parse_args()
     warnings.simplefilter("ignore")
-    chosen = [family for family in families() if given.only.lower() in family.name.lower()]
+    torch.set_flush_denormal(True)
+    everything = [*families(), *map(built_in, wavelet.jobs.names())]
+    chosen = [each for each in everything if any(part in each.name.lower() for part in given.only.lower().split(","))]
     rows = []
     with Bar("models", len(chosen)) as bar:
         for family in chosen:
-            rows.append(study(family, given.seconds, given.rounds))
+            rows.append(study(family, given.seconds, given.rounds, memory=given.memory))
             bar.update(len(rows), family.name)
     print(markdown(rows) if given.markdown else table(rows))
+    slow = [row.name for row in rows if median(row.speed) < 0.95 and row.extra_ms > 0.3]
+    wrong = [row.name for row in rows if not (row.gradient_error <= 1e-5 and row.large_gradient_error <= 1e-5)]
+    print("\nBelow 0.95 × and more than 0.3 ms a step slower:", "; ".join(slow) or "none")
+    print("Gradient error above 1e-5:", "; ".join(wrong) or "none")
     if given.json:
-        found = {"machine": machine(), "versions": versions(), "rows": list(map(asdict, rows))}
+        entries = [{**asdict(row), "speed": row.speed, "extra_ms": row.extra_ms} for row in rows]
+        found = {"machine": machine(), "versions": versions(), "allocator": allocator_in_use(), "rows": entries}
         given.json.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
 
 

@@ -5,17 +5,21 @@ import warnings
 from pathlib import Path
 
 import pytest
+import torch
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
-from models.families import families
-from models.run import checked
+from models.families import NUM_SAMPLES, families
+from models.run import as_if_large, gradient_error, reproducible
 
 
 @pytest.mark.parametrize("family", list(families()), ids=lambda family: family.name)
 def test_each_trains_as_the_plain_loop_does(family):
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), as_if_large():
         warnings.simplefilter("ignore")
-        equal, reproducible = checked(family, num_updates=4)
-    assert equal == "bitwise" or (family.name == "compiled" and equal.startswith("to rounding"))
-    assert reproducible
+        torch.manual_seed(2)
+        batches = [family.batch(NUM_SAMPLES) for _ in range(3)]
+        error, schedule = gradient_error(family, batches[0])
+        assert error <= 1e-5, schedule
+        assert reproducible(family, batches)
+        assert reproducible(family, batches, update="predicted")
