@@ -20,8 +20,8 @@ help:  ## this list
 
 setup: .venv/ready  ## install everything into .venv
 
-demo: .venv/ready  ## train char-lstm for a minute or two: the plain loop, then two waves
-	$(BIN)/wavelet bench char-lstm --against plain --demo
+demo: .venv/ready  ## fine-tune pretrained MiniLM for a minute or two, with the plain loop and with Wavelet
+	$(BIN)/wavelet bench --demo
 
 test: .venv/ready  ## the tests, three at a time: some wait more than they compute
 	$(BIN)/pytest --numprocesses 3 --dist load --maxschedchunk 1
@@ -45,10 +45,13 @@ bench: .venv/ready  ## the five jobs against the plain loop and DDP, both alloca
 	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops --against plain,ddp \
 		--json benchmarks/single/results.json --force
 
+bench-pretrained: .venv/ready  ## the six pretrained jobs; DATA is the folder with their two data files
+	$(BIN)/wavelet bench pretrained --data "$(DATA)" --json benchmarks/pretrained/results.json --force
+
 bench-overhead: .venv/ready  ## what the engine itself costs a step
 	$(BIN)/python benchmarks/overhead.py
 
 docs: .venv/docs  ## build the documentation into site/
 	$(BIN)/mkdocs build --strict
 
-.PHONY: help setup demo test torch-versions check bench bench-overhead docs
+.PHONY: help setup demo test torch-versions check bench bench-pretrained bench-overhead docs

@@ -51,8 +51,8 @@ def test_over_ranks():
     lines = as_text(results_table("title", rows, over_ranks=True)).splitlines()
     assert max(map(len, lines)) <= 80
     assert [line.split("  ")[0].strip() for line in lines[4:]] == [
-        *("DDP", "DDP, 100 MB", "Wavelet predicted", "Wavelet neighbour", ""),
-        *("DDP, bf16", "DDP, bf16, 100 MB", "Wavelet predicted, bf16", "Wavelet neighbour, bf16", ""),
+        *("DDP", "DDP, 100 MB", "Wavelet", "Wavelet predicted", "Wavelet neighbour", ""),
+        *("DDP, bf16", "DDP, bf16, 100 MB", "Wavelet, bf16", "Wavelet predicted, bf16", "Wavelet neighbour, bf16", ""),
         *("DDP, no_sync 2", "Wavelet synchronous", ""),
         *("ceiling: 2 × plain", "all-reduce alone", "all-reduce alone, bf16", ""),
     ]

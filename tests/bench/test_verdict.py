@@ -226,12 +226,13 @@ def test_systems_over_ranks_in_turn():
     systems = choose_systems_over_ranks(2, 1, {"fp32": 5, "bf16": 100})
     assert [system.name for system in systems] == [
         *("ceiling: 2 × plain", "all-reduce alone"),
-        *("DDP", "DDP, 5 MB", "Wavelet predicted", "Wavelet neighbour"),
+        *("DDP", "DDP, 5 MB", "Wavelet", "Wavelet predicted", "Wavelet neighbour"),
         *("all-reduce alone, bf16", "DDP, bf16", "DDP, bf16, 100 MB"),
+        "Wavelet, bf16",
         *("Wavelet predicted, bf16", "Wavelet neighbour, bf16", "DDP, no_sync 2", "Wavelet synchronous"),
     ]
     untuned = choose_systems_over_ranks(2, 1, {"fp32": None, "bf16": None})
-    assert len(untuned) == len(set(untuned)) == 11, "nothing twice"
+    assert len(untuned) == len(set(untuned)) == 13, "nothing twice"
     unlike = [system.name for system in systems if system.trains and not system.like_for_like]
     assert unlike == ["DDP, no_sync 2", "Wavelet synchronous"]
 

@@ -20,6 +20,7 @@ def test_each_trains_as_the_plain_loop_does(family):
         torch.manual_seed(2)
         batches = [family.batch(NUM_SAMPLES) for _ in range(3)]
         error, schedule = gradient_error(family, batches[0])
-        assert error <= 1e-5, schedule
+        dtype = family.options.get("autocast")  # each microbatch rounds its own gradient to it
+        assert error <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
         assert reproducible(family, batches)
         assert reproducible(family, batches, update="predicted")

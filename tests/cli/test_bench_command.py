@@ -54,7 +54,7 @@ def test_demo(here, tiny):
     code, printed = here("bench", tiny, "--against", "plain", "--demo", "--rounds", 1, "--seconds", 0.1)
     assert code == 0
     assert printed.err == "The first step is done.\n"
-    assert "Wavelet predicted" in printed.out
+    assert "Wavelet synchronous" in printed.out
     assert "DDP" not in printed.out
 
 
@@ -137,6 +137,12 @@ def test_over_two_ranks(tiny, tmp_path, monkeypatch, capsys, forked_workers):
     }
     assert (document["options"]["ranks"], document["sent_bytes_are"]) == (2, "computed")
     assert [run["system"]["name"] for run in document["measurements"]] == [system.name for system in systems]
+    rows, ddp = {row["system"]["kind"]: row for row in document["rows"]}, document["measurements"][-1]
+    assert (ddp["batches"], ddp["system"]["views"], ddp["system"]["static_graph"]) == (4, True, False)
+    assert rows["ddp"]["seconds_per_batch"] == ddp["seconds_per_batch"] == ddp["seconds"] / 4
+    assert (ddp["sent_bytes_per_batch"], ddp["busy_seconds_per_batch"]) == (4 * 49, ddp["busy_seconds"])
+    limit = max(rows[kind]["seconds_per_batch"] for kind in ("compute", "all-reduce"))
+    assert document["verdicts"][0]["limit_seconds"] == limit
 
 
 @pytest.mark.distributed

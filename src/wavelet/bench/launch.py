@@ -114,14 +114,18 @@ class _Worker:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:  # it has given its result: let it end its own helpers
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(_SECONDS_TO_LEAVE)
+            self.wait()
         self._process.kill()
         self._process.wait()
         with contextlib.suppress(BrokenPipeError):
             assert self._process.stdin is not None
             self._process.stdin.close()
         self._errors.close()
+
+    def wait(self) -> None:
+        """Give a worker that has sent its result time to exit."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(_SECONDS_TO_LEAVE)
 
     def go(self) -> None:
         """Start the timed part."""
@@ -150,3 +154,38 @@ class _Worker:
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # a worker that has ended says so on its output
             print(line, file=self._process.stdin, flush=True)
+
+
+class Conversation(_Worker):
+    """A worker that stays alive and answers each request with one event."""
+
+    def __init__(self, spec: Task, environment: Mapping[str, str], module: str) -> None:
+        super().__init__(spec, environment, module, None)
+        self._inbox: queue.Queue[tuple[int, Event]] = queue.Queue()
+
+    def __enter__(self) -> Conversation:
+        super().__enter__()
+        threading.Thread(target=self.listen, args=(0, self._inbox), daemon=True).start()
+        return self
+
+    def ask(self) -> Event:
+        """Let the worker continue, and receive its answer."""
+        self.go()
+        return self.receive()
+
+    def receive(self) -> Event:
+        """Wait for the next event.
+
+        Raises:
+            RunFailed: the worker failed, ended, or said nothing for 15 minutes.
+        """
+        try:
+            _, event = self._inbox.get(timeout=_SILENCE_LIMIT)
+        except queue.Empty:
+            self._process.kill()
+            raise RunFailed(f"no sign of life for {_SILENCE_LIMIT:.0f} s", self.printed()) from None
+        if event["event"] == "failed":
+            raise RunFailed(event["reason"], event["traceback"])
+        if event["event"] == "end":
+            raise RunFailed(self.how_it_ended(), self.printed())
+        return event

@@ -53,7 +53,7 @@ class PlainLoop:
         self, job: Job, *, model: torch.nn.Module | None = None, accumulate: int = 1, compile: bool = False
     ) -> None:
         self._job = job
-        self._model: Any = model or job.model
+        self._model: Any = job.model if model is None else model
         if compile:
             self._model = torch.compile(self._model)
         self._accumulate = accumulate

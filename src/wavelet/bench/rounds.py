@@ -9,12 +9,13 @@ import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean, median
+from typing import Any
 
 from wavelet.bench.hosts import Host, cores_of
 from wavelet.bench.launch import Event, RunFailed, run_side_by_side
 from wavelet.bench.systems import System, round_up
 from wavelet.bench.worker import NUM_SEEDS, Spec
-from wavelet.devices.allocator import environment
+from wavelet.devices.allocator import VARIABLE, environment
 
 Hear = Callable[[Event], None]
 
@@ -36,6 +37,7 @@ class Plan:
         device: where all train.
         ranks: processes of every system; 1: as many as suit it.
         rate: of each rank's link; None: they share one host, and what is sent is not measured.
+        fine_tuning: the fields of `FineTuning`, for a pretrained model.
     """
 
     job: str
@@ -49,6 +51,7 @@ class Plan:
     device: str = "cpu"
     ranks: int = 1
     rate: str | None = None
+    fine_tuning: dict[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -217,10 +220,12 @@ def measure(
                 cores=hosts[rank].cores if hosts else cores_of(rank, plan.ranks) if plan.ranks > 1 else None,
                 link=hosts[rank].interface if hosts else None,
                 evaluate=evaluate and system.trains,
+                fine_tuning=plan.fine_tuning,
             )
             for rank in range(system.processes)
         ]
-        runs = run_side_by_side(specs, environment(allocator), on_event, hosts=hosts)
+        # Without a setting the engine would take the pool, and all systems of a table must share one allocator.
+        runs = run_side_by_side(specs, {VARIABLE: "system", **environment(allocator)}, on_event, hosts=hosts)
     seconds = max(run["end"] for run in runs) - min(run["start"] for run in runs)
     samples = sum(run["samples"] for run in runs)
     return Measurement(

@@ -64,6 +64,8 @@ class System:
         if self.strategy is not None:
             return self.strategy
         if self.kind == "waves":
+            if self.processes > 1 and self.update == "synchronous":
+                return "Wavelet" if self.accumulate == 1 else "Wavelet synchronous"
             one = "Wavelet, one wave"
             return one if self.waves == 1 else "Wavelet, compiled" if self.compile else f"Wavelet {self.update}"
         others = {"ddp": "DDP", "post-local": "torch's post-local SGD", "accelerate": "Accelerate's LocalSGD"}
@@ -141,7 +143,7 @@ def choose_systems_over_ranks(ranks: int, threads: int, tuned: dict[Precision, i
         systems += [replace(ddp, kind="all-reduce"), ddp]
         if tuned[precision] is not None:
             systems.append(replace(ddp, bucket_mb=tuned[precision]))
-        systems += [replace(waves, update=rule) for rule in ("predicted", "neighbour")]
+        systems += [replace(waves, update=rule) for rule in ("synchronous", "predicted", "neighbour")]
     half_as_often = System("ddp", threads, ranks, accumulate=2)
     return [*systems, half_as_often, replace(half_as_often, kind="waves", waves=2, update="synchronous")]
 
@@ -159,7 +161,7 @@ def choose_strategies(ranks: int, threads: int, strategies: Sequence[str], perio
     others: tuple[Literal["post-local", "accelerate"], ...] = ("post-local", "accelerate")
     systems = [System("ceiling", threads, ranks), ddp, replace(ddp, precision="bf16")]
     systems += [replace(ddp, kind=kind, period=period) for kind in others if is_there(kind)]
-    waves = System("waves", threads, ranks, waves=min(2, threads), update="predicted")
+    waves = System("waves", threads, ranks, waves=min(2, threads), update="synchronous")
     return systems + [replace(waves, strategy=text, period=period_of(text)) for text in strategies]
 
 

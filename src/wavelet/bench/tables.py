@@ -7,9 +7,9 @@ from dataclasses import asdict
 from typing import Any
 
 from wavelet.bench.launch import Event
-from wavelet.bench.rounds import Plan, Results
-from wavelet.bench.systems import System
-from wavelet.bench.verdict import Row, geometric_means, judge, judge_ranks, make_rows
+from wavelet.bench.rounds import Measurement, Plan, Results
+from wavelet.bench.systems import Precision, System
+from wavelet.bench.verdict import Row, geometric_means, judge, judge_ranks, limits, make_rows
 from wavelet.report.progress import Bar
 from wavelet.text.tables import Table, mebibytes, ratio, significant
 
@@ -84,7 +84,12 @@ def document(results: Sequence[Results]) -> dict[str, Any]:
         "rows": [_entry(table, row) for table in results for row in make_rows(table)],
     }
     if results[0].plan.ranks > 1:
-        verdicts = [asdict(verdict) for table in results for verdict in judge_ranks(table)]
+        fields["rows"] += _compute_aliases(fields["rows"])
+        verdicts = [
+            {**asdict(verdict), "limit_seconds": _limit_seconds(table, verdict.precision)}
+            for table in results
+            for verdict in judge_ranks(table)
+        ]
         return {**fields, "verdicts": verdicts, "sent_bytes_are": "measured" if results[0].plan.rate else "computed"}
     judged = [judge(table) for table in results]
     return {**fields, "verdicts": [asdict(each) for each in judged], "geometric_means": geometric_means(judged)}
@@ -94,7 +99,30 @@ def _entry(table: Results, part: Any) -> dict[str, Any]:
     """The fields of a dataclass that has a system, with the job and the allocator of its table."""
     fields = asdict(part)
     system = {"name": part.system.name, **fields.pop("system")}
+    if table.plan.ranks > 1:
+        system |= {"static_graph": False, "views": part.system.kind in ("ddp", "post-local")}
+        if isinstance(part, Measurement | Row):
+            batches = table.plan.batches // table.plan.ranks
+            seconds = part.seconds / batches if isinstance(part, Measurement) else _batch_seconds(table, part.system)
+            fields |= {"batches": batches, "seconds_per_batch": seconds}
+            fields |= {"busy_seconds_per_batch": part.busy_seconds, "sent_bytes_per_batch": part.sent_bytes}
     return {"job": table.plan.job, "allocator": table.allocator, "system": system, **fields}
+
+
+def _batch_seconds(table: Results, system: System | None) -> float | None:
+    return table.median(system, lambda run: run.seconds * table.plan.ranks / table.plan.batches)
+
+
+def _limit_seconds(table: Results, precision: Precision) -> float | None:
+    """The least time that a batch can take: the longer of computing alone and the all-reduce alone."""
+    compute, exchange = (_batch_seconds(table, system) for system in limits(table, precision))
+    return None if compute is None or exchange is None else max(compute, exchange)
+
+
+def _compute_aliases(entries: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """The ceiling's rows again under the kind ``compute``: programs look for them by either name."""
+    ceilings = (entry for entry in entries if entry["system"]["kind"] == "ceiling")
+    return [{**entry, "system": {**entry["system"], "kind": "compute", "name": "compute alone"}} for entry in ceilings]
 
 
 class BenchProgress:

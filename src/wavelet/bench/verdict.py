@@ -178,7 +178,7 @@ def about_strategies(results: Results) -> list[str]:
 
 def _judge_precision(results: Results, precision: Precision) -> RankVerdict:
     ddp, waves = (_fastest_over_ranks(results, kind, precision) for kind in ("ddp", "waves"))
-    ceiling, exchange = _limits(results, precision)
+    ceiling, exchange = limits(results, precision)
     rates = results.rate(ceiling), results.rate(exchange)
     return RankVerdict(
         job=results.plan.job,
@@ -271,7 +271,7 @@ def _fastest_over_ranks(results: Results, kind: str, precision: Precision) -> Sy
     return results.fastest(lambda system: (system.kind, system.precision) == (kind, precision) and system.like_for_like)
 
 
-def _limits(results: Results, precision: Precision) -> tuple[System | None, System | None]:
+def limits(results: Results, precision: Precision) -> tuple[System | None, System | None]:
     """Computing without any exchange, and the exchange alone."""
     return (
         results.fastest(lambda system: system.kind == "ceiling"),
@@ -284,5 +284,5 @@ def _of_limit(results: Results, system: System | None) -> float | None:
     rate = results.rate(system)
     if system is None or not system.trains or results.plan.ranks == 1 or rate is None:
         return None
-    ceiling, exchange = map(results.rate, _limits(results, system.precision))
+    ceiling, exchange = map(results.rate, limits(results, system.precision))
     return None if ceiling is None or exchange is None else rate / min(ceiling, exchange / system.exchanges)

@@ -50,6 +50,7 @@ class Spec:
         cores: those that this process may use; None: all.
         link: the interface whose bytes are counted; None: they are computed.
         evaluate: measure the validation loss at the end.
+        fine_tuning: the fields of `FineTuning`, for a pretrained model.
     """
 
     job: str
@@ -64,6 +65,7 @@ class Spec:
     cores: tuple[int, ...] | None = None
     link: str | None = None
     evaluate: bool = True
+    fine_tuning: dict[str, Any] | None = None
 
     def to_json(self) -> str:
         """One line."""
@@ -192,7 +194,10 @@ def _build(spec: Spec) -> tuple[Job, Loop]:
     import wavelet.jobs
 
     system = spec.system
-    job = wavelet.jobs.load(spec.job, seed=spec.seed, batch_size=spec.batch_size, device=spec.device)
+    settings = wavelet.jobs.FineTuning(**spec.fine_tuning) if spec.fine_tuning else None
+    job = wavelet.jobs.load(
+        spec.job, seed=spec.seed, batch_size=spec.batch_size, device=spec.device, fine_tuning=settings
+    )
     if system.processes > 1:  # ranks that draw alike would train on neighbouring samples and drop the same activations
         wavelet.jobs.set_seeds((spec.seed + spec.rank) % NUM_SEEDS)
     if system.kind == "ddp":

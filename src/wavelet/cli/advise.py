@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from wavelet.bench.paired.task import ENGINE_OPTIONS
 from wavelet.cli.options import (
     BatchSize,
     Device,
@@ -122,7 +123,8 @@ def judge(rates: dict[Any, float]) -> tuple[Any, float, str]:
         return "plain", 1.0, f"Waves do not pay here: {two}; keep the ordinary loop."
     one = rates[1] / plain
     if one >= WORTH_IT and rates[2] < WORTH_IT * rates[1]:
-        return 1, one, f"A second wave does not pay here: {two}, one wave {one:.2f} ×; use waves=1."
+        options = ", ".join(f"{name}={value!r}" for name, value in ENGINE_OPTIONS["one-wave"].items())
+        return 1, one, f"A second wave does not pay here: {two}, one wave {one:.2f} ×; use {options}."
     return 2, gain, f"Use two waves: they train at {gain:.2f} × the speed of the ordinary loop."
 
 
@@ -165,6 +167,6 @@ def _systems(job: Job) -> dict[Any, Any]:
 
     return {
         "plain": lambda model, optimizer: PlainLoop(on(model, optimizer)),
-        1: lambda model, optimizer: WavesLoop(on(model, optimizer), waves=1),
-        2: lambda model, optimizer: WavesLoop(on(model, optimizer), waves=2),
+        1: lambda model, optimizer: WavesLoop(on(model, optimizer), **ENGINE_OPTIONS["one-wave"]),
+        2: lambda model, optimizer: WavesLoop(on(model, optimizer)),
     }

@@ -9,12 +9,13 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from wavelet.bench.hosts import Host, Hosts, why_not
 from wavelet.bench.launch import RunFailed
+from wavelet.bench.paired.task import ROWS, Task
 from wavelet.bench.rounds import Plan, Results, calibrate, take_turns
 from wavelet.bench.systems import (
     BUCKETS,
@@ -29,7 +30,9 @@ from wavelet.bench.systems import (
 )
 from wavelet.bench.tables import BenchProgress, about_columns, document, results_table
 from wavelet.bench.verdict import about_strategies, geometric_means, judge, judge_ranks, make_rows, sentences
+from wavelet.cli.bench_paired import bench_paired, default_steps, demo_job
 from wavelet.cli.options import (
+    FINE_TUNING,
     BatchSize,
     Device,
     Force,
@@ -39,11 +42,13 @@ from wavelet.cli.options import (
     Seed,
     choose_device,
     given,
+    is_pretrained,
     json_file,
     load_job,
     refusing,
 )
 from wavelet.devices.allocator import INSTALL_TCMALLOC, environment, find_tcmalloc, standard_allocator
+from wavelet.jobs.suite import BENCHMARK
 from wavelet.report.machine import available_cores, machine, versions
 from wavelet.report.progress import Bar
 from wavelet.simulation.cluster_file import bits_per_second
@@ -52,7 +57,8 @@ from wavelet.text.tables import show
 _CALIBRATION_BATCHES = 10
 _SECONDS = 5.0
 _WARMUP_OF_A_RANK = 12
-_NOT_OF_RANKS = ("against", "waves", "update", "compile", "demo", "device")
+_NOT_OF_RANKS = ("against", "waves", "update", "compile", "demo", "device", "rows")
+_NOT_PAIRED = ("against", "seconds", "waves", "update", "allocators")
 
 
 @dataclass(frozen=True)
@@ -87,12 +93,15 @@ class _Setting:
 
 def bench(
     context: typer.Context,
-    jobs: Annotated[list[str], typer.Argument(metavar="JOB…", help="Built-in jobs or job files.")],
+    jobs: Annotated[
+        list[str] | None, typer.Argument(metavar="JOB…", help="Jobs, job files or models; pretrained: all six.")
+    ] = None,
     *,
+    rows: Annotated[str | None, typer.Option(help=f"In paired rounds: all, or some of {', '.join(ROWS)}.")] = None,
     against: Annotated[str | None, typer.Option(help="plain, or plain,ddp.", show_default="plain,ddp")] = None,
     seconds: Annotated[float | None, typer.Option(min=0.1, help="A timed run, about.", show_default="5")] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Timed batches, instead of --seconds.")] = None,
-    rounds: Annotated[int | None, typer.Option(min=1, help="Runs of each system.", show_default="3")] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="Runs of each system.", show_default="3; paired 8")] = None,
     waves: Annotated[int, typer.Option(min=2, help="Waves, and processes of DDP.")] = 2,
     update: Annotated[list[Rule] | None, typer.Option(help="A rule; repeatable.", show_default="all")] = None,
     compile: Annotated[bool | None, typer.Option(help="Compiled systems too.", show_default="compile")] = None,
@@ -105,7 +114,7 @@ def bench(
     batch_size: BatchSize = None,
     device: Device = None,
     seed: Seed = 0,
-    demo: Annotated[bool, typer.Option("--demo", help="In a minute or two: the plain loop and two waves.")] = False,
+    demo: Annotated[bool, typer.Option("--demo", help="In a minute or two: the plain loop and Wavelet.")] = False,
     json: Json = None,
     force: Force = False,
 ) -> None:
@@ -118,6 +127,25 @@ def bench(
     _check_ranks(ranks, rate, given(context, *_NOT_OF_RANKS))
     if exchange and not ranks:
         raise Refusal("--exchange is of ranks that train apart: give --ranks too")
+    if not jobs and not demo:
+        raise Refusal("give a JOB, or --demo")
+    jobs = [job for name in jobs or () for job in (BENCHMARK if name == "pretrained" else [name])]
+    unpaired = given(context, *_NOT_PAIRED)
+    if rows or not jobs or (any(map(is_pretrained, jobs)) and not ranks and not unpaired):
+        if unpaired:
+            raise Refusal(f"{', '.join(unpaired)} cannot be combined with {'--rows' if rows else '--demo and no JOB'}")
+        chosen = _rows(rows, compile, demo=demo)
+        task = functools.partial(
+            Task,
+            seed=seed,
+            batch_size=batch_size,
+            device=choose_device(device),
+            fine_tuning=_fine_tuning(),
+            evaluate=demo,
+        )
+        tasks = [task(job, rounds or 8, steps or default_steps(job)) for job in dict.fromkeys(jobs or [demo_job()])]
+        bench_paired(tasks, chosen, target)
+        return
     with refusing(ValueError):
         period = max(map(period_of, exchange or ()), default=1)
     systems: Sequence[System]
@@ -157,6 +185,17 @@ def bench(
         _conclude(finished)
     for failure in (failure for results in finished for failure in results.failures if not failure.system.compile):
         raise RunFailed(f"{failure.system.name}: {failure.reason}", failure.details)
+
+
+def _rows(text: str | None, compile: bool | None, *, demo: bool) -> list[str]:
+    text = text or ("default" if demo else "all")
+    rows = list(ROWS) if text == "all" else _names("--rows", text, list(ROWS))
+    return rows if compile is None else [row for row in rows if row != "compiled"] + ["compiled"] * compile
+
+
+def _fine_tuning() -> dict[str, Any] | None:
+    settings = FINE_TUNING.get()
+    return asdict(settings) if settings else None
 
 
 def _threads(ranks: int) -> int:
@@ -253,6 +292,7 @@ def _plan(spec: str, setting: _Setting) -> Plan:
         device=choose_device(setting.device),
         ranks=setting.ranks,
         rate=setting.rate,
+        fine_tuning=_fine_tuning(),
     )
 
 

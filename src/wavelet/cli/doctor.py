@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
@@ -88,6 +89,8 @@ def _allocator() -> Check:
         return Check("allocator", "good", f"{used} is in use.")
     advice = [f"{used} is in use; tcmalloc is often faster: {_how_to_preload()}"]
     if sys.platform.startswith("linux") and find_compiler():
+        if VARIABLE not in os.environ:
+            return Check("allocator", "good", f"{used} is in use, and the default engine builds and uses its own pool.")
         advice.append(f"Or one heap for all waves, in less memory: set {VARIABLE}=pool")
     return Check("allocator", "advice", " ".join(advice))
 

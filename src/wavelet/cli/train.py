@@ -143,10 +143,8 @@ def train(
         outcome = run(loaded, loop, waves_of_warmup, steps, epochs, record=bool(page or traced), saver=saver)
     plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
     options |= _decided(loop, outcome)
-    if folder:
-        save_model(loaded, folder)
-    if weights:
-        _write_model(loaded, weights)
+    if destination := folder or weights:
+        _write_model(loaded, destination)
     if target:  # all files before anything is printed, which can fail
         result = {"command": "train", **about(loaded, seed), "compile": compile, **options}
         result |= {"exchange": agreement, **outcome.fields}
@@ -171,9 +169,12 @@ def _decided(loop: Loop, outcome: Outcome) -> dict[str, Any]:
     return {"waves": (engine.plan or engine).waves, "update": engine.update, "schedule": schedule}
 
 
-def _write_model(job: Job, file: OutputFile) -> None:
+def _write_model(job: Job, file: OutputFile | Path) -> None:
     import torch
 
+    if isinstance(file, Path):
+        save_model(job, file)
+        return
     data = io.BytesIO()
     torch.save(job.model.state_dict(), data)  # its own errors do not say that the disk is full
     file.write_with(lambda path: path.write_bytes(data.getbuffer()))

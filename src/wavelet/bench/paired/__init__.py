@@ -1,0 +1,1 @@
+"""The paired benchmark: one long-lived process for each system, all taking turns on the same batches."""

@@ -1,0 +1,184 @@
+"""The process of one row: it warms up, then times one round for each line on standard input."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import json
+import sys
+import time
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from wavelet.bench.loops import Loop, PlainLoop, WavesLoop
+from wavelet.bench.paired.limit import useful_flops
+from wavelet.bench.paired.task import ENGINE_OPTIONS, RUN_STEPS, TUNED, Task
+from wavelet.bench.worker import serve
+from wavelet.devices import num_samples, tensors_in
+from wavelet.devices.allocator import allocator_in_use, install_from_environment
+from wavelet.in_place.runtime import InPlaceRuntime
+from wavelet.jobs import FineTuning, Job, load
+from wavelet.jobs.position import LoaderPosition
+from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.report.machine import available_cores, peak_resident_bytes
+
+_REPEATED_CHECKS = (32, 256, 2048)
+"""The batches at which the engine repeats its gradient check."""
+
+_GROUPING_WINDOW = 50
+"""Batches that are sorted together, as by the length-grouped sampler of transformers."""
+
+
+def main() -> None:
+    """Run the task on standard input."""
+    serve(lambda line, send: run(Task(**json.loads(line)), send))
+
+
+def run(task: Task, send: Any) -> dict[str, Any]:
+    """Send ``ready``, then a ``round`` for each line that arrives; after one more line, return the totals."""
+    job = _load(task)
+    first, *batches = itertools.islice(LoaderPosition(job.loader), 1 + task.rounds * task.steps)
+    padded = isinstance(job, PretrainedJob) and job.tokenizer is not None
+    padded = padded and not all(batch["attention_mask"].all() for batch in batches)
+    if task.row == "grouped":
+        batches = length_grouped(job.loader, len(batches))
+    largest = max(batches, key=_elements)
+    with _loop(task.row, job, dynamic=len(set(map(_elements, [first, *batches]))) > 1) as loop:
+        warmup_seconds, _ = _timed(loop, [first, largest])
+        if task.row in TUNED and task.threads is None:
+            _choose_threads(loop, min(batches, key=_elements))
+        initial_checks = _check_seconds(loop)
+        send("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), padded=padded)
+        unscheduled_checks = 0.0
+        for start in range(0, len(batches), task.steps):
+            _wait()
+            result = _round(task.row, loop, batches[start : start + task.steps])
+            if not any(start + 2 <= batch < start + 2 + task.steps for batch in _REPEATED_CHECKS):
+                unscheduled_checks += result["check_seconds"]
+            send("round", **result)
+        _wait()
+        schedule = str(loop.engine.schedule) if isinstance(loop, WavesLoop) else None
+        num_checks, allocator = _checks(loop)[0], allocator_in_use()
+    del loop
+    gc.collect()
+    repeated_check = 0.0
+    if num_checks or task.evaluate:  # rows whose validation losses are compared take the same number of steps
+        # The first check ran before the optimizer had state. A new engine checks again beside that state, as a long
+        # run does, so the peak memory includes it.
+        with _loop(task.row if num_checks else "written", job) as again:
+            _timed(again, [sorted(batches, key=_elements)[len(batches) // 2]])
+            repeated_check = _check_seconds(again)
+    peak = peak_resident_bytes()
+    validation = job.evaluate() if task.evaluate and job.validation is not None else None
+    repeats = sum(batch < RUN_STEPS for batch in _REPEATED_CHECKS)
+    scheduled_checks = initial_checks + repeats * repeated_check
+    return {
+        "allocator": allocator,
+        "threads": torch.get_num_threads(),
+        "schedule": schedule,
+        "warmup_seconds": warmup_seconds,
+        "num_checks": num_checks,
+        "check_seconds_per_step": scheduled_checks / RUN_STEPS + unscheduled_checks / len(batches),
+        "peak_resident_bytes": peak,
+        "validation_loss": validation.loss if validation else None,
+        "validation_accuracy": validation.accuracy if validation else None,
+        "flops": useful_flops(job, batches) if task.row in ("written", "grouped") else None,
+    }
+
+
+def length_grouped(loader: Any, count: int) -> list[Any]:
+    """`count` batches of texts of similar length, at evenly spaced quantiles of a sorted window of the data."""
+    size = loader.batch_size
+    window = [loader.dataset[index] for index in itertools.islice(loader.sampler, _GROUPING_WINDOW * size)]
+    window.sort(key=lambda sample: len(sample[0]))
+    starts = (int((index + 0.5) / count * (len(window) // size)) * size for index in torch.randperm(count).tolist())
+    return [loader.collate_fn(window[start : start + size]) for start in starts]
+
+
+def _load(task: Task) -> Job:
+    if task.row in TUNED:
+        install_from_environment()
+        torch.set_num_threads(task.threads or torch.get_num_threads())
+    torch.set_flush_denormal(True)
+    if task.device != "cpu":
+        torch.cuda.set_device(task.device)
+    settings = FineTuning(**task.fine_tuning) if task.fine_tuning else None
+    job = load(task.job, seed=task.seed, batch_size=task.batch_size, device=task.device, fine_tuning=settings)
+    if task.row in TUNED:
+        for group in job.optimizer.param_groups:
+            if "fused" in group:
+                group.update(fused=True, foreach=None)
+    return job
+
+
+def _loop(row: str, job: Job, *, dynamic: bool = False) -> Loop:
+    if row in ENGINE_OPTIONS:
+        return WavesLoop(job, **ENGINE_OPTIONS[row])
+    model: Any = torch.compile(job.model, dynamic=dynamic) if row == "compiled" else None
+    return PlainLoop(job, model=model)
+
+
+def _round(row: str, loop: Loop, batches: Sequence[Any]) -> dict[str, Any]:
+    checks, graphs = _check_seconds(loop), _num_graphs()
+    seconds, loss = _timed(loop, batches, pipelined=row == "predicted")
+    if row == "compiled" and _num_graphs() > graphs:  # compile time is not charged
+        seconds, _ = _timed(loop, batches)
+    checks = _check_seconds(loop) - checks
+    samples = sum(map(num_samples, batches))
+    return {"samples": samples, "seconds": seconds - checks, "check_seconds": checks, "training_loss": loss}
+
+
+def _timed(loop: Loop, batches: Sequence[Any], *, pipelined: bool = False) -> tuple[float, float]:
+    """Seconds and mean loss. A pipelined rule starts and ends with the same batch in flight, as in its steady state."""
+    if pipelined:
+        loop.step(batches[-1])
+    start = time.perf_counter()
+    losses = [loop.step(batch) for batch in batches]
+    if not pipelined:
+        loop.drain()
+    seconds = time.perf_counter() - start
+    loop.drain()
+    return seconds, fmean(read() for read in losses)
+
+
+def _choose_threads(loop: Loop, batch: Any) -> None:
+    def seconds(threads: int) -> float:
+        torch.set_num_threads(threads)
+        once = _timed(loop, [batch])[0]
+        repeats = min(10, int(0.5 / once))  # one short step is too noisy
+        return min([once, *(_timed(loop, [batch])[0] for _ in range(repeats))])
+
+    cores = available_cores()
+    torch.set_num_threads(min(sorted({1, max(1, cores // 2), cores, torch.get_num_threads()}), key=seconds))
+
+
+def _check_seconds(loop: Loop) -> float:
+    return _checks(loop)[1]
+
+
+def _checks(loop: Loop) -> tuple[int, float]:
+    """How many gradient checks have run, and their seconds."""
+    runtime = loop.engine.runtime if isinstance(loop, WavesLoop) else None
+    return (runtime.num_checks, runtime.check_seconds) if isinstance(runtime, InPlaceRuntime) else (0, 0.0)
+
+
+def _num_graphs() -> int:
+    from torch._dynamo.utils import counters
+
+    return int(counters["stats"]["unique_graphs"])
+
+
+def _elements(batch: Any) -> int:
+    return sum(tensor.numel() for tensor in tensors_in(batch))
+
+
+def _wait() -> None:
+    if not sys.stdin.readline():
+        raise BrokenPipeError
+
+
+if __name__ == "__main__":
+    main()
