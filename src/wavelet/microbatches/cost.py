@@ -15,7 +15,9 @@ from numpy.typing import NDArray
 MIN_WORK = 1.5e6
 """The mean work per operator and thread below which two waves mostly wait for the GIL."""
 PER_ELEMENT = 30
-"""The work of writing one element of an activation, or of reading one weight."""
+"""The work of writing one element of an activation."""
+PER_WEIGHT = 50
+"""The work of reading one weight from memory and packing it for a product."""
 PER_OPERATOR = 5e5
 """The work of calling one operator from Python."""
 GPU_THREADS = 256
@@ -25,7 +27,7 @@ MAX_MICROBATCHES = 16
 _MIN_OPERATORS = 200
 _ONE_WAVE = 0.25
 """How much slower work is with all threads in one wave than in two waves. About one microbatch runs like that."""
-_FOR_MEMORY = 1.02
+_FOR_MEMORY = 1.01
 """More microbatches are preferred, for their memory, while they are predicted to take at most this much longer."""
 _MAX_CUTS = 64
 
@@ -64,7 +66,7 @@ class Cost(NamedTuple):
 
     def overhead(self, threads: int) -> float:
         """Return the fixed cost of a microbatch, in elements of the batch."""
-        fixed = PER_ELEMENT * self.weights + PER_OPERATOR * threads * self.operators
+        fixed = PER_WEIGHT * self.weights + PER_OPERATOR * threads * self.operators
         return min(fixed, 10 * MIN_WORK * threads * self.operators) / self.per_element
 
 
@@ -85,7 +87,11 @@ def best_groups(lengths: Lengths, max_count: int, min_rows: int, overhead: float
     options = [
         (groups, (tokens + len(groups) * overhead) * (1 + overlaps * _ONE_WAVE / len(groups)))
         for groups, tokens in _groupings(lengths, max(1, min(max_count, len(lengths) // min_rows)), min_rows)
+        if not overlaps or len(groups) == 1 or len(groups) % 2 == 0  # an odd number leaves one wave more work
     ]
+    if overlaps and len(options) > 2:
+        # Two waves of half a batch each save no memory, so they must be clearly faster.
+        options[:2] = [(groups, 1.08 * time) for groups, time in options[:2]]
     fastest = min(time for _, time in options)
     return [groups for groups, time in options if time <= _FOR_MEMORY * fastest][-1]
 

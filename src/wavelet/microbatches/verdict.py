@@ -10,8 +10,8 @@ from wavelet.microbatches.outputs import Ways
 from wavelet.microbatches.padding import Side
 from wavelet.waves.graph import Graph
 
-FIRST_RECHECK, GROWTH = 32, 8
-"""A kind of batch is checked at its first occurrence, and again after 32, 256, 2048, ... batches."""
+FIRST_RECHECK, GROWTH = 64, 8
+"""A kind of batch is checked at its first occurrence, and again after 64, 512, 4096, ... batches."""
 
 _RESHAPING = (
     "View",
