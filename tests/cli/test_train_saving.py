@@ -171,7 +171,7 @@ def test_a_torn_checkpoint_is_named_and_left_out(here, tmp_path):
         (["--save", "run", "--resume", "never"], "or --force to start afresh"),
         (["--save", "run", "--resume", "3"], "holds no checkpoint of step 3: there are 4"),
         (["--save", "run", "--resume", "newest"], "give auto, never or the step"),
-        (["--save", "run", "--resume", "auto", "--update", "delayed"], "with update predicted, and this run has"),
+        (["--save", "run", "--resume", "auto", "--update", "delayed"], "with update synchronous, and this run has"),
         (["--save", "run", "--resume", "auto", "--waves", "1"], "with waves 2, and this run has waves 1"),
         (["--save", "run", "--resume", "auto", "--seed", "3"], "with seed 0, and this run has seed 3"),
         (["--save", "run", "--resume", "auto", "--accumulate", "2"], "with accumulate 1, and"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor
 from torch.utils import checkpoint
 
 StopRecomputationError = checkpoint._StopRecomputationError
+SHOWS_SAVED_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # not in torch 2.8
 
 
 def next_node_number() -> int:
@@ -39,3 +41,21 @@ def has_gradient_hooks(tensor: Tensor) -> bool:
 def gradient_hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
     """Return the dicts that hold those hooks."""
     return [each for each in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks) if each]
+
+
+def has_hooks(node: Any) -> bool:
+    """Whether a node saved a tensor through hooks, as activation checkpointing and offloading do.
+
+    Where torch does not show it, every saved tensor counts as hooked.
+    """
+    for name in _saved_names(type(node)):  # type: ignore[arg-type]
+        saved = getattr(node, name)
+        for each in saved if isinstance(saved, tuple) else (saved,):
+            if each is not None and (not SHOWS_SAVED_HOOKS or each.unpack_hook is not None):
+                return True
+    return False
+
+
+@cache
+def _saved_names(kind: type) -> tuple[str, ...]:
+    return tuple(name for name in dir(kind) if name.startswith("_raw_saved_"))

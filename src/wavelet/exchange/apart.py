@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import operator
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from wavelet.exchange.exchange import Count, Gradients, Own, Setting, Share
 from wavelet.exchange.ordered import OrderedAllReduce
 from wavelet.exchange.strategy import Strategy, Trajectory
 from wavelet.exchange.weights import MixedBuffers, Weights
+from wavelet.text.warnings import warn_caller
 
 _ALIKE, _LEFT_OUT = "weights when all ranks were alike", "changes that were left out"
 """What is kept for each weight if changes are compressed."""
@@ -173,10 +173,9 @@ class Apart(AmongRanks):
         follow = [name for name, is_weight in self._keeps.items() if is_weight]
         if follow and self.apart and not self._warned:
             self._warned = True
-            warnings.warn(
+            warn_caller(
                 f"weights were written while ranks train apart, and {self._name} goes on from them as if all ranks had "
-                "them: write the same on all, or call engine.flush() before you write.",
-                stacklevel=6,
+                "them: write the same on all, or call engine.flush() before you write."
             )
         for place, mine in enumerate(self._trajectories) if follow else ():
             weights = self._weights.of(self._wave(place, self._setting.newest()))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from dataclasses import dataclass
 
 import torch
@@ -12,6 +11,7 @@ from torch import Tensor
 from wavelet.exchange.choice import Training, check_number, check_whole
 from wavelet.exchange.gossip import Gossip
 from wavelet.exchange.strategy import Trajectory
+from wavelet.text.warnings import warn_caller
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -46,10 +46,9 @@ class PrivateGossip(Gossip):
         if training.update == "predicted" and training.waves != 1:
             raise ValueError("waves would go on with gradients without noise: use update='synchronous', or waves=1.")
         if training.loss_scaling and self.max_norm != float("inf"):
-            warnings.warn(
+            warn_caller(
                 "PrivateGossip treats a gradient that overflows as zero, so the GradScaler never lowers its scale and "
-                "training can stall: use bfloat16 or float32 without a scaler.",
-                stacklevel=4,
+                "training can stall: use bfloat16 or float32 without a scaler."
             )
 
     def gradient(self, me: Trajectory, gradients: list[Tensor]) -> None:

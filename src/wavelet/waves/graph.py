@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import cache
 from typing import Any
 
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
+
+from wavelet._torch.autograd import SHOWS_SAVED_HOOKS, has_hooks
 
 
 class Graph:
@@ -50,20 +51,7 @@ class Graph:
         if name := self.python_function:
             return f"the backward runs Python code ({name})"
         if any(map(has_hooks, self.nodes)):
+            if not SHOWS_SAVED_HOOKS:
+                return "this version of torch does not show whether the backward recomputes activations; upgrade it"
             return "the backward recomputes or unpacks activations"
         return ""
-
-
-def has_hooks(node: Any) -> bool:
-    """Whether a node saved a tensor through hooks, as activation checkpointing and offloading do."""
-    for name in _saved_names(type(node)):  # type: ignore[arg-type]
-        saved = getattr(node, name)
-        for each in saved if isinstance(saved, tuple) else (saved,):
-            if each is not None and each.unpack_hook is not None:
-                return True
-    return False
-
-
-@cache
-def _saved_names(kind: type) -> tuple[str, ...]:
-    return tuple(name for name in dir(kind) if name.startswith("_raw_saved_"))

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._torch.autograd import has_gradient_hooks as has_gradient_hooks  # noqa: PLC0414
-from wavelet.waves.graph import Graph, has_hooks
+from wavelet._torch.autograd import has_hooks
+from wavelet.waves.graph import Graph
 
 
 class WeightGradient(ABC):
