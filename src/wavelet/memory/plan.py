@@ -114,7 +114,7 @@ class Plan:
             ValueError: the plan was changed after it was made.
         """
         names = ("budget_bytes", "resting_bytes", "one_wave_step_bytes", "peak_step_bytes", "samples_per_second")
-        check_numbers({name: getattr(self, name) for name in names})
+        check_numbers({name: getattr(self, name) for name in (*names, "baseline_bytes")})
         check_waves(self.waves)
         chain = chain_of(self.profile, self.waves)
         if self.interlock.num_waves != self.waves or self.interlock.num_blocks != self.profile.num_blocks:
