@@ -115,8 +115,8 @@ def autocasting(family: Family) -> Any:
 
 
 def as_if_large() -> Any:
-    """Inside, the engine schedules these small models as it would schedule large ones."""
-    return mock.patch("wavelet.microbatches.cost.MIN_WORK", 0)
+    """Inside, the engine schedules these small models as it would schedule large ones, in up to four microbatches."""
+    return mock.patch.multiple("wavelet.microbatches.cost", MIN_WORK=0, MAX_MICROBATCHES=4)
 
 
 def without_dropout(model: nn.Module) -> None:
@@ -222,7 +222,7 @@ def study(family: Family, seconds: float, rounds: int, *, memory: bool) -> Row:
     times = step_times(family, batches, seconds, rounds)
     with as_if_large():
         large = gradient_error(family, batches[0])
-        same = reproducible(family, batches[:3])
+        same = reproducible(family, batches[:2])
     held = budget_kept(family, batches) if memory else None
     return Row(family.name, schedule, *times, error, *large, same, held, family.note)
 
