@@ -67,6 +67,13 @@ class _RoutedGroup:
         self.rank, self.size, self.group_name = group.rank, group.size, group.group_name
         self._all_gather, self._reduce_scatter = all_gather, reduce_scatter
 
+    # When a collective raises, torch looks its group up in order to log the error.
+    def __hash__(self) -> int:
+        return hash(self.group)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self.group
+
     def _allgather_base(self, output: Any, given: Any, options: Any) -> Any:
         return self._all_gather(output, given, self.group, options.asyncOp)
 
