@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils import checkpoint
 
+ALLOCATION_EVENT = torch._C._profiler._EventType.Allocation
+is_profiling = torch._C._autograd._profiler_enabled
 StopRecomputationError = checkpoint._StopRecomputationError
 SHOWS_SAVED_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # not in torch 2.8
 
@@ -21,6 +23,11 @@ def next_node_number() -> int:
 def node_number(node: Any) -> int:
     """Return a graph node's sequence number."""
     return int(node._sequence_nr())
+
+
+def saved(node: Any, name: str) -> Any:
+    """Return what a node has saved for its backward under the name of an argument."""
+    return getattr(node, f"_saved_{name}")
 
 
 def is_in_backward() -> bool:

@@ -23,3 +23,8 @@ def hook_tables(module: nn.Module) -> tuple[dict[int, Any], ...]:
 def buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
     """Return the dict that holds the module's own buffers."""
     return module._buffers
+
+
+def has_backward_hooks(module: nn.Module) -> bool:
+    """Return whether a hook runs before or after the module's backward."""
+    return bool(module._backward_hooks or module._backward_pre_hooks)

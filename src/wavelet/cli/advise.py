@@ -26,7 +26,7 @@ from wavelet.cli.options import (
     set_threads,
 )
 from wavelet.report.progress import Bar
-from wavelet.text.tables import Table, mebibytes, ratio, show, significant
+from wavelet.text.tables import Table, ratio, show, significant
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job
@@ -51,8 +51,7 @@ def advise(
     target = json_file(json, force)
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
-    from wavelet.cli.reports import profile_job
-    from wavelet.memory.plan import make_plan
+    from wavelet.cli.tradeoff import measure_tradeoff, tradeoff_table
 
     rates = _measure(loaded, seconds)
     use, gain, sentence = judge(rates)
@@ -65,21 +64,19 @@ def advise(
         pays_from, more = _try_larger_batches(loaded, seconds, load)
         sentence += more
     borne, title = _largest_rates(loaded)
+    tradeoff = measure_tradeoff(loaded, first_batches(loaded, 1)[0])
     if target:
         systems = [{"system": NAMES[system], "samples_per_second": rate} for system, rate in rates.items()]
         advice = {"systems": systems, "advice": sentence, "use": str(use), "gain": gain, "pays_from": pays_from}
         advice["learning_rates"] = {"of": title, "largest": borne}
+        advice["budgets"] = [each.to_json() for each in tradeoff]
         target.write({"command": "advise", **about(loaded, seed), **advice})
     table = Table(loaded.name, ("", "samples/s", "× ordinary"), numbers=("samples/s", "× ordinary"))
     for system, rate in rates.items():
         table.row(NAMES[system], significant(rate), ratio(rate / rates["plain"]))
     show(table)
     print(sentence)
-    if use == 2:
-        tight = make_plan(profile_job(loaded, first_batches(loaded, 1)[0]), "1x", 2)
-        step = mebibytes(tight.one_wave_step_bytes)
-        share = tight.samples_per_second / rates[2]
-        print(f"Within one wave's step memory ({step} MiB, --budget 1x) they keep about {share:.0%} of that speed.")
+    show(tradeoff_table(tradeoff))
     table = Table(title, ("update rule", "two waves", "three"), numbers=("two waves", "three"))
     for rule, largest in borne.items():
         table.row(rule, *(significant(rate, 2) for rate in largest))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -30,6 +30,7 @@ from wavelet.cli.options import (
     waves_to_measure,
 )
 from wavelet.report.progress import Bar
+from wavelet.text.tables import show
 
 if TYPE_CHECKING:
     from wavelet.memory.plan import Plan
@@ -96,8 +97,9 @@ def plan(
     if waves != "auto" and not (waves.isdecimal() and 1 <= int(waves) <= 3):
         raise Refusal(f"--waves {waves} makes no sense: give auto, 1, 2 or 3")
     from wavelet.cli.reports import profile_job
+    from wavelet.cli.tradeoff import measure_tradeoff, tradeoff_table, try_budget
     from wavelet.memory.budget import Budget
-    from wavelet.memory.plan import make_plan
+    from wavelet.memory.plan import BudgetError, make_plan
     from wavelet.planning import plan_sharding
     from wavelet.simulation.cluster import Link
     from wavelet.simulation.cluster_file import read_cluster
@@ -108,20 +110,33 @@ def plan(
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
     counts = (1,) if ranks else (1, 2) if waves == "auto" else tuple(sorted({1, int(waves)}))
-    with Bar(f"profiling {loaded.name}", None):
-        found = profile_job(loaded, first_batches(loaded, 1)[0], waves=counts)
+    (batch,), rule = first_batches(loaded, 1), (update or Rule.synchronous).value
+    in_place = rule == "synchronous" and not ranks
+    options: dict[str, Any] = {"waves": waves if waves == "auto" else int(waves), "accumulate": accumulate}
     made: Plan | ShardingPlan
-    with refusing(ValueError):
-        if ranks:
-            made = plan_sharding(loaded.model, found, ranks=ranks, budget=wanted, link=link)
-        else:
-            made = make_plan(
-                found,
-                wanted,
-                "auto" if waves == "auto" else int(waves),
-                update=(update or Rule.synchronous).value,
-                accumulate=accumulate,
-            )
+    tried = []
+    if in_place and wanted.ratio is None:  # the whole batch, which a profile runs, may not fit
+        with Bar(f"planning {loaded.name}", None), refusing(BudgetError):
+            tried.append(try_budget(loaded, batch, f"{budget} (this plan)", budget=wanted, **options))
+        made = tried[0].plan
+    else:
+        with Bar(f"profiling {loaded.name}", None):
+            found = profile_job(loaded, batch, waves=counts)
+        with refusing(ValueError):
+            if ranks:
+                made = plan_sharding(loaded.model, found, ranks=ranks, budget=wanted, link=link)
+            else:
+                made = make_plan(found, wanted, update=rule, **options)
+    tried += measure_tradeoff(loaded, batch) if in_place else []
     if target:
-        target.write({"command": "plan", **about(loaded, seed), "plan": made.to_json()})
+        target.write(
+            {
+                "command": "plan",
+                **about(loaded, seed),
+                "plan": made.to_json(),
+                "budgets": [each.to_json() for each in tried],
+            }
+        )
     print(made, end="")
+    if tried:
+        show(tradeoff_table(tried))

@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from wavelet.cli.options import num_threads
+from wavelet.cli.tradeoff import measure_tradeoff
 from wavelet.engine.measure import first_samples, profile
 from wavelet.memory.plan import Plan, make_plan, one_wave_bytes
 from wavelet.memory.profile import Profile
@@ -42,7 +43,6 @@ def page_of_profile(job: Job, seed: int, found: Profile, batch: Any) -> str:
 
 def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[Span], batch: Any, samples_per_second: float) -> str:
     """The page of a run under a plan; one wave and other plans are predicted from a profile made for it."""
-    found = profile_job(job, batch)
     run = Point(
         f"this run, {plan.waves} wave" + "s" * (plan.waves > 1),
         "plan",
@@ -50,6 +50,13 @@ def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[Span], batch: A
         samples_per_second,
         measured=True,
     )
+    if plan.update == "synchronous":
+        sentence = (
+            f"{significant(samples_per_second)} samples/s measured, {significant(plan.samples_per_second)} predicted."
+        )
+        points = [*_frontier(job, plan.profile, batch, plan), run]
+        return render_page(Page(job.name, plan, spans, True, points, _about(job, seed), [sentence]))
+    found = profile_job(job, batch)
     alone = make_plan(found, "1x", 1).samples_per_second
     sentence = (
         f"{significant(samples_per_second)} samples/s measured, {significant(plan.samples_per_second)} predicted; "
@@ -60,6 +67,8 @@ def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[Span], batch: A
 
 
 def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:
+    if plan.update == "synchronous":
+        return [each.point() for each in measure_tradeoff(job, batch)]
     points: list[Point] = []
     if {1, 2} <= set(found.timings):
         points += plan_points(found, plan.update, plan.accumulate)

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from typing import Any
 
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from wavelet._torch.autograd import has_gradient_hooks
+from wavelet._torch.modules import BatchNorm, has_backward_hooks
 from wavelet.exchange.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import compiled_forward, is_compiled
 from wavelet.waves.model_state import BufferSlots
-from wavelet.waves.weight_gradients import has_gradient_hooks
 
 
 class Model:
@@ -81,7 +81,7 @@ class Model:
             return "waves need the whole model on the CPU or on one CUDA device"
         if any(map(has_gradient_hooks, self.parameters)):
             return "a parameter has a gradient hook, which expects the whole gradient"
-        if any(each._backward_hooks or each._backward_pre_hooks for each in self.modules):
+        if any(map(has_backward_hooks, self.modules)):
             return "a module has a backward hook, which expects the whole batch"
         return ""
 
@@ -91,7 +91,7 @@ class Model:
 
     def batch_norm(self) -> str:
         """Name a BatchNorm layer that is in training mode; empty without one."""
-        found = next((each for each in self.modules if isinstance(each, _BatchNorm) and each.training), None)
+        found = next((each for each in self.modules if isinstance(each, BatchNorm) and each.training), None)
         if found is None:
             return ""
         return (

@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from wavelet._torch.tensors import version_of
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.exchange import Count, Exchange, Setting, Share
 from wavelet.in_place.gradient import BatchGradient
@@ -166,7 +167,7 @@ class Ranks:
 
     def remember_weights(self, *, closely: bool = False) -> None:
         """Note the weights as they are; ``closely`` also their values, since writing to ``.data`` leaves no trace."""
-        self._versions = [each._version for each in self._parameters]
+        self._versions = [version_of(each) for each in self._parameters]
         self._prints = fingerprints(self._parameters) if closely and not self._exchange.alike else None
 
     def report_writes(self) -> None:

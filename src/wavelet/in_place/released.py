@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from wavelet import schedules
+from wavelet._torch.modules import BatchNorm
 from wavelet.in_place.chooser import Choice
 from wavelet.in_place.model import Model
 from wavelet.microbatches.rows import Rows
@@ -44,7 +44,7 @@ class ReleasedSplit:
     def choose(self, model: Model, batch: Any, *, is_last: bool) -> Choice:
         """Choose for a batch; ``is_last`` says whether an update follows it."""
         rows, threads = Rows.of(batch, None), torch.get_num_threads()
-        min_rows = 2 if any(isinstance(each, _BatchNorm) for each in model.modules) else 1
+        min_rows = 2 if any(isinstance(each, BatchNorm) for each in model.modules) else 1
         if not is_last or isinstance(rows, str) or (count := min(self.count, rows.size // min_rows)) < 2:
             return Choice(Split.whole(batch, _REASON), schedules.serial(1, threads))
         split = Split.unchecked(rows, shared_out(rows.size, count), _REASON)

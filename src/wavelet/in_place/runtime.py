@@ -95,7 +95,7 @@ class InPlaceRuntime(Runtime):
 
     @property
     def plan(self) -> Plan | None:
-        return self._runner.keeper and self._runner.keeper.plan
+        return self._runner.keeper.plan if self._runner.keeper else None
 
     def step(self, batch: Any) -> Step:
         with self._call():

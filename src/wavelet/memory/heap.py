@@ -11,7 +11,8 @@ from types import TracebackType
 from typing import Any
 
 import torch
-from torch._C._profiler import _EventType
+
+from wavelet._torch.autograd import ALLOCATION_EVENT, is_profiling
 
 _PREFIX = "wavelet mark "
 _DISCOUNT = "discount "
@@ -106,7 +107,7 @@ class HeapRecord:
     """
 
     def __init__(self, device: torch.device) -> None:
-        if torch._C._autograd._profiler_enabled():
+        if is_profiling():
             raise ValueError(
                 "memory is measured with torch's profiler, and one is running already: stop yours, or pass plan=."
             )
@@ -168,7 +169,7 @@ def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
     for event in sorted(events, key=lambda event: event.start_time_ns):  # stable: one moment keeps its order
         kind, what = event.typed
         name = event.name
-        if kind == _EventType.Allocation:
+        if kind == ALLOCATION_EVENT:
             if what.device.type != device.type:
                 continue
             if what.alloc_size > 0:

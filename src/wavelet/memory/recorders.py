@@ -11,6 +11,7 @@ from itertools import pairwise
 import torch
 from torch import nn
 
+from wavelet._torch.autograd import node_number
 from wavelet.devices import Device, bytes_of
 from wavelet.memory.heap import record_heap
 from wavelet.waves.watcher import Watcher
@@ -152,7 +153,7 @@ def _nodes_so_far() -> int:
     with torch.enable_grad():
         node = torch.zeros((), requires_grad=True, device="cpu").neg().grad_fn
     assert node is not None
-    return int(node._sequence_nr())
+    return node_number(node)
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from wavelet._torch.autograd import saved
 from wavelet.devices import map_inside
 
 
@@ -20,8 +21,8 @@ def num_targets(loss: Tensor) -> float | None:
     for _ in range(_NEAR):
         name, before = type(node).__name__, [each for each, _ in node.next_functions if each is not None]
         if name in ("NllLossBackward0", "NllLoss2DBackward0"):
-            weight = node._saved_total_weight
-            return float(weight) if node._saved_reduction == _MEAN and weight.is_cpu else None
+            weight = saved(node, "total_weight")
+            return float(weight) if saved(node, "reduction") == _MEAN and weight.is_cpu else None
         smoothed = len(before) == 2 and all(type(each).__name__ == "MulBackward1" for each in before)
         if len(before) != 1 and not smoothed:
             return None

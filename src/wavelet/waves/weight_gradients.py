@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._torch.autograd import has_gradient_hooks as has_gradient_hooks  # noqa: PLC0414
-from wavelet._torch.autograd import has_hooks
+from wavelet._torch.autograd import has_hooks, saved
 from wavelet.waves.graph import Graph
 
 
@@ -47,13 +47,13 @@ class Product(WeightGradient):
     def __init__(self, node: Any, leaves: list[Any], *, transposed: bool) -> None:
         super().__init__(node, leaves)
         self._transposed = transposed
-        self._saved = "_saved_self" if type(node).__name__ == "MmBackward0" else "_saved_mat1"
+        self._input = "self" if type(node).__name__ == "MmBackward0" else "mat1"
 
     def bind(self, gradient: Tensor) -> Callable[[], None]:
-        return partial(self._add, gradient, getattr(self.node, self._saved))
+        return partial(self._add, gradient, saved(self.node, self._input))
 
     def flops(self) -> int:
-        return 2 * len(getattr(self.node, self._saved)) * self.parameters[0].numel()
+        return 2 * len(saved(self.node, self._input)) * self.parameters[0].numel()
 
     def _add(self, gradient: Tensor, inputs: Tensor) -> None:
         weight, *biases = self.parameters
@@ -71,13 +71,11 @@ class Convolution(WeightGradient):
 
     def bind(self, gradient: Tensor) -> Callable[[], None]:
         names = ("stride", "padding", "dilation", "transposed", "output_padding", "groups")
-        return partial(
-            self._add, gradient, self.node._saved_input, [getattr(self.node, f"_saved_{name}") for name in names]
-        )
+        return partial(self._add, gradient, saved(self.node, "input"), [saved(self.node, name) for name in names])
 
     def flops(self) -> int:
-        inputs = self.node._saved_input
-        positions: int = inputs.numel() // max(1, inputs.size(1)) // torch.Size(self.node._saved_stride).numel()
+        inputs = saved(self.node, "input")
+        positions: int = inputs.numel() // max(1, inputs.size(1)) // torch.Size(saved(self.node, "stride")).numel()
         return 2 * positions * self.parameters[0].numel()
 
     def _add(self, gradient: Tensor, inputs: Tensor, settings: list[Any]) -> None:
@@ -92,7 +90,7 @@ class Lookup(WeightGradient):
     """An embedding."""
 
     def bind(self, gradient: Tensor) -> Callable[[], None]:
-        return partial(self._add, gradient, self.node._saved_indices, self.node._saved_padding_idx)
+        return partial(self._add, gradient, saved(self.node, "indices"), saved(self.node, "padding_idx"))
 
     def _add(self, gradient: Tensor, indices: Tensor, padding: int) -> None:
         (weight,) = self.parameters
@@ -134,7 +132,7 @@ def _product(node: Any, graph: Graph) -> WeightGradient | None:
     *biases, _, weight = (below for below, _ in node.next_functions)
     if transposed := type(weight).__name__ == "TBackward0" and graph.uses[weight] == 1:
         weight = weight.next_functions[0][0]
-    if weight not in graph.leaves or (biases and (node._saved_alpha, node._saved_beta) != (1, 1)):
+    if weight not in graph.leaves or (biases and (saved(node, "alpha"), saved(node, "beta")) != (1, 1)):
         return None
     return Product(node, [weight, *(bias for bias in biases if bias in graph.leaves)], transposed=transposed)
 
@@ -147,7 +145,7 @@ def _convolution(node: Any, graph: Graph) -> WeightGradient | None:
 
 def _lookup(node: Any, graph: Graph) -> WeightGradient | None:
     weight = node.next_functions[0][0]
-    is_plain = weight in graph.leaves and not node._saved_sparse and not node._saved_scale_grad_by_freq
+    is_plain = weight in graph.leaves and not saved(node, "sparse") and not saved(node, "scale_grad_by_freq")
     return Lookup(node, [weight]) if is_plain else None
 
 

@@ -23,9 +23,10 @@ from wavelet.in_place.runtime import InPlaceRuntime
 from wavelet.jobs import FineTuning, Job, load
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.microbatches.verdict import FIRST_RECHECK, GROWTH
 from wavelet.report.machine import available_cores, peak_resident_bytes
 
-_REPEATED_CHECKS = (32, 256, 2048)
+_REPEATED_CHECKS = tuple(FIRST_RECHECK * GROWTH**power for power in range(3))
 """The batches at which the engine repeats its gradient check."""
 
 _GROUPING_WINDOW = 50

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import nn
@@ -88,6 +88,14 @@ class Fitting:
                 break
             before, size = (size, found), min(most, _GROWTH * size)
         return footprint.peak(shapes)
+
+    def settle(self, samples: list[int], recomputed: int) -> None:
+        """Make sure that a microbatch has a bound, and a close one if it does not fit, since the error names it."""
+        peak = self.peak(samples, recomputed, self.room)
+        if peak == math.inf:
+            self.measure(self.select(samples), recomputed, exactly=True)
+        elif peak > _GROWTH * self.room:
+            replace(self, room=peak / _GROWTH).peak(samples, recomputed, 0)
 
     def measure(self, batch: Any, recomputed: int, *, exactly: bool = False) -> float:
         """Measure a microbatch, unless a similar one is known or its activations alone are too large."""

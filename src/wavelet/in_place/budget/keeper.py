@@ -78,6 +78,7 @@ class Keeper:
         self._footprints: dict[str, Footprint] = {}
         self._cap = math.inf  # on the bytes for activations, after an allocation has failed
         self._used = self._num_passages = 0
+        self._count, self._min_count = 1, 1  # of microbatches: in the last batch, and since a failed allocation
         self._other_bytes: int | None = None
         self._measure_path: Any = None
         if model.device.type not in ("cpu", "cuda"):
@@ -100,7 +101,9 @@ class Keeper:
         held = 2 * sum(bytes_of(each) for each in tensors_in(batch) if each.device == self._model.device)
         allowed, blocks = self._allowed(resting, held), recomputable(self._model.module)
         room, wish, verdict = min(self._cap, allowed), self._chooser.wish(), None
-        wish.min_count = 2 if room < math.inf else math.ceil(self._waves / self._options.settings.accumulate)
+        wish.min_count = (
+            max(2, self._min_count) if room < math.inf else math.ceil(self._waves / self._options.settings.accumulate)
+        )
         wish.room = Room(int(max(0, room) if room < math.inf else self._used), partial(recomputing, blocks))
         if split is None:
             split, verdict = self._chooser.split(batch, wish, refusal)
@@ -116,8 +119,7 @@ class Keeper:
                     return self.choose(batch, split.reason, accumulates=accumulates)
             recomputed = fitting.fewest_recomputed(groups)
             for group in groups:
-                if fitting.peak(group, recomputed, room) == math.inf:
-                    fitting.measure(fitting.select(group), recomputed, exactly=True)
+                fitting.settle(group, recomputed)
         profile = self._profile(split, fitting, recomputed, resting, held)
         if profile.peak > allowed:
             needed = one_wave_bytes(profile)
@@ -146,7 +148,7 @@ class Keeper:
     def shrink(self) -> None:
         """An allocation has failed: plan with half of what the last batch was allowed to hold."""
         if self._used:
-            self._cap = min(self._cap, self._used) / 2
+            self._cap, self._min_count = min(self._cap, self._used) / 2, 2 * self._count
 
     def learn_path(self) -> None:
         """Measure the microbatch whose forward has raised `NewPath`."""
@@ -160,6 +162,7 @@ class Keeper:
             "bytes": self._budget and self._budget.bytes,
             "cap": self._cap,
             "used": self._used,
+            "min_count": self._min_count,
             "footprints": footprints,
         }
 
@@ -176,7 +179,7 @@ class Keeper:
             logging.getLogger("wavelet").info("budget='auto' continues with the saved %s", at_least(state["bytes"]))
         if state["bytes"] == (budget and budget.bytes):
             self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
-            self._cap, self._used = state["cap"], state["used"]
+            self._cap, self._used, self._min_count = state["cap"], state["used"], state["min_count"]
 
     def _allowed(self, resting: Resting, held: int) -> float:
         """Return the bytes for activations; infinite under a ratio, which follows from the microbatches."""
@@ -266,7 +269,7 @@ class Keeper:
             interlock = _best_interlock(chain, self._waves, int(max(profile.peak, min(self._cap, allowed))))
         else:  # every microbatch waits until those before it are done
             interlock = Interlock(((profile.num_blocks + 1,) * (self._waves - 1),) * profile.num_blocks)
-        self._used = _least_budget(chain, interlock)
+        self._used, self._count = _least_budget(chain, interlock), schedule.microbatches
         peak, total, known = self._used + beside, resting.total + int(allowed) + beside, self.plan
         if (
             known is None
