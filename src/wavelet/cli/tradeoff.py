@@ -34,7 +34,7 @@ class Tried(NamedTuple):
         """Return its point on the report's plot."""
         return Point(
             self.name,
-            "one wave" if self.name == PLAIN else "plan",
+            "plain loop" if self.name == PLAIN else "plan",
             self.plan.peak_step_bytes,
             self.samples_per_second,
             measured=True,

@@ -91,7 +91,8 @@ class InPlaceRuntime(Runtime):
 
     @property
     def check_seconds(self) -> float:
-        return self._runner.chooser.splitter.seconds
+        keeper = self._runner.keeper
+        return self._runner.chooser.splitter.seconds + (keeper.meter.seconds if keeper else 0.0)
 
     @property
     def plan(self) -> Plan | None:

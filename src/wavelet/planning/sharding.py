@@ -122,7 +122,7 @@ def plan_sharding(
     """
     allowed = Budget.of(budget).bytes
     if allowed is None:
-        raise ValueError("the budget is a ratio: give the bytes that a rank may hold, such as '2GiB'.")
+        raise ValueError("the budget is a ratio or 'auto': give the bytes that a rank may hold, such as '2GiB'.")
     if ranks < 2:
         raise ValueError(f"ranks={ranks}: a model is sharded over 2 or more.")
     used = [(name, module) for name, module in gathered_as_one(model) if any(path.get(name) for path in profile.paths)]

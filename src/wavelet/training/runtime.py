@@ -58,7 +58,7 @@ class Runtime(ABC):
 
     @property
     def check_seconds(self) -> float:
-        """How long they took together."""
+        """How long they took, together with a budget's measurements."""
         return 0.0
 
     @property

@@ -15,8 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from wavelet._torch.autograd import has_gradient_hooks as has_gradient_hooks  # noqa: PLC0414
-from wavelet._torch.autograd import has_hooks, saved
+from wavelet._torch.autograd import has_gradient_hooks, has_hooks, saved
 from wavelet.waves.graph import Graph
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -33,11 +34,12 @@ class Meter:
 
     Attributes:
         measuring: whether the loss function is being called for a measurement.
+        seconds: how long all measurements took.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, blocks: tuple[str, ...] | None) -> None:
         self._model, self._device, self._options, self._blocks = model, device, options, blocks
-        self.measuring = False
+        self.measuring, self.seconds = False, 0.0
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
         """Count what a forward would keep for its backward, without keeping it."""
@@ -90,6 +92,10 @@ class Meter:
             footprint.timed = elements(shapes), clock.result()
         footprint.add(shapes, recorder.result(), path)
 
+    def _end(self, started: float) -> None:
+        self.measuring = False
+        self.seconds += time.perf_counter() - started
+
     def _backward(self, loss: torch.Tensor, stack: ExitStack, *, direct: bool) -> None:
         graph, own = Graph(loss), set(map(id, self._model.parameters))
         for leaf in (each for each in graph.leaves.values() if id(each) not in own):
@@ -104,7 +110,7 @@ class Meter:
     def _rehearsal(self) -> Iterator[ExitStack]:
         model = self._model
         with ExitStack() as stack:
-            stack.callback(setattr, self, "measuring", False)
+            stack.callback(self._end, time.perf_counter())
             self.measuring = True
             stack.callback(model.buffers.load, model.buffers.clone())
             stack.enter_context(rehearsal(model.module, self._device))

@@ -1,0 +1,217 @@
+"""Large batches within a memory budget, against hand-written gradient accumulation.
+
+    python benchmarks/budgets/run.py FOLDER
+
+FOLDER holds banking77-train.csv and gsm8k-test.jsonl. Every system has its own process, and they take turns on the same
+batches. The hand-written loops pad each microbatch to its own longest text, as a data loader does, and get the fastest
+size that stays within 3 GiB. Dropout is off in the first step, whose gradients are compared. The engine's checks and
+measurements count in its memory; their time is given apart, since later batches reuse them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import multiprocessing
+import os
+import random
+import time
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy
+import torch
+
+import wavelet
+from wavelet.devices import allocator
+from wavelet.jobs import FineTuning, load
+from wavelet.jobs.datafile import Examples
+from wavelet.jobs.pretrained import text_job
+from wavelet.jobs.suite import JOBS
+from wavelet.report.machine import machine, peak_resident_bytes, versions
+
+MIB = 2**20
+LIMIT = 3072
+CASES = {"distilbert": (320, "1.3GiB", (4, 8, 16, 32, 64)), "lora": (64, "2.2GiB", (1, 2, 4))}
+"""The batch size, the budget, and the microbatch sizes that are tried by hand."""
+_own: list[Any] = []
+
+
+class System:
+    """One job in one process: ``written``, ``tuned`` (fused AdamW and the pool) or ``wavelet``."""
+
+    def __init__(self, case: str, name: str, folder: Path) -> None:
+        torch.set_flush_denormal(True)
+        if name == "tuned":
+            allocator.install_pool()
+        if case == "lora":
+            rows = map(json.loads, (folder / "gsm8k-test.jsonl").read_text(encoding="utf-8").splitlines())
+            self.job = text_job(
+                JOBS[case].model,
+                Examples([f"{row['question']}\n{row['answer']}" for row in rows], None),
+                JOBS[case].settings,
+            )
+        else:
+            self.job = load(case, fine_tuning=FineTuning(str(folder)))
+        job = self.job
+        job.optimizer.param_groups[0]["fused"] = name == "tuned" or None
+        self.engine = (
+            wavelet.Wavelet(job.model, job.optimizer, job.loss, budget=CASES[case][1]) if name == "wavelet" else None
+        )
+        self.rates = {each: each.p for each in job.model.modules() if isinstance(each, torch.nn.Dropout)}
+
+    def samples(self, count: int, seed: int) -> list[Any]:
+        return random.Random(seed).sample(list(self.job.loader.dataset), count)
+
+    def step(self, count: int, seed: int, size: int, gradient: Path | None = None) -> dict[str, Any]:
+        """Train one batch; with ``gradient``, without dropout, and write its gradient there."""
+        for module, rate in self.rates.items():
+            module.p = 0.0 if gradient else rate
+        apart = 0.0
+
+        def write(optimizer: Any, *_: Any) -> None:
+            nonlocal apart
+            apart -= time.perf_counter()
+            if gradient:
+                torch.save([each.grad for each in optimizer.param_groups[0]["params"]], gradient)
+            apart += time.perf_counter()
+
+        samples, found, planning = self.samples(count, seed), {}, 0.0
+        with self.job.optimizer.register_step_pre_hook(write):
+            start = time.perf_counter()
+            if self.engine is None:
+                self.accumulate(samples, size)
+            else:
+                planning -= self.engine.runtime.check_seconds
+                self.engine.step(self.job.loader.collate_fn(samples))
+                planning += self.engine.runtime.check_seconds
+                plan = self.engine.plan
+                found = {
+                    "schedule": str(self.engine.schedule),
+                    "planning_seconds": planning,
+                    "promised_mib": (plan.baseline_bytes + plan.budget_bytes) // MIB,
+                    "predicted_seconds": count / plan.samples_per_second,
+                }
+        return {"seconds": time.perf_counter() - start - planning - apart, "mib": peak_resident_bytes() // MIB, **found}
+
+    def accumulate(self, samples: list[Any], size: int) -> None:
+        parts = [self.job.loader.collate_fn(samples[start : start + size]) for start in range(0, len(samples), size)]
+        counts = [
+            int((each["labels"][:, 1:] != -100).sum()) if each["labels"].dim() > 1 else len(each["labels"])
+            for each in parts
+        ]
+        for part, count in zip(parts, counts, strict=True):
+            (self.job.loss(self.job.model, part) * (count / sum(counts))).backward()
+        self.job.optimizer.step()
+        self.job.optimizer.zero_grad()
+
+    def pick(self, count: int, sizes: list[int]) -> dict[str, Any]:
+        """Try sizes by hand, each also with the batch's longest text, and extrapolate to the whole batch's memory."""
+        samples, peaks, seconds = self.samples(count, 0), {}, {}
+        longest = max(samples, key=lambda each: len(each[0]))
+        self.accumulate(samples[:1], 1)
+        for size in sizes:
+            self.accumulate([longest, *samples[: size - 1]], size)
+            peaks[size] = peak_resident_bytes() // MIB
+            if peaks[size] > LIMIT:
+                break
+            seconds[size] = self.step(max(6, sizes[-1]), 0, size)["seconds"]
+        whole = numpy.polyval(numpy.polyfit(list(peaks)[-2:], list(peaks.values())[-2:], 1), count)
+        return {
+            "size": min(seconds, key=seconds.get),
+            "seconds": seconds,
+            "mib": peaks,
+            "whole_batch_mib_extrapolated": round(whole),
+        }
+
+
+def call(arguments: tuple[Any, ...], method: str, *given: Any) -> Any:
+    if not _own:
+        _own.append(System(*arguments))
+    return getattr(_own[0], method)(*given)
+
+
+def process() -> ProcessPoolExecutor:
+    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+
+def distance(found: list[torch.Tensor], wanted: list[torch.Tensor]) -> float:
+    pairs = [(a.double(), b.double()) for a, b in zip(found, wanted, strict=True)]
+    return float(sum((a - b).square().sum() for a, b in pairs) / sum(b.square().sum() for _, b in pairs)) ** 0.5
+
+
+def texts(case: str, folder: Path, rounds: int) -> dict[str, Any]:
+    count, budget, sizes = CASES[case]
+    with process() as trial:
+        picked = trial.submit(call, (case, "written", folder), "pick", count, sizes).result()
+    result: dict[str, Any] = {"batch": count, "budget": budget, "by_hand": picked}
+    with ExitStack() as stack:
+        files = Path(stack.enter_context(TemporaryDirectory()))
+        systems = {name: stack.enter_context(process()) for name in ("wavelet", "written", "tuned")}
+        for seed in range(rounds):
+            for name, each in systems.items():
+                step = each.submit(
+                    call, (case, name, folder), "step", count, seed, picked["size"], None if seed else files / name
+                ).result()
+                result.setdefault(name, []).append(step)
+                print(case, name, step, flush=True)
+        result["gradient_error"] = distance(torch.load(files / "wavelet"), torch.load(files / "written"))
+        if case == "distilbert":
+            result["ten_times"] = systems["wavelet"].submit(call, (), "step", 10 * count, 0, 0).result()
+    for name in ("written", "tuned"):
+        ratios = [a["seconds"] / b["seconds"] for a, b in zip(result[name], result["wavelet"], strict=True)]
+        result[f"speed_over_{name}"] = {"median": median(ratios), "lowest": min(ratios), "highest": max(ratios)}
+    return result
+
+
+def resnet() -> dict[str, Any]:
+    """The step memory is what torch allocates on top of the weights and the optimizer state, gradients included."""
+    allocator.install_pool()
+    job, result, kept = load("resnet50"), {}, []
+    model, batch = job.model, next(iter(job.loader))
+    start = {name: each.clone() for name, each in model.state_dict().items()}
+    weights, engine = sum(each.nbytes for each in model.parameters()), None
+    for name in ("plain", "wavelet"):
+        model.zero_grad()
+        allocator.reset_peak()
+        before, seconds = allocator.pool_stats().allocated, []
+        for _ in range(4):
+            model.zero_grad()
+            model.load_state_dict(start)
+            began = time.perf_counter()
+            engine.backward(batch) if engine else job.loss(model, batch).backward()
+            seconds.append(time.perf_counter() - began)
+        peak = allocator.pool_stats().peak - before
+        result[name] = {"step_mib": peak / MIB, "seconds": median(seconds[1:])}
+        kept.append(([each.grad for each in model.parameters()], [each.clone() for each in model.buffers()]))
+        engine = engine or wavelet.Wavelet(model, None, job.loss, budget=weights + int(0.6 * peak))
+    errors = dict(zip(("gradient_error", "statistics_error"), map(distance, *kept), strict=True))
+    return {**result, **errors, "schedule": str(engine.schedule)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument(
+        "--only", choices=["resnet50", *CASES], help="measure one case, and keep the others in the file"
+    )
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
+    given = parser.parse_args()
+    os.environ.pop(allocator.VARIABLE, None)
+    results = json.loads(given.json.read_bytes()) if given.only and given.json.exists() else {}
+    for case in [given.only] if given.only else ["resnet50", *CASES]:
+        with process() as own:
+            results[case] = texts(case, given.folder, given.rounds) if case in CASES else own.submit(resnet).result()
+        print(case, results[case], flush=True)
+        given.json.write_text(
+            json.dumps({**results, "machine": machine(), "versions": versions()}, indent=1) + "\n", encoding="utf-8"
+        )
+
+
+if __name__ == "__main__":
+    main()
