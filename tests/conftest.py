@@ -18,6 +18,7 @@ settings.register_profile("short", max_examples=40, deadline=None, derandomize=T
 settings.register_profile("long", max_examples=20_000, deadline=None)
 settings.load_profile("short")  # before pytest reads --hypothesis-profile
 
+from wavelet import Wavelet
 from wavelet.bench import launch
 from wavelet.devices import cpu
 from wavelet.engine import autotune
@@ -71,3 +72,9 @@ def no_thread_left():
     yield
     left = [thread.name for thread in threading.enumerate() if thread.name.startswith("wavelet ")]
     assert not left, f"threads left: {left}"
+
+
+@pytest.fixture
+def on_replicas(monkeypatch):
+    """For tests of the asynchronous runtime: an engine that is given no rule has ``update="predicted"``."""
+    monkeypatch.setitem(Wavelet.__init__.__kwdefaults__, "update", "predicted")

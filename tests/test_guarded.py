@@ -16,6 +16,8 @@ from .faces import Face, adam, each_rule, small
 from .models import assert_same, batches, loss, trained_weights
 from .timing import Delays
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def evaluated(face, data):
     face.model.eval()

@@ -8,6 +8,8 @@ import wavelet
 
 from .models import batches, loss, mlp
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def engine_with(loss_function, **options):
     model = mlp(depth=1)

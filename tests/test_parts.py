@@ -20,6 +20,8 @@ from .faces import small
 from .models import assert_same, batches, loss, trained_weights
 from .oracle import taken_by
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 X, Y = torch.arange(10.0).view(5, 2), torch.arange(5)
 
 

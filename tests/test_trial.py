@@ -16,6 +16,8 @@ from .faces import small
 from .models import batches
 from .test_parts import first_update, of_tokens
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 CLASS_WEIGHTS = torch.tensor([1.0, 20.0, 1.0, 1.0])
 
 

@@ -24,6 +24,7 @@ class Model:
 
     Attributes:
         parameters: the model's, followed by those that only the optimizer has.
+        ever_trained: the ids of those that have required a gradient at some time.
         size: their number of elements.
 
     Raises:
@@ -32,6 +33,7 @@ class Model:
 
     def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
         self.module, self._optimizer = module, optimizer
+        self.ever_trained: set[int] = set()
         self.is_sharded = is_sharded(module)
         self.refresh()
         if not any(each.requires_grad for each in self.parameters):
@@ -53,6 +55,7 @@ class Model:
         self.parameters: list[nn.Parameter] = list(
             {id(each): each for each in (*self.module.parameters(), *optimized)}.values()
         )
+        self.ever_trained.update(id(each) for each in self.parameters if each.requires_grad)
         self.buffers = BufferSlots(self.module)
         self.is_lazy = any(map(is_lazy, self.parameters))
         self.size = sum(each.numel() for each in self.parameters if not is_lazy(each))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import traceback
 from dataclasses import replace
 from typing import Any
 
@@ -85,12 +86,14 @@ class Runner:
             try:
                 return self._attempt(choice, demand)
             except Unchecked as error:
+                _forget(error)
                 assert choice.verdict is not None
                 if was_checked:
                     refusal = str(error)
                 else:
                     choice.verdict.due, choice.verdict.weightings, was_checked = 0, [], True
-            except NewPath:
+            except NewPath as error:
+                _forget(error)
                 is_new_path = True
             except Exception as error:
                 if not self._may_retry(error):
@@ -165,11 +168,12 @@ class Runner:
         logger.warning(
             "An allocation failed within the budget, so the batch is repeated in less memory: %s", str(error)
         )
+        _forget(error)
         self.keeper.shrink()
         return True
 
     def _release(self) -> None:
-        """Free the activations of a failed attempt, which its traceback holds in a reference cycle."""
+        """Free what a failed attempt has left in reference cycles."""
         gc.collect()
         self._device.give_back()
 
@@ -224,3 +228,8 @@ class Runner:
         return {
             (index, name): vars(self._model.modules[index]).get(name, ABSENT) for index, name in sorted(self._counters)
         }
+
+
+def _forget(error: BaseException) -> None:
+    """Drop the activations that the frames of a handled error hold."""
+    traceback.clear_frames(error.__traceback__)

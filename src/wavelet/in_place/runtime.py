@@ -103,6 +103,12 @@ class InPlaceRuntime(Runtime):
             if not self._has_stepped:
                 check_all_optimized(self.optimizer, self.model)
                 self._has_stepped = True
+            elif any(each.grad is not None for each in self._model.parameters):
+                warnings.warn(
+                    "engine.step() found gradients in .grad and drops them. If a backward() and an optimizer.step() "
+                    "are left in your loop, delete them; to add to .grad, call engine.backward().",
+                    stacklevel=3,
+                )
             if self._needs_closure:
                 return self._step_with_closure(batch)
             updates = self._accumulated.count + 1 == self.accumulate

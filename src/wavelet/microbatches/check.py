@@ -246,7 +246,10 @@ class Check:
                 stack.callback(setattr, leaf, "grad", leaf.grad)
                 leaf.grad = None
                 stack.enter_context(leaf.register_post_accumulate_grad_hook(take))
+            drawn = RandomState(self._device)
             loss.backward()
+        if not drawn.is_current():
+            raise Unchecked("the backward draws random numbers")
 
     def _projected(self, gradient: Tensor) -> Tensor:
         """Multiply each row by one random vector, which keeps the norm in expectation."""

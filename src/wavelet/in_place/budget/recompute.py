@@ -17,23 +17,23 @@ _LISTS = (nn.Sequential, nn.ModuleList)
 
 
 def recomputable(model: nn.Module) -> list[nn.Module]:
-    """Return the repeated blocks, such as transformer layers or residual blocks, in the order of their definition.
+    """Return the repeated blocks, such as transformer layers or residual blocks, and a convolutional stem.
 
-    Early blocks come first because their activations are held longest.
+    They are in the order of their definition, since the activations of early blocks are held longest.
     """
-    found: list[nn.Module] = []
+    return list(dict.fromkeys(_blocks(model, stems=True)))
+
+
+def _blocks(model: nn.Module, *, stems: bool) -> Iterator[nn.Module]:
     for child in model.children():
-        inside = recomputable(child)
-        is_block = (
-            isinstance(model, _LISTS)
-            and not isinstance(child, nn.ModuleList)
-            and next(child.children(), None) is not None
-        )
-        is_stage = bool(inside) and (
-            isinstance(child, _LISTS) or all(isinstance(each, _LISTS) for each in child.children())
-        )
-        found += [child] if is_block and (not is_stage or _is_transformers_layer(child)) else inside
-    return list(dict.fromkeys(found))
+        parts, has_blocks = list(child.children()), next(_blocks(child, stems=False), None) is not None
+        is_stage = has_blocks and (isinstance(child, _LISTS) or all(isinstance(each, _LISTS) for each in parts))
+        is_repeated = isinstance(model, _LISTS) and (not is_stage or _is_transformers_layer(child))
+        is_stem = stems and not has_blocks and any(isinstance(each, nn.Conv2d) for each in child.modules())
+        if parts and (is_repeated or is_stem) and not isinstance(child, (nn.ModuleList, nn.ModuleDict)):
+            yield child
+        elif has_blocks:
+            yield from _blocks(child, stems=stems)
 
 
 @contextmanager

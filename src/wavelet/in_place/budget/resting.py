@@ -45,7 +45,11 @@ class Resting(NamedTuple):
     ) -> Resting:
         """Count them. While a batch ``accumulates``, the earlier gradients are kept apart from its own."""
         parameters = sum(map(bytes_of, model.parameters))
-        gradients = sum(bytes_of(each) for each in model.parameters if each.requires_grad)
+        gradients = sum(
+            bytes_of(each)
+            for each in model.parameters
+            if each.requires_grad or (accumulates and id(each) in model.ever_trained)
+        )
         buffers = sum(bytes_of(each) for each in model.buffers.values() if each is not None)
         state = update = 0
         for member in members(optimizer):
