@@ -1,32 +1,25 @@
 site_name: Wavelet
-site_description: Train a PyTorch model in two waves of batches, half a step apart.
+site_description: Train a PyTorch model faster and in less memory, with the plain loop's gradient.
 docs_dir: docs
 site_dir: site
 strict: true
 
 nav:
-  - Start: index.md
-  - In ten minutes: tutorial.md
-  - Concepts: concepts.md
-  - Update rules: update-rules.md
-  - Memory: memory.md
-  - Your own loop: your-own-loop.md
-  - Texts of unlike lengths: lengths.md
-  - Trainer, Lightning, Accelerate: trainers.md
-  - Does it work with my model?: models.md
-  - Several ranks: ranks.md
-  - Agree less often: strategies.md
-  - Write a strategy: own-strategy.md
-  - Saving and resuming: saving.md
-  - Jobs and command line: jobs.md
-  - Which strategy for my network?: which-strategy.md
-  - Simulate a cluster: simulate.md
-  - Devices: devices.md
-  - How it works: how-it-works.md
-  - Upgrading, platforms and limits: upgrading.md
-  - FAQ: faq.md
-  - API reference: api.md
+  - Overview: README.md
+  - Training loop: guide.md
+  - Schedules: schedules.md
+  - Memory budgets: memory.md
+  - Trainers: trainers.md
+  - Distributed training: ranks.md
+  - Slow networks: strategies.md
+  - Asynchronous rules: update-rules.md
+  - Command line: jobs.md
   - Benchmarks: benchmarks.md
+  - Design: design.md
+  - Upgrading: upgrading.md
+  - API reference: api.md
+  - Contributing: CONTRIBUTING.md
+  - Changelog: CHANGELOG.md
 
 theme:
   name: material

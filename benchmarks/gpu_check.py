@@ -99,9 +99,10 @@ def correctness(machine: Machine) -> None:
     for name, kind in kinds:
         data = [make(name, machine.device, tiny=True, seed=seed).batch for seed in range(6)]
         for rule in rules:
+            waves = 1 if rule == "synchronous" else 2  # its microbatches match only up to rounding
             with machine.measuring(rule=rule, what=kind, streams="none") as found:
                 task = make(name, machine.device, tiny=True)
-                right = oracle.train(task.model, optimizer, loss, data, rule=rule, waves=2).weights
+                right = oracle.train(task.model, optimizer, loss, data, rule=rule, waves=waves).weights
                 found["largest_weight"] = max(float(weight.abs().max()) for weight in right)
             for streams, exchange in (("shared", None), ("separate", None), ("shared", "AllReduce")):
                 with machine.measuring(rule=rule, what=kind, streams=streams, exchange=exchange) as found:
@@ -109,7 +110,7 @@ def correctness(machine: Machine) -> None:
                     agreeing: Any = exchange and wavelet.exchange.AllReduce(bucket_mb=0.001, timeout=10)
                     engine = wavelet.Wavelet(
                         model, optimizer(model.parameters()), loss,
-                        update=rule, resync=None, streams=streams, timeout=20, exchange=agreeing,
+                        waves=waves, update=rule, resync=None, streams=streams, timeout=20, exchange=agreeing,
                     )  # fmt: skip
                     with engine:
                         for batch in data:
@@ -145,7 +146,7 @@ def _two_waves(machine: Machine, name: str, streams: str) -> None:
     with machine.measuring(model=name, system="two waves", streams=streams) as found:
         task = make(name, machine.device, tiny=machine.tiny)
         optimizer = adamw(task.model.parameters(), machine)
-        with wavelet.Wavelet(task.model, optimizer, loss, streams=streams, timeout=20) as waves:
+        with wavelet.Wavelet(task.model, optimizer, loss, update="predicted", streams=streams, timeout=20) as waves:
             found["samples_per_second"] = task.samples / _seconds_of_waves(machine, waves, task, at_least=3.0)
             found.update(machine.memory())
 
@@ -191,7 +192,7 @@ def budget(machine: Machine, name: str) -> None:
     with machine.measuring(model=name, budget="1x") as found:
         task = make(name, machine.device, tiny=machine.tiny)
         optimizer = adamw(task.model.parameters(), machine)
-        with wavelet.Wavelet(task.model, optimizer, loss, budget="1x", timeout=20) as waves:
+        with wavelet.Wavelet(task.model, optimizer, loss, update="predicted", budget="1x", timeout=20) as waves:
             found["samples_per_second"] = task.samples / _seconds_of_waves(machine, waves, task, at_least=3.0)
             found.update(machine.memory())
             assert waves.plan is not None

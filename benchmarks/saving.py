@@ -46,7 +46,8 @@ def measure(name: str, every: int, rounds: int) -> dict[bool, list[float]]:
     torch.set_flush_denormal(True)
     with tempfile.TemporaryDirectory() as folder, Bar(name, rounds) as bar:
         checkpoints = wavelet.Checkpoints(folder)
-        with wavelet.Wavelet(job.model, job.optimizer, job.loss, scheduler=job.scheduler) as engine, checkpoints:
+        engine = wavelet.Wavelet(job.model, job.optimizer, job.loss, update="predicted", scheduler=job.scheduler)
+        with engine, checkpoints:
             batches = endless(job.loader)
             for number in range(-1, rounds):
                 for saves in (False, True):

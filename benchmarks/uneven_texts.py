@@ -102,7 +102,7 @@ def pytorch(accumulate: int) -> Training:
 def waves(accumulate: int) -> Training:
     """With default settings."""
     model = Reader()
-    engine = wavelet.Wavelet(model, adam(model), loss, accumulate=accumulate)
+    engine = wavelet.Wavelet(model, adam(model), loss, update="predicted", accumulate=accumulate)
 
     def train(batches: Iterable[Tensor]) -> None:
         for batch in batches:

@@ -1,7 +1,7 @@
-"""The trainer of ``plain_loop.py`` in two waves: evaluation between epochs, a scheduler, saving and resuming.
+"""The trainer of ``plain_loop.py`` with Wavelet: evaluation between epochs, a scheduler, saving and resuming.
 
     python examples/own_loop.py --epochs 3
-    python examples/own_loop.py --epochs 6 --save run.pt     # again: goes on from run.pt
+    python examples/own_loop.py --epochs 6 --save run.pt     # again: resumes from run.pt
 
 ``diff examples/plain_loop.py examples/own_loop.py`` shows the change: a line makes the engine, a line replaces the
 three of the step, and the engine's state takes the place of three others.

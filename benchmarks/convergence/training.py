@@ -80,14 +80,14 @@ def train(run: Run) -> Record:
 
 
 class _Waves:
-    """Wavelet's engine, in two waves. Draining and reading its state change no later result."""
+    """Wavelet's engine. Draining and reading its state change no later result."""
 
     def __init__(self, job: Job, rule: str, resync: int | None) -> None:
         self._engine = Wavelet(
             job.model,
             job.optimizer,
             job.loss,
-            waves=WAVES,
+            waves=1 if rule == "synchronous" else WAVES,  # the reference is the plain loop, bit for bit
             update=rule,
             accumulate=WAVES if rule in ("synchronous", "predicted") else 1,  # whole batches, as the others have
             resync=resync,

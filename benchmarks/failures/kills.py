@@ -62,6 +62,7 @@ def survive(exchange: str, minutes: int) -> dict[str, Any]:
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "4"]
         command += ["--max-restarts", "1000", "-m", "wavelet", "train", str(HERE / "mortal.py"), "--steps", "10000000"]
         command += ["--save", f"{name}/run", "--every", "100", "--resume", "auto", "--exchange", exchange]
+        command += ["--update", "predicted"]
         environment = {**os.environ, "DIARY": str(diary), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
         with errors.open("w") as said, subprocess.Popen(command, env=environment, stdout=said, stderr=said) as run:
             kills = []

@@ -67,7 +67,7 @@ def final_weights(
 
 def training(saved: Path) -> list[str]:
     """The arguments of `wavelet` for a run that is saved there."""
-    command = ["train", str(HERE / "mortal.py"), "--steps", str(STEPS)]
+    command = ["train", str(HERE / "mortal.py"), "--steps", str(STEPS), "--update", "predicted"]
     return [*command, "--save", str(saved), "--every", str(EVERY), "--resume", "auto"]
 
 

@@ -120,7 +120,9 @@ def waves(num_waves: int, exchange: Callable[..., Any], *arguments: int) -> Make
     """The same of an engine."""
 
     def make(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Any) -> Step:
-        return wavelet.Wavelet(model, optimizer, loss, waves=num_waves, exchange=exchange(*arguments)).step
+        return wavelet.Wavelet(
+            model, optimizer, loss, waves=num_waves, update="predicted", exchange=exchange(*arguments)
+        ).step
 
     return make
 

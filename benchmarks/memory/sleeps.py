@@ -13,6 +13,7 @@ from torch import Tensor, nn
 import wavelet
 from wavelet.memory.interlock import worst_state
 from wavelet.memory.plan import chain_of
+from wavelet.replicas.runtime import ReplicaRuntime
 
 __all__ = ["Meeting", "sleep_at_random"]
 
@@ -44,14 +45,15 @@ class Meeting:
 
     def __init__(self, engine: wavelet.Wavelet) -> None:
         assert engine.plan is not None
-        self._memory = engine._memory
+        assert isinstance(engine.runtime, ReplicaRuntime)
+        self._memory = engine.runtime.memory
         self.state = worst_state(chain_of(engine.plan.profile, 2), engine.plan.interlock)
         self.met = 0
         self._points = (0, 0)
         self._waiting = threading.Condition()
         self._here: set[int] = set()
-        self._log = engine._memory.record()  # so that every position is known
-        for wave in engine._waves.waves:
+        self._log = self._memory.record()  # so that every position is known
+        for wave in engine.runtime.machinery.waves.waves:
             for module in wave.replica.model.modules():
                 if not list(module.children()):
                     module.register_forward_hook(self._behind(wave.index))

@@ -26,6 +26,7 @@ from wavelet.cli.reports import profile_job
 from wavelet.devices import allocator, parts_of
 from wavelet.jobs.position import LoaderPosition
 from wavelet.memory.plan import make_plan
+from wavelet.replicas.runtime import ReplicaRuntime
 
 WARM_UP = 12
 POINTS = 5
@@ -49,7 +50,7 @@ def predictions(asked: dict[str, Any]) -> dict[str, Any]:
     start = time.perf_counter()
     profile = profile_job(job, next(iter(job.loader)))
     profiled = time.perf_counter()
-    plans = {budget: make_plan(profile, budget, 2) for budget in asked["budgets"]}
+    plans = {budget: make_plan(profile, budget, 2, update="predicted") for budget in asked["budgets"]}
     saved = sum(size for size in profile.bytes.saved if size > 0)
     return {
         "profile_seconds": profiled - start,
@@ -158,7 +159,7 @@ def _engine(asked: dict[str, Any], job: wavelet.Job | None = None) -> Made:
     job = job or wavelet.jobs.load(asked["job"], seed=0, batch_size=None)
     engine = wavelet.Wavelet(
         job.model, job.optimizer, job.loss, waves=asked.get("waves", 2), budget=asked.get("budget"),
-        clip_grad_norm=job.clip_grad_norm, scheduler=job.scheduler,
+        update="predicted", clip_grad_norm=job.clip_grad_norm, scheduler=job.scheduler,
     )  # fmt: skip
     return job, engine, LoaderPosition(job.loader)
 
@@ -179,13 +180,15 @@ def _meet(meeting: Meeting, engine: wavelet.Wavelet, source: Iterator[Any]) -> N
 
 def _resting(engine: wavelet.Wavelet) -> tuple[int, int]:
     """Bytes of all tensors that an idle engine holds, and of them the window's gradients."""
-    rule = engine._rule
+    assert isinstance(engine.runtime, ReplicaRuntime)
+    machinery = engine.runtime.machinery
+    rule = machinery.rule
     window = [g for gradients in rule.kept().get("window", []) for g in gradients if g is not None]
     tensors: list[Any] = [parameter for wave in rule.weights for parameter in wave]
     tensors += [value for copy in rule.optimizers for _, state in copy.states() for value in state.values()]
-    tensors += [buffer for buffer in engine._forward.buffers if buffer is not None]
-    tensors += [buffer for wave in engine._waves.waves for buffer in wave.replica.model.buffers()]
-    tensors += list(engine._face.model.buffers())
+    tensors += [buffer for buffer in machinery.forward.buffers if buffer is not None]
+    tensors += [buffer for wave in machinery.waves.waves for buffer in wave.replica.model.buffers()]
+    tensors += list(engine.runtime.model.buffers())
     stored = [part.untyped_storage() for tensor in tensors if torch.is_tensor(tensor) for part in parts_of(tensor)]
     found = {storage.data_ptr(): storage.nbytes() for storage in stored}
     return sum(found.values()) + sum(g.nbytes for g in window), sum(g.nbytes for g in window)

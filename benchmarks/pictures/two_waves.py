@@ -1,4 +1,4 @@
-"""Draws the README's picture: one wave and two waves in time and memory, from a computed schedule.
+"""Draws the manual's picture: one wave and two waves in time and memory, from a computed schedule.
 
     python benchmarks/pictures/two_waves.py
 
@@ -185,7 +185,7 @@ def _frame(axes: Axes) -> None:
 
 def main() -> None:
     """Write the picture."""
-    parser = argparse.ArgumentParser(description="Draw the README's picture of one wave and two waves.")
+    parser = argparse.ArgumentParser(description="Draw the manual's picture of one wave and two waves.")
     parser.add_argument("--out", type=Path, default=SVG, help="where to write; the suffix says the format")
     path: Path = parser.parse_args().out
     draw().savefig(path, transparent=False, facecolor="none", metadata={"Date": None} if path.suffix == ".svg" else {})

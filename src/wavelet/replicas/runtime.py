@@ -386,7 +386,7 @@ class ReplicaRuntime(Runtime):
 
     def _decide(self, waves: int = 2) -> None:
         """Make the waves, once it is known how many."""
-        made = make_machinery(self.options, self._face, waves)
+        self.machinery = made = make_machinery(self.options, self._face, waves)
         self._device, self.exchange, self._rule, self._waves, self._forward, self.memory = made
         self.waves, self._turns = made.waves.num_waves, made.waves.turns
         self._rounds = Rounds(made.rule, self._face.read())
