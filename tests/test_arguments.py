@@ -61,7 +61,7 @@ def make(model=None, optimizer=None, loss_function=loss, **options):
             "loss is a CrossEntropyLoss, which takes outputs and targets: give a function of (model, batch) that runs "
             "the model and calls it.",
         ),
-        ({"replicate": lambda: 3}, "replicate() gave a int: it must build a torch.nn.Module."),
+        ({"update": "predicted", "replicate": lambda: 3}, "replicate() gave a int: it must build a torch.nn.Module."),
     ],
 )
 def test_an_argument_that_makes_no_sense(options, sentence):
@@ -82,6 +82,7 @@ def test_an_engine_made_under_inference_mode():
         make()
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_parameters_in_the_same_memory():
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].weight = nn.Parameter(model[0].weight.data)
@@ -113,12 +114,14 @@ def test_an_optimizer_that_is_no_optimizer():
         make(optimizer="adam")
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_an_optimizer_that_needs_a_closure():
     model = mlp(depth=1)
     with pytest.raises(ValueError, match="LBFGS needs a closure that evaluates the model again"):
         make(model, torch.optim.LBFGS(model.parameters()))
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_an_optimizer_with_parameters_outside_the_model():
     model = mlp(depth=1)
     groups = [{"params": list(model.parameters())}, {"params": [nn.Parameter(torch.ones(1))]}]
@@ -147,6 +150,7 @@ def test_nothing_to_train():
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
+@pytest.mark.usefixtures("on_replicas")
 def test_a_scripted_module():
     """It was trained without a word, and none of its weights moved."""
     model = nn.Sequential(nn.Linear(8, 8), torch.jit.script(nn.Linear(8, 4)))
@@ -156,6 +160,7 @@ def test_a_scripted_module():
     wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss).close()
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_buffer_that_shows_a_weight():
     """In a copy of the model it kept the weight of the beginning."""
     model = mlp()
@@ -164,6 +169,7 @@ def test_a_buffer_that_shows_a_weight():
         wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss)
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_lazy_module():
     """A parameter without a shape cannot be copied."""
     model = nn.Sequential(nn.LazyLinear(4))
@@ -182,6 +188,7 @@ class Elsewhere(nn.Parameter):
     device = torch.device("cuda:1")
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_model_on_several_devices():
     model = nn.Linear(8, 4)
     model.bias = Elsewhere(torch.zeros(4))
@@ -193,6 +200,7 @@ class OnAnotherKind(nn.Parameter):
     device = torch.device("mps")
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_device_that_waves_do_not_run_on():
     model = nn.Module()
     model.weight = OnAnotherKind(torch.zeros(4))
@@ -200,6 +208,7 @@ def test_a_device_that_waves_do_not_run_on():
         make(model)
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_collectives_inside_the_model():
     def model():
         return nn.Sequential(nn.Linear(8, 4), nn.SyncBatchNorm(4))
@@ -210,6 +219,7 @@ def test_collectives_inside_the_model():
 
 
 @pytest.mark.parametrize("attribute", [threading.Lock(), (i for i in range(3))], ids=["lock", "iterator"])
+@pytest.mark.usefixtures("on_replicas")
 def test_a_model_that_cannot_be_copied(attribute):
     model = mlp(depth=1)
     model.helper = attribute
@@ -234,6 +244,7 @@ def with_tanh(model):
     ],
     ids=["depth", "bias", "dtype", "activation"],
 )  # fmt: skip
+@pytest.mark.usefixtures("on_replicas")
 def test_replicate_that_builds_another_structure(other):
     with pytest.raises(ValueError, match="a copy of the model differs from it in parameters, buffers, ties or modules"):
         make(replicate=other)
@@ -244,12 +255,14 @@ def test_replicate_that_is_a_module_and_not_a_function():
         make(replicate=mlp(depth=1))
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_replicate_that_gives_the_original():
     model = mlp(depth=1)
     with pytest.raises(ValueError, match=r"shares .* with the original"):
         make(model, replicate=lambda: model)
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_replicate_that_gives_the_same_module_twice():
     """Two waves on one module would write each other's weights."""
     again = mlp(depth=1)
@@ -257,6 +270,7 @@ def test_replicate_that_gives_the_same_module_twice():
         make(replicate=lambda: again)
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_refusal_leaves_no_trace():
     """Neither a hook on the optimizer, nor a thread, nor another number of threads."""
     model = mlp(depth=1)

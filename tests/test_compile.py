@@ -116,6 +116,7 @@ def test_many_different_models_are_all_compiled(compiler, monkeypatch):
 
 
 @pytest.mark.parametrize(("waves", "options"), [(1, None), (2, {"cpp_wrapper": True})])
+@pytest.mark.usefixtures("on_replicas")
 def test_compiled_code_of_several_waves_runs_without_the_interpreters_lock(waves, options, monkeypatch):
     """Or a forward would stop every backward beside it."""
     asked = []

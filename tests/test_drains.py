@@ -15,7 +15,10 @@ from .models import assert_same, batches, loss, trained_weights
 from .oracle import Serial
 from .pairs import pairwise
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* are in no group of the optimizer:UserWarning")
+pytestmark = [
+    pytest.mark.usefixtures("on_replicas"),
+    pytest.mark.filterwarnings("ignore:.* are in no group of the optimizer:UserWarning"),
+]
 
 # Draining.
 

@@ -14,7 +14,10 @@ from .faces import RULES, Face, adam, change_groups, compare, each_rule, each_ru
 from .models import assert_same, batches, loss, trained_weights
 from .pairs import pairwise
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* are in no group of the optimizer:UserWarning")
+pytestmark = [
+    pytest.mark.usefixtures("on_replicas"),
+    pytest.mark.filterwarnings("ignore:.* are in no group of the optimizer:UserWarning"),
+]
 
 # Rates, schedulers, groups.
 

@@ -22,6 +22,8 @@ from .models import assert_same, batches, loss, mlp, trained_weights
 from .oracle import WHOLE_ROUNDS
 from .processes import completed
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 class Boom(Exception):
     pass
@@ -66,7 +68,7 @@ def run(engine, count=12):
     return steps, None
 
 
-@each_rule
+@pytest.mark.parametrize("rule", ["predicted", "neighbour", "delayed"])
 @pytest.mark.parametrize("at", [0, 1, 5])
 def test_an_error_in_backward_rises_with_its_own_traceback(rule, at):
     _, _, engine = make(loss_function=fail_at(at), **whole(rule))
@@ -82,7 +84,7 @@ def test_an_error_in_backward_rises_with_its_own_traceback(rule, at):
             _ = step.loss
     assert at < 2 or len(steps) > at, "a wave's first batch runs alone, and its error rises at once"
     if at:
-        assert steps[at - 1].loss > 0 or rule == "synchronous"
+        assert steps[at - 1].loss > 0
     with pytest.raises(RuntimeError, match="make a new one"):
         engine.step(batches(1)[0])
     engine.close()
@@ -423,7 +425,7 @@ def test_an_error_in_the_last_backward_rises_when_the_engine_is_left():
 
 
 def test_an_error_in_the_update_that_flush_makes_is_final():
-    _, optimizer, engine = make(update="synchronous", accumulate=2)
+    _, optimizer, engine = make(accumulate=4)
     optimizer.register_step_pre_hook(lambda *_: raise_boom(None))
     engine.step(batches(1)[0])
     with pytest.raises(Boom):

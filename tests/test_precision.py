@@ -154,10 +154,8 @@ def test_one_wave_equals_the_plain_loop_with_a_scaler(rule, factors):
 
 def test_a_round_equals_the_plain_loop_with_accumulation_and_a_scaler():
     data = batches(16, size=6)
-    torch.set_num_threads(1)
     expected, scaler, _ = plain_loop(data, FACTORS["usual"], spoiling(5), clip=0.5, steps_per_update=4)
-    torch.set_num_threads(2)
-    model, mine, _ = train("synchronous", 2, FACTORS["usual"], spoiling(5), data, clip=0.5, accumulate=4)
+    model, mine, _ = train("synchronous", 2, FACTORS["usual"], spoiling(5), data, clip=0.5, accumulate=4, fused=False)
     assert_same(trained_weights(model), trained_weights(expected))
     assert mine.state_dict() == scaler.state_dict()
 

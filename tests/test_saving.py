@@ -110,7 +110,7 @@ def test_rates_that_the_user_set_are_saved():
     engine.close()
     _, other = make("neighbour", scheduler=False, accumulate=1)
     other.load_state_dict(state)
-    assert other._face.optimizer.param_groups[0]["lr"] == 0.5
+    assert other.runtime.optimizer.param_groups[0]["lr"] == 0.5
     other.close()
 
 

@@ -69,7 +69,7 @@ def test_22049_parameters_that_some_batches_do_not_use(rule, accumulate):
     assert all(p not in optimizer.state or not optimizer.state[p] for p in model.never.parameters())
 
 
-@each_rule
+@pytest.mark.parametrize("rule", ["predicted", "neighbour", "delayed"])
 def test_fairscale_368_a_weight_frozen_amid_an_accumulation(rule):
     """The wrapper had noted at the start what is trained. Half a sum of gradients must not move a frozen weight."""
     model, engine = make(update=rule, accumulate=2)

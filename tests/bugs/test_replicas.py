@@ -6,6 +6,8 @@ from torch import nn
 from ..models import batches
 from .engines import make, small
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def test_accelerate_1835_a_wrapped_forward_does_not_train_the_original():
     """A decorator around forward kept calling the model it was made for, so the copy's weights never moved."""

@@ -19,6 +19,8 @@ from ..faces import each_rule
 from ..models import assert_same, batches, loss, trained_weights
 from .engines import make, momentum, small
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def test_20528_an_outer_no_grad_is_obeyed():
     """Threads started by the framework ignored the caller's no_grad. Ours runs the forward where the caller is."""

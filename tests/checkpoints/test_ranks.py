@@ -111,7 +111,13 @@ def test_one_rank_takes_what_two_have_saved(rule, saved):
     assert (loaded.step, loaded.num_ranks) == (AT, 2)
     assert torch.equal(torch.get_rng_state(), state["random"]["torch"])
     found = engine.state_dict()
-    for name in ("weights", "optimizers", "scheduler", "applied", "num_batches"):
+    for name in (
+        "weights",
+        "optimizers",
+        "scheduler",
+        "in_place" if rule == "synchronous" else "applied",
+        "num_batches",
+    ):
         assert_equal(found[name], state[name])
     assert_equal(found["buffers"], state["buffers"])
     assert_equal(found["kept"].get("window"), state["kept"].get("window"))

@@ -84,7 +84,7 @@ def test_train_under_a_budget_with_pictures(wavelet, tiny, tmp_path):
     assert Plan.from_json(document["plan"]).waves == 2
     assert json.loads((tmp_path / "t.trace").read_text())["traceEvents"]
     assert "tiny" in (tmp_path / "t.html").read_text()
-    freely = wavelet("train", tiny, "--steps", 60, "--threads", 1, "--json", "free.json")
+    freely = wavelet("train", tiny, "--steps", 60, "--threads", 1, "--microbatches", 2, "--json", "free.json")
     assert freely.returncode == 0
     assert json.loads((tmp_path / "free.json").read_text())["losses"] == document["losses"]
 

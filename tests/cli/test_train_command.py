@@ -49,7 +49,7 @@ def test_waves(wavelet, tiny, tmp_path):
     assert "tiny: 2 waves, synchronous" in done.stdout
     assert all(name in done.stdout for name in ("samples/s", "training loss", "validation loss", "peak resident"))
     document = json.loads((tmp_path / "out.json").read_text())
-    assert document.keys() == FIELDS
+    assert document.keys() == {*FIELDS, "microbatches", "trim", "schedule"}
     wanted = {"schema_version": 1, "command": "train", "job": "tiny", "waves": 2, "update": "synchronous"}
     wanted |= {"threads": 1, "steps": 40, "samples": 320, "timed_steps": 34, "samples_per_batch": 8, "resync": "auto"}
     assert {name: document[name] for name in wanted} == wanted
@@ -86,7 +86,7 @@ def test_samplers_are_told_of_each_epoch(wavelet, tmp_path):
     [
         (["char-lstn"], "did you mean char-lstm?"),
         (["{tiny}", "--waves", "0"], "--waves"),
-        (["{tiny}", "--update", "neighbor"], "'neighbor' is not one of 'predicted', 'synchronous', 'neighbour', 'del"),
+        (["{tiny}", "--update", "neighbor"], "'neighbor' is not one of 'synchronous', 'predicted', 'neighbour', 'del"),
         (["{tiny}", "--stepz", "3"], "--stepz"),
         (["{tiny}", "--batch-size", "0"], "--batch-size"),
         (["char-lstm", "--batch-size", "100000000"], "batch_size=100000000 is not possible"),

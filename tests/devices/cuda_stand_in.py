@@ -336,7 +336,6 @@ def install(patch):
     patch.setattr("wavelet.waves.turns.threading", Threading())
     patch.setattr("wavelet.replicas.making.make_device", Cuda)
     patch.setattr("wavelet.in_place.runtime.make_own_device", lambda device: Cuda(device, 1, "auto"))
-    patch.setattr("wavelet.in_place.update.FUSED", ())
     patch.setattr("wavelet.memory.heap.torch", Torch())
     for module in ("recorders", "blocks"):
         patch.setattr(f"wavelet.memory.{module}.record_heap", GpuHeapRecord)

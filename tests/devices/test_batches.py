@@ -186,6 +186,7 @@ def test_an_engine_takes_it(make):
     assert_same(trained_weights(model), [p.detach() for p in serial.newest[0]])
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_single_tensor_and_none():
     model = nn.Linear(4, 1)
     with wavelet.Wavelet(model, momentum(model.parameters()), lambda m, b: m(b).mean()) as engine:
@@ -229,6 +230,7 @@ class Output:
     score: torch.Tensor
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_the_other_entries_of_a_mapping_are_outputs_without_history():
     def detailed(model, batch):
         x, y = batch

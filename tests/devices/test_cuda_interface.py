@@ -13,9 +13,12 @@ from wavelet.memory.interlock import Interlock
 from wavelet.waves.turns import Turns
 
 from ..faces import RULES
+from ..in_place.texts import Text, assert_plain, next_token, texts
 from ..models import assert_same, batches, loss, mlp, trained_weights
 from ..oracle import Serial
 from . import cuda_stand_in
+
+pytestmark = pytest.mark.usefixtures("on_replicas")
 
 
 def momentum(parameters):
@@ -54,7 +57,9 @@ def test_every_read_of_another_waves_tensors_is_ordered(machine, rule, streams, 
     )
     assert_same(trained_weights(model), [p.detach() for p in expected.newest[0]])
     used = [stream for stream in machine.streams[1:] if machine.num_launches[stream] > 100]
-    assert len(used) == (waves if streams == "separate" and waves > 1 else 0), "each wave launches on its own stream"
+    assert len(used) == (waves if streams == "separate" and waves > 1 and rule != "synchronous" else 0), (
+        "each wave launches on its own stream"
+    )
 
 
 @pytest.mark.parametrize("options", [
@@ -138,7 +143,7 @@ def test_drains_and_what_the_user_does_after_them(machine, rule):
             assert step.loss > 0
             with torch.no_grad():
                 model[0].weight.mul_(0.5)
-                engine.runtime._face.model(batches(1)[0][0])
+                engine.runtime.model(batches(1)[0][0])
         if number == 8:
             engine.flush()
 
@@ -161,7 +166,7 @@ def test_a_state_taken_while_waves_run(machine, rule):
 def test_an_optimizer_loaded_while_waves_run(machine, rule):
     def each(number, engine, step):
         if number in (4, 5):
-            engine.runtime._face.optimizer.load_state_dict(saved)
+            engine.runtime.optimizer.load_state_dict(saved)
 
     model = mlp(depth=1)
     other = mlp(depth=1)
@@ -452,3 +457,11 @@ def test_a_drain_and_the_batch_after_it_launch_few_kernels_and_rarely_wait(machi
     for found in (resume, drain):
         assert sum(found.values()) < 40, found
         assert sum(found[name] for name in cuda_stand_in.WAITS_FOR_DEVICE) <= 1, found
+
+
+@pytest.mark.parametrize("microbatches", ["auto", 4])
+def test_in_place_a_gpu_splits_small_batches_only_when_asked(machine, microbatches):
+    model = Text(width=128)
+    with wavelet.Wavelet(model, None, next_token, update="synchronous", microbatches=microbatches) as engine:
+        assert_plain(engine, model, next_token, texts(size=64, longest=40))
+    assert (engine.schedule.microbatches, engine.schedule.waves) == ((4, 2) if microbatches == 4 else (1, 1))

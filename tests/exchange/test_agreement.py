@@ -78,7 +78,7 @@ def differ(rank, size, name):
         if rank == 1:
             model = model.to(memory_format=torch.channels_last)
     if name == "the version of wavelet" and rank == 1:
-        wavelet.__version__ = "0.0.1"
+        wavelet.training.meeting.__version__ = "0.0.1"
     options = {"accumulate": 1 + rank} if name == "accumulate" else {}
     exchange = AllReduce(bucket_mb=25 + rank) if name == "bucket_mb" else None
     optimizer = sgd(model.parameters())
@@ -169,7 +169,7 @@ def test_a_rank_without_an_engine_is_named():
 def profile_a_batch(rank, size):
     """One rank alone cannot have its batch measured; the others must not wait for it."""
     model = models.mlp(dropout=0.0, norm=False)
-    with wavelet.Wavelet(model, sgd(model.parameters()), models.loss, budget="2x") as engine:
+    with wavelet.Wavelet(model, sgd(model.parameters()), models.loss, update="predicted", budget="2x") as engine:
         for number, batch in enumerate(models.batches(8, seed=rank)):
             if (rank, number) == (0, 1):
                 with torch.profiler.profile(), pytest.raises(ValueError, match="stop yours"):

@@ -176,7 +176,8 @@ def last_part(rank, size, update):
 
     def waiting(ready):
         def wait(_):
-            exchange, is_last = engine.runtime.exchange, engine.runtime._waves[1].thread is threading.current_thread()
+            last = threading.main_thread() if update == "synchronous" else engine.runtime._waves[1].thread
+            exchange, is_last = engine.runtime.exchange, last is threading.current_thread()
             flight = exchange._leaving[1]
             if is_last and exchange._order is not None:  # the first exchange learns it
                 until(lambda: ready(exchange._setting, flight))
@@ -201,7 +202,7 @@ def last_part(rank, size, update):
 
 @pytest.mark.parametrize("update", ["predicted", "synchronous"])
 def test_buckets_leave_while_the_last_backward_of_a_round_still_runs(update):
-    assert run(last_part, 2, update) == [[3, 5, 7, 9, 11]] * 2
+    assert run(last_part, 2, update) == [[1, 2, 3, 4, 5] if update == "synchronous" else [3, 5, 7, 9, 11]] * 2
 
 
 def go_on_with_parts(rank, size):
@@ -284,7 +285,7 @@ def test_ranks_are_alike_after_updates_of_parts_that_were_frozen_since(exchange)
 def train_a_branch(rank, size):
     """What the first wave has in the end of a branch that rank 1 alone uses."""
     model, options = Branches(), {"exchange": "LocalSGD(period=1)", "accumulate": 2}
-    with wavelet.Wavelet(model, sgd(model.parameters()), branch_loss, **options) as engine:
+    with wavelet.Wavelet(model, sgd(model.parameters()), branch_loss, **options, update="predicted") as engine:
         for x, y in models.batches(6, seed=rank):
             engine.step((x, y, rank))
         engine.drain()

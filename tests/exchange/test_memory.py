@@ -62,7 +62,7 @@ def _measure(rank, update, kind, arguments):
         train(data[:12])
         held = held_bytes() - before
         # What was there before and is replaced meanwhile would count twice.
-        replaced = [g for kept in engine.runtime._rule.kept().get("window", []) for g in kept]
+        replaced = [g for kept in engine.runtime.live_state()["kept"].get("window", []) for g in kept]
         twice = sum(tensor.nbytes for tensor in replaced if tensor is not None)
         del replaced
         peak = _peak_of(functools.partial(train, data[12:]))

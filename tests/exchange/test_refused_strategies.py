@@ -24,6 +24,7 @@ from .. import models
 from .training import model
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_what_has_no_meaning_is_refused_by_name(tmp_path):
     with pytest.raises(ValueError, match="LocalSGD needs"):
         LocalSGD(4)

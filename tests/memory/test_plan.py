@@ -62,7 +62,7 @@ def test_budgets_that_make_no_sense(written):
 
 def test_a_plan_says_what_it_holds():
     found = profile_of()
-    plan = make_plan(found, "1.5x", 2)
+    plan = make_plan(found, "1.5x", 2, update="predicted")
     one = 8 * MIB + 1000 + SMALL_BYTES
     assert plan.one_wave_step_bytes == one
     assert plan.resting_bytes == 2 * 100 + 2 * 200 + 1 * 100 + 4 * 10

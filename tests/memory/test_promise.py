@@ -13,6 +13,8 @@ from ..models import assert_same, batches, conv, loss, mlp, trained_weights
 from ..pairs import pairwise
 from .ledger import Block, Ledger
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 KIB = 1024
 RULES = ["predicted", "synchronous", "neighbour", "delayed"]
 
@@ -184,10 +186,11 @@ class Twice(nn.Module):
     [(lambda n: n > 12 and n % 3 == 0, 2), (lambda n: n % 2 == 0, 2), (lambda n: n == 9, 1)],
     ids=["late", "every second", "once"],
 )
-def test_a_longer_way_through_the_model_is_measured_and_planned_for(longer, waves):
+@pytest.mark.parametrize("update", ["predicted", "synchronous"])
+def test_a_longer_way_through_the_model_is_measured_and_planned_for(longer, waves, update):
     ledger, inner = ledger_model([200, 200, 200], pause=1e-3)
     model = Twice(inner)
-    with engine_of(model, budget="1.2x", waves=waves) as engine:
+    with engine_of(model, budget="1.2x", waves=waves, update=update) as engine:
         for number, batch in enumerate(batches(24)):
             model.again = longer(number)
             engine.step(batch)

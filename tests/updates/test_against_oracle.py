@@ -68,9 +68,8 @@ def test_checkpointing_with_dropout(rule, waves, checkpointing):
 def test_synchronous_equals_the_plain_loop_with_accumulation():
     data = batches(24)
     plain = mlp()
-    optimizer = torch.optim.Adam(plain.parameters(), lr=0.01)
+    optimizer = torch.optim.Adam(plain.parameters(), lr=0.01, fused=True)
     torch.manual_seed(3)
-    torch.set_num_threads(1)
     for start in range(0, 24, 4):
         for batch in data[start : start + 4]:
             loss(plain, batch).backward()
@@ -78,7 +77,6 @@ def test_synchronous_equals_the_plain_loop_with_accumulation():
             parameter.grad /= 4
         optimizer.step()
         optimizer.zero_grad()
-    torch.set_num_threads(2)
     model = mlp()
     torch.manual_seed(3)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)

@@ -14,6 +14,8 @@ import wavelet
 from .. import models, oracle
 from ..faces import momentum
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def sgd(model):
     return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
@@ -122,7 +124,7 @@ def test_a_moving_average_is_the_plain_loops(update, waves):
             with wavelet.Wavelet(model, optimizer, models.loss, **options) as engine:
                 for batch in models.batches(9):
                     engine.step(batch)
-                assert engine.runtime._life.running
+                assert update == "synchronous" or engine.runtime._life.running
         else:
             for batch in models.batches(9):
                 optimizer.zero_grad()
@@ -256,10 +258,11 @@ def plainly_trained(data, accumulate):
     return models.trained_weights(model)
 
 
-def test_a_budget_counts_the_gradients_of_all_parts_that_an_update_trains():
+@pytest.mark.parametrize("update", ["predicted", "synchronous"])
+def test_a_budget_counts_the_gradients_of_all_parts_that_an_update_trains(update):
     model = models.mlp(dropout=0.0, norm=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with wavelet.Wavelet(model, optimizer, models.loss, accumulate=2, budget="4x") as engine:
+    with wavelet.Wavelet(model, optimizer, models.loss, update=update, accumulate=2, budget="4x") as engine:
         for number, batch in enumerate(models.batches(12)):
             models.train_half(model, number % 2)
             engine.step(batch)

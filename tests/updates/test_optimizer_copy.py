@@ -16,6 +16,8 @@ from ..models import assert_same, batches, loss, trained_weights
 from ..oracle import Serial
 from .optimizers import compare, each_rule, small
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def groups(parameters):
     first, *others = parameters

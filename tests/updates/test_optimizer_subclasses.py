@@ -229,7 +229,7 @@ class Noisy(torch.optim.SGD):
                 p.add_(torch.randn_like(p), alpha=0.01)
 
 
-@each_rule
+@pytest.mark.parametrize("rule", ["predicted", "neighbour", "delayed"])
 def test_an_optimizer_that_draws_is_refused(rule):
     """Its draws would fall among the caller's wherever the threads happen to be; a single wave may draw."""
     model = small()

@@ -46,7 +46,7 @@ def trained(data, *, rule="predicted", between=lambda number, optimizers: None, 
 def test_each_steps_once_an_update(rule):
     data = batches(14, size=6)
     expected = oracle.train(small(), Both, loss, data, rule=rule, waves=2, resync=None)
-    weights, optimizers = trained(data, rule=rule)
+    weights, optimizers = trained(data, rule=rule, fused=False)
     assert_same(weights, expected.weights)
     for optimizer in optimizers:
         assert all(optimizer.state[p] for group in optimizer.param_groups for p in group["params"])
@@ -116,6 +116,7 @@ def test_what_makes_no_sense_is_refused():
             wavelet.Wavelet(model, optimizers, loss)
 
 
+@pytest.mark.usefixtures("on_replicas")
 def test_a_group_added_to_one_of_them_is_refused_and_no_work_is_lost():
     model = small()
     first, second = pair(model.parameters())

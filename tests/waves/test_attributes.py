@@ -11,6 +11,8 @@ import wavelet
 
 from ..models import batches, loss
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 class Warming(nn.Module):
     """A warm-up that counts its steps itself."""

@@ -19,6 +19,8 @@ from ..models import assert_same, batches, loss, mlp, trained_weights
 from ..oracle import Serial
 from .replicas import compare, momentum, small
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 def test_a_forward_patched_with_the_originals_method_is_found():
     model = small()

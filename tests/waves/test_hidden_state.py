@@ -10,6 +10,8 @@ import wavelet
 
 from ..models import assert_same, batches, loss, mlp
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 class Recurrent(nn.Module):
     """Adds its last output, which it keeps in a plain attribute, in one of several ways."""

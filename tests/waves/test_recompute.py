@@ -18,6 +18,8 @@ from ..models import Checkpointed, assert_same, batches, loss, mlp, trained_weig
 from ..oracle import Serial
 from ..pairs import pairwise
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 RULES = ["predicted", "synchronous", "neighbour", "delayed"]
 each_rule = pytest.mark.parametrize("rule", RULES)
 each_variant = pytest.mark.parametrize("reentrant", [True, False], ids=["reentrant", "plain"])
@@ -118,7 +120,7 @@ def test_the_casts_that_a_forward_shares_survive_a_recomputation_beside_it(reent
     )
 
 
-@pairwise(rule=RULES, reentrant=(True, False), waves=(2, 3))
+@pairwise(rule=("predicted", "neighbour", "delayed"), reentrant=(True, False), waves=(2, 3))
 def test_statistics_count_once(rule, reentrant, waves):
     """Plain PyTorch updates BatchNorm's statistics again in the recomputation; here they are as without checkpoints."""
     model = mlp(depth=2, checkpointing="reentrant" if reentrant else "plain")

@@ -15,6 +15,8 @@ from .. import oracle
 from ..models import assert_same, batches, loss, mlp, trained_weights
 from .replicas import compare, each_rule, momentum, small
 
+pytestmark = pytest.mark.usefixtures("on_replicas")
+
 
 class Tied(nn.Module):
     def __init__(self):

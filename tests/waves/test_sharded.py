@@ -235,7 +235,6 @@ def refuses(rank, size):
     model = sharded()
     for options, message in (
         ({"replicate": None}, "replicate="),
-        ({"update": "synchronous"}, "under 'synchronous' they would be one's"),
         ({"exchange": LocalSGD(2)}, "leave exchange out"),
         ({"budget": "1x"}, "budget='1x' is not there yet for sharded models"),
         ({"waves": "auto"}, "waves='auto' is not there yet"),
@@ -246,12 +245,14 @@ def refuses(rank, size):
 
 def _each(rank, size, folder):
     """One after the other, in processes that start once."""
-    equals_one_rank_with_all_samples(rank, size)
     equals_ranks_that_hold_it_whole(rank, size)
-    the_users_objects_are_the_newest(rank, size)
-    goes_on_bitwise(rank, size, folder)
-    counts_tokens_of_all_ranks(rank, size)
-    counts_samples_of_all_ranks(rank, size)
+    for rule in ("synchronous", "predicted"):  # the refusals below are those of replicas
+        wavelet.Wavelet.__init__.__kwdefaults__["update"] = rule
+        equals_one_rank_with_all_samples(rank, size)
+        the_users_objects_are_the_newest(rank, size)
+        goes_on_bitwise(rank, size, f"{folder}/{rule}")
+        counts_tokens_of_all_ranks(rank, size)
+        counts_samples_of_all_ranks(rank, size)
     refuses(rank, size)
     dist.barrier()
     refuses_ranks_that_train_other_weights(rank, size)

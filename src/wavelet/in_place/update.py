@@ -56,7 +56,7 @@ def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
         if (
             type(parameter) is not nn.Parameter
             or not parameter.is_floating_point()
-            or not (parameter.is_cpu or parameter.is_cuda)
+            or parameter.device.type not in ("cpu", "cuda")
         ):
             return False
         # The kernel walks through all tensors in the order in which they lie in memory.
