@@ -155,7 +155,7 @@ def test_one_wave_equals_the_plain_loop_with_a_scaler(rule, factors):
 def test_a_round_equals_the_plain_loop_with_accumulation_and_a_scaler():
     data = batches(16, size=6)
     expected, scaler, _ = plain_loop(data, FACTORS["usual"], spoiling(5), clip=0.5, steps_per_update=4)
-    model, mine, _ = train("synchronous", 2, FACTORS["usual"], spoiling(5), data, clip=0.5, accumulate=4, fused=False)
+    model, mine, _ = train("synchronous", 2, FACTORS["usual"], spoiling(5), data, clip=0.5, accumulate=4)
     assert_same(trained_weights(model), trained_weights(expected))
     assert mine.state_dict() == scaler.state_dict()
 

@@ -98,7 +98,7 @@ def test_refusals(tiny, tmp_path, monkeypatch, capsys, arguments, sentence):
         (["--ranks", "2", "--rate", "fast"], "the rate 'fast' makes no sense"),
         (["--ranks", "2", "--rate", "1gbit"], "cannot be had here: it is Tuesday"),
         (["--exchange", "LocalSGD(8)"], "--exchange is of ranks that train apart: give --ranks too"),
-        (["--ranks", "2", "--exchange", "LokalSGD(8)"], "LokalSGD(8) is not known: give one of AllReduce, BMUF"),
+        (["--ranks", "2", "--exchange", "LokalSGD(8)"], "LokalSGD(8) is not known: give one of AllReduce, Bias"),
         (["--ranks", "2", "--exchange", "AllReduce()"], "AllReduce() has no period: give one of updates"),
     ],
 )

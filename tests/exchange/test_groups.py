@@ -21,7 +21,9 @@ def many_things(rank, size):
 
     def train(**options):
         model = models.mlp(dropout=0.0, norm=False)
-        with wavelet.Wavelet(model, sgd(model.parameters()), models.loss, update="predicted", **options) as engine:
+        with wavelet.Wavelet(
+            model, sgd(model.parameters()), models.loss, **{"update": "predicted", **options}
+        ) as engine:
             for batch in data:
                 mine = torch.ones(3)
                 dist.all_reduce(mine)

@@ -127,7 +127,7 @@ class Wavelet:
             is_plain=waves == 1,
             bounded=budget is not None,
         )
-        if update is None and isinstance(plan, Plan):
+        if update is None and isinstance(plan, Plan) and plan.asked is None:
             update = plan.update
 
         def make_runtime(rule: str, accumulate: int, waves: int | Literal["auto"]) -> Runtime:
@@ -148,6 +148,7 @@ class Wavelet:
                 arguments.check_sharded(model, exchange, waves, unknown, in_place=in_place)
             if is_sharded(model) or (in_place and exchange is None and is_covered_by_ddp(model)):
                 wanted = Alone()  # the wrapper synchronizes the ranks in each backward
+            planned = plan.for_rule(rule) if isinstance(plan, Plan) else plan
             options = Options(
                 rule,
                 settings,
@@ -159,7 +160,7 @@ class Wavelet:
                 streams,
                 replicate,
                 timeout,
-                Request.of(model, waves, budget, plan, blocks),
+                Request.of(model, waves, budget, planned, blocks),
                 check_exchange(
                     wanted,
                     timeout,
@@ -173,8 +174,8 @@ class Wavelet:
                 waves == "auto" and plan is None,
                 tuning,
             )
-            if plan is not None:
-                waves = plan.check(model, waves, rule, accumulate)
+            if planned is not None:
+                waves = planned.check(model, waves, rule, accumulate)
             if in_place:
                 return InPlaceRuntime(model, optimizer, scheduler, options, 2 if waves == "auto" else waves)
             return ReplicaRuntime(model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves)

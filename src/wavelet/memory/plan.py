@@ -48,6 +48,7 @@ class Plan:
         one_wave_samples_per_second: predicted for one wave with all threads, where that was measured.
         profile: what it was planned from.
         baseline_bytes: on a CPU, resident memory stays below this plus the budget; 0 where that is not promised.
+        asked: the budget as it was given, if no rule was named with it. It is not stored.
     """
 
     waves: int
@@ -62,6 +63,13 @@ class Plan:
     one_wave_samples_per_second: float | None
     profile: Profile
     baseline_bytes: int = 0
+    asked: Budget | None = dataclasses.field(default=None, compare=False, repr=False)
+
+    def for_rule(self, update: str | None) -> Plan:
+        """Plan again for ``update``, if this plan was made without naming a rule."""
+        if self.asked is None or update in (None, self.update):
+            return self
+        return make_plan(self.profile, self.asked, self.waves, update=update, accumulate=self.accumulate)
 
     def check_exchange(self, resting_bytes: int) -> None:
         """Raise a ValueError if the ranks' exchange holds more than the plan has counted."""
@@ -90,7 +98,7 @@ class Plan:
 
     def to_json(self) -> dict[str, Any]:
         """Plain values that `from_json` takes."""
-        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.compare}
         return versioned(fields) | {"interlock": self.interlock.entries, "profile": self.profile.to_json()}
 
     @classmethod
@@ -152,7 +160,9 @@ def make_plan(
     if not isinstance(profile, Profile):
         raise ValueError(f"profile is a {type(profile).__name__}: it must come from wavelet.profile().")
     allowed = Budget.of(budget).resolved(torch.device(profile.device), profile.parameter_bytes)
-    update = update or "synchronous"
+    if update is None:
+        made = make_plan(profile, allowed, waves, update="synchronous", accumulate=accumulate)
+        return dataclasses.replace(made, asked=allowed)
     check_waves(waves)
     if waves != "auto":
         return _plan_for(profile, allowed, waves, update, accumulate)
