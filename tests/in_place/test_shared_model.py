@@ -161,3 +161,23 @@ def test_between_calls_the_model_and_torch_are_untouched(caplog):
         assert torch.get_num_threads() == 2
     assert allocator.pool_in_use() <= pool
     assert caplog.messages == [str(engine.schedule)]
+
+
+def test_a_forward_that_freezes_the_model_for_a_while_runs_in_one_wave():
+    def loss(model, batch):
+        reference = pooled(model.requires_grad_(False), batch)
+        return F.mse_loss(pooled(model.requires_grad_(True), batch), reference.tanh())
+
+    model = Text()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, texts())
+    assert (engine.schedule.waves, engine.schedule.trimmed) == (1, True)
+
+
+def test_step_warns_of_gradients_that_it_drops():
+    model = Text()
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), classify) as engine:
+        engine.step(texts())
+        classify(model, texts()).backward()
+        with pytest.warns(UserWarning, match="left in your loop"):
+            engine.step(texts())

@@ -17,7 +17,7 @@ from wavelet.microbatches import cost
 from wavelet.microbatches.check import elements_of
 from wavelet.microbatches.padding import padding_ids_of
 from wavelet.microbatches.rows import Rows, structure_of
-from wavelet.microbatches.splitter import Split, Splitter, Wish
+from wavelet.microbatches.splitter import NOT_FASTER, TOO_SMALL, Split, Splitter, Wish
 from wavelet.microbatches.verdict import Verdict
 from wavelet.schedules import Schedule
 from wavelet.schedules.builders import Tail
@@ -27,6 +27,7 @@ from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
 
+_SHORTCUT_BATCHES = 64
 MAX_KINDS = 64
 """Kinds of batch that are checked. A batch that carries a unique string would otherwise be checked every time."""
 
@@ -58,6 +59,7 @@ class Chooser:
 
     Attributes:
         verdicts: for each kind of batch, which is its structure together with the model's modes.
+        shortcuts: for a structure, how many more batches up to how many elements run as in the plain loop, and why.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
@@ -65,19 +67,30 @@ class Chooser:
         self._is_cpu = isinstance(device, Cpu)
         self.splitter = Splitter(model.module, options.loss, device)
         self.verdicts: dict[str, Verdict] = {}
+        self.shortcuts: dict[str, tuple[int, int, str]] = {}
 
-    def is_tiny(self, batch: Any) -> bool:
-        """Whether the batch simply runs as in the plain loop, without a closer look."""
-        return (
-            self._options.tuning.microbatches in ("auto", 1)
-            and self._options.request is None
-            and cost.is_tiny(self._model.size, elements_of(batch))
-        )
+    def shortcut(self, batch: Any) -> Choice | None:
+        """Return the plain loop's way if the batch needs no closer look, which would cost a small model too much."""
+        if self._options.tuning.microbatches not in ("auto", 1) or self._options.request is not None:
+            return None
+        elements, reason = elements_of(batch), TOO_SMALL
+        if not cost.is_tiny(self._model.size, elements):
+            known = self.shortcuts.get(key := str(structure_of(batch)))
+            if known is None or not known[0] or elements > known[1]:
+                return None
+            left, largest, reason = known
+            self.shortcuts[key] = left - 1, largest, reason
+        return Choice(Split.whole(batch, reason), schedules.serial(1, torch.get_num_threads()))
 
     def choose(self, batch: Any, refusal: str = "") -> Choice:
         """Choose for a batch; ``refusal`` is a reason that is already known for keeping it whole."""
         split, verdict = self.split(batch, self.wish(), refusal)
-        return Choice(split, self.schedule(split, verdict), verdict)
+        schedule = self.schedule(split, verdict)
+        # Other reasons depend on the data of one batch, or on a check that must be repeated.
+        lasts = verdict is None or not verdict.due or split.reason in (TOO_SMALL, NOT_FASTER)
+        if split.is_whole and schedule.waves == 1 and lasts and len(self.shortcuts) < MAX_KINDS:
+            self.shortcuts[str(structure_of(batch))] = _SHORTCUT_BATCHES, elements_of(batch), split.reason
+        return Choice(split, schedule, verdict)
 
     def wish(self) -> Wish:
         """Return how the options and the device want batches to be split."""

@@ -164,6 +164,8 @@ class BatchGradient:
     def _obstacle(self, graph: Graph | None) -> str:
         if graph is None or self._choice.schedule.waves == 1:
             return ""
+        if self._split.verdict is not None and self._split.verdict.freezes:
+            return "the forward freezes trained parameters for a while"
         return graph.obstacle() if len(self._split.microbatches) > 1 else obstacle_to_split_backward(graph)
 
     def _set_aside(self, tensors: Iterable[Tensor]) -> None:

@@ -25,7 +25,6 @@ from wavelet.in_place.released import ReleasedSplit
 from wavelet.memory import NewPath
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches.microbatch import Unchecked
-from wavelet.microbatches.splitter import TOO_SMALL, Split
 from wavelet.microbatches.verdict import Verdict
 from wavelet.schedules import Schedule
 from wavelet.training.arguments import Options
@@ -115,6 +114,7 @@ class Runner:
             "attributes": [(*slot, value) for slot, value in self._counted().items() if value is not ABSENT],
             "in_place": {
                 "verdicts": {kind: each.state_dict() for kind, each in self.chooser.verdicts.items()},
+                "shortcuts": dict(self.chooser.shortcuts),
                 "budget": self.keeper and self.keeper.state_dict(),
                 "released": self.released and vars(self.released),
             },
@@ -130,6 +130,7 @@ class Runner:
         self.chooser.verdicts = {kind: Verdict.from_state(each) for kind, each in own["verdicts"].items()}
         if self.keeper is not None and own.get("budget"):
             self.keeper.load_state_dict(own["budget"])
+        self.chooser.shortcuts = dict(own.get("shortcuts", {}))
         keeps_split = own["released"] and not self._options.tuning.is_explicit
         self.released = ReleasedSplit(**own["released"]) if keeps_split else None
 
@@ -137,8 +138,8 @@ class Runner:
         if self._model.is_stale():
             self._model.refresh()
         released = self.released and self.released.choose(self._model, batch, is_last=self._is_last)
-        if self.chooser.is_tiny(batch):
-            return released or Choice(Split.whole(batch, TOO_SMALL), schedules.serial(1, torch.get_num_threads()))
+        if plain := self.chooser.shortcut(batch):
+            return released or plain
         self._model.refresh()
         if self._model.device.type == "cpu":
             self._reuse.start()

@@ -90,6 +90,7 @@ class Check:
         self._padding_ids, self._needs_outputs, self._room = padding_ids, needs_outputs, room
         self._tolerance = TOLERANCE if device.device.type == "cpu" else TOLERANCE_ON_GPU
         self._dropped = DroppedActivations(model)
+        self._freezes = False
         self._cost: Cost | None = None
         self._operators: set[str] = set()
         self._directions: dict[int, Tensor] = {}
@@ -176,7 +177,7 @@ class Check:
             if self._needs_outputs or verdict.sides:
                 raise Mismatch(str(error)) from None
             ways = None
-        return replace(verdict, weightings=weightings, outputs=ways)
+        return replace(verdict, weightings=weightings, outputs=ways, freezes=self._freezes)
 
     def _choose(self, rows: Rows, verdict: Verdict) -> list[int]:
         """Choose a short sample that has targets, a longer one, and the one on which the weightings disagree most."""
@@ -220,7 +221,10 @@ class Check:
                 if any(node_number(node) < first_node for node in graph.nodes):
                     raise Unchecked("the loss uses a tensor that was computed with gradients before the call")
                 self._operators |= operators_of(graph)
+                # A leaf that the forward has made, as for checkpointing with frozen embeddings, is not trained.
+                graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if not sandbox.has_made(leaf)}
                 self._project(loss, graph, projection)
+        self._freezes |= sandbox.freezes
         if sandbox.is_rough:
             self._tolerance = TOLERANCE_IN_16_BITS
         return result

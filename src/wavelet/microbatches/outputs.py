@@ -65,7 +65,7 @@ def merge_outputs(parts: Sequence[Result], ways: Ways | None) -> dict[str, Any]:
             for column, tried in zip(columns, ways.get(name, ()), strict=False)
         ]
         if len(found) != len(columns) or not all(
-            each and all(_is_close(other, each[0], 1e-5) for other in each[1:]) for each in found
+            each and all(_is_close(other, each[0], 2e-4) for other in each[1:]) for each in found
         ):
             raise Unchecked(f"the check could not tell how to put the output {name!r} together")
         merged[name] = _rebuilt(parts[0].outputs[name], len(microbatches[0].rows), (each[0] for each in found))

@@ -121,6 +121,7 @@ class Sandbox(TorchDispatchMode):
 
     Attributes:
         refusal: the side effect that was stopped, in case the loss function has caught the exception.
+        freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
         is_rough: whether anything was computed in 16 bits.
         largest: the bytes of the largest tensor that was made.
     """
@@ -129,7 +130,8 @@ class Sandbox(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self._model = model
         self._own: set[int] = set()
-        self.in_forward = True
+        self._trained = [each for each in model.parameters() if each.requires_grad]
+        self.in_forward, self.freezes = True, False
         self.refusal, self.is_rough = "", False
         self.work = self.operators = self.weights = self.largest = 0
 
@@ -151,6 +153,10 @@ class Sandbox(TorchDispatchMode):
         if self.in_forward:
             self._count(name, args, made)
         return result
+
+    def has_made(self, tensor: Tensor) -> bool:
+        """Whether the tensor was allocated inside the sandbox."""
+        return tensor.layout == torch.strided and _place(tensor) in self._own
 
     def _side_effect(self, func: Any, name: str, given: dict[str, Any]) -> str:
         if "c10d" in func.namespace:
@@ -183,6 +189,8 @@ class Sandbox(TorchDispatchMode):
         elements = made[0].numel()
         self.largest = max(self.largest, elements * made[0].element_size())
         self.work += PER_ELEMENT * elements
+        if name in ("mm", "addmm", "convolution") and not self.freezes:
+            self.freezes = not all(each.requires_grad for each in self._trained)
         if name in ("mm", "addmm", "bmm", "baddbmm"):
             self.work += 2 * elements * args[-1].size(-2)
             self.weights += args[-1].numel() * (args[-1].dim() == 2)

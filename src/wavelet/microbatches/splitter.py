@@ -21,6 +21,7 @@ from wavelet.microbatches.verdict import Verdict
 from wavelet.microbatches.weighting import REPORTED, SUM, agreed_shares
 from wavelet.waves.executor import without_autocast
 
+NOT_FASTER = "microbatches would not be faster"
 TOO_SMALL = "the model and the batch are too small to gain from microbatches"
 
 
@@ -106,7 +107,7 @@ class Wish:
         """Make the microbatches; None if the weightings that have matched so far disagree about them."""
         microbatches = [make_microbatch(rows, each, verdict.sides, self.padding_ids) for each in groups]
         if len(groups) == 1 and not any(map(any, microbatches[0].cuts)):
-            return Split.whole(rows.batch, "microbatches would not be faster")
+            return Split.whole(rows.batch, NOT_FASTER)
         first = verdict.weightings[0]
         shares = agreed_shares(microbatches, [name for name in verdict.weightings if name != REPORTED])
         if shares is None and first != REPORTED:

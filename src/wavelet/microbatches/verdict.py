@@ -45,6 +45,7 @@ class Verdict:
         sizes: the batch sizes that were checked.
         operators: the kinds of autograd node that the checked loss had. Another kind means that the loss has changed.
         norm, loss: the gradient norm and the loss at the first check.
+        freezes: whether a forward freezes parameters for a while, so that a backward beside it would skip them.
         obstacle: why a whole batch's backward is not split between two waves; empty if it may be.
     """
 
@@ -61,6 +62,7 @@ class Verdict:
     operators: list[str] = field(default_factory=list)
     norm: float = 0.0
     loss: float = 0.0
+    freezes: bool = False
     obstacle: str = ""
 
     def next_due(self) -> int:
