@@ -4,19 +4,25 @@ import contextlib
 import os
 
 import pytest
+import pytorch_lightning
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
+from lightning.pytorch import callbacks as stock
 from lightning.pytorch.callbacks import ModelCheckpoint, ModelPruning
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
+from torchmetrics import MetricCollection
 from torchmetrics.classification import MulticlassAccuracy
 
 import wavelet
+from wavelet.integrations import pytorch_lightning as other_name
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
+from wavelet.microbatches import cost
 
 from .. import models
 from ..exchange.ranks import command
+from .compare import PREDICTED, assert_close_weights, assert_same_logs, weights_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*does not have many workers")
 
@@ -77,24 +83,6 @@ def fitted(folder, strategy, module, *, checkpoint=None, callbacks=(), devices=1
     return made
 
 
-@pytest.mark.parametrize("accumulate", [1, 2])
-def test_the_plain_loops_rule_ends_where_plain_lightning_does(tmp_path, accumulate):
-    more = {"accumulate_grad_batches": accumulate, "gradient_clip_val": 0.5}
-    found = []
-    for strategy in ("auto", WaveletStrategy(update="synchronous")):
-        module, logged = Classifier(), Logged()
-        fitted(tmp_path, strategy, module, callbacks=[logged], **more)
-        found.append((module, logged.found))
-    (plain, theirs), (waves, mine) = found
-    for one, other in zip(waves.parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(one, other, rtol=1e-3, atol=1e-5)
-    assert sum(waves.outputs) == sum(plain.outputs) == 96
-    for one, other in zip(mine, theirs, strict=True):
-        assert one["accuracy"] == pytest.approx(other["accuracy"])
-        assert one["val"] == pytest.approx(other["val"], rel=1e-4)
-        assert one["loss"] == pytest.approx(other["loss"], rel=0.05)
-
-
 @pytest.mark.parametrize("count", [9, 45])
 def test_the_mean_of_an_epoch_counts_samples(tmp_path, count):
     """Batches of odd sizes, whose halves differ."""
@@ -135,13 +123,13 @@ def test_after_an_exception_the_model_has_all_updates(tmp_path):
 
 def test_weights_are_bitwise_those_of_the_engine_with_the_same_batches(tmp_path):
     module = Classifier()
-    fitted(tmp_path, WaveletStrategy(), module, max_epochs=1)
+    fitted(tmp_path, WaveletStrategy(**PREDICTED), module, max_epochs=1)
 
     def loss(net, batch):
         return nn.functional.cross_entropy(net.net(batch[0]), batch[1])
 
     other = Classifier()
-    with wavelet.Wavelet(other, torch.optim.AdamW(other.parameters(), lr=0.01), loss) as engine:
+    with wavelet.Wavelet(other, torch.optim.AdamW(other.parameters(), lr=0.01), loss, **PREDICTED) as engine:
         for batch in loader():
             engine.step(batch)
     models.assert_same(models.trained_weights(module), models.trained_weights(other))
@@ -156,11 +144,12 @@ class LooksAhead(Classifier):
 
 
 @pytest.mark.parametrize("kind", [Classifier, LooksAhead])
-def test_a_run_that_is_resumed_is_bitwise_the_same_and_others_can_go_on(tmp_path, kind):
+@pytest.mark.parametrize("options", [{}, PREDICTED])
+def test_a_run_that_is_resumed_is_bitwise_the_same_and_others_can_go_on(tmp_path, kind, options):
     saves = ModelCheckpoint(tmp_path, filename="{epoch}", save_top_k=-1)
     seed_everything(0, verbose=False)
     whole = kind(dropout=0.2)
-    fitted(tmp_path, WaveletStrategy(), whole, callbacks=[saves], max_epochs=3)
+    fitted(tmp_path, WaveletStrategy(**options), whole, callbacks=[saves], max_epochs=3)
     seed_everything(1, verbose=False)
     resumed = kind(dropout=0.2)
     fitted(tmp_path, WaveletStrategy(), resumed, checkpoint=tmp_path / "epoch=0.ckpt", max_epochs=3)
@@ -203,7 +192,7 @@ class Deep(Classifier):
 
 def test_a_module_keeps_its_own_state_and_waves_have_their_own_layers(tmp_path):
     module, logged = Deep(), Logged()
-    fitted(tmp_path, WaveletStrategy(), module, callbacks=[logged])
+    fitted(tmp_path, WaveletStrategy(**PREDICTED), module, callbacks=[logged])
     assert module.seen == sum(module.outputs) == 96
     assert module.num_calls == 24
     assert module.scale != 1
@@ -216,7 +205,7 @@ def test_activation_checkpointing_changes_nothing(tmp_path, checkpointing):
     for chosen in (False, checkpointing):
         seed_everything(0, verbose=False)
         module = Deep(chosen)
-        fitted(tmp_path, WaveletStrategy(), module)
+        fitted(tmp_path, WaveletStrategy(**PREDICTED), module)
         found.append(models.trained_weights(module))
     models.assert_same(*found)
 
@@ -225,7 +214,7 @@ def test_a_budget_is_kept_and_changes_nothing(tmp_path):
     found = []
     for options in ({}, {"budget": "1x"}):
         seed_everything(0, verbose=False)
-        module, strategy = Deep(), WaveletStrategy(**options)
+        module, strategy = Deep(), WaveletStrategy(**PREDICTED, **options)
         plans = []
 
         class Plan(Callback):
@@ -327,9 +316,10 @@ OF_THEIR_OWN = [SharesSettings, GathersLosses, ChangesLayers, SkipsBatches, Read
 
 
 @pytest.mark.parametrize("kind", OF_THEIR_OWN)
-def test_what_a_module_does_with_itself_has_the_same_effect(tmp_path, kind):
+@pytest.mark.parametrize("options", [{}, {**PREDICTED, "waves": 1}])
+def test_what_a_module_does_with_itself_has_the_same_effect(tmp_path, kind, options):
     found = []
-    for strategy in ("auto", WaveletStrategy(update="synchronous")):
+    for strategy in ("auto", WaveletStrategy(**options)):
         module = kind()
         fitted(tmp_path, strategy, module)
         found.append(models.trained_weights(module))
@@ -384,27 +374,171 @@ def test_what_waves_cannot_do_is_refused(tmp_path):
             return super().training_step(batch, batch_idx)
 
     with pytest.raises(ValueError, match="the forward changes 'state', a tensor held as a plain attribute"):
-        fitted(tmp_path, WaveletStrategy(), Carries())
+        fitted(tmp_path, WaveletStrategy(**PREDICTED), Carries())
 
     class OwnBackward(Classifier):
         def backward(self, loss):
             (0 * loss).backward()
 
-    with pytest.raises(ValueError, match="leave backward"):
-        fitted(tmp_path, WaveletStrategy(), OwnBackward())
+    with pytest.raises(ValueError, match="overrides backward"):
+        fitted(tmp_path, WaveletStrategy(**PREDICTED), OwnBackward())
 
     class SkipsUpdates(Classifier):
         def optimizer_step(self, epoch, batch_idx, optimizer, closure):
             closure() if batch_idx % 2 else optimizer.step(closure=closure)
 
     with pytest.raises(ValueError, match="runs a batch without optimizer"):
-        fitted(tmp_path, WaveletStrategy(), SkipsUpdates())
-    with pytest.raises(ValueError, match="clip by norm alone"):
-        fitted(tmp_path, WaveletStrategy(), Classifier(), gradient_clip_val=1.0, gradient_clip_algorithm="value")
+        fitted(tmp_path, WaveletStrategy(**PREDICTED), SkipsUpdates())
+    with pytest.raises(ValueError, match="gradient_clip_algorithm"):
+        fitted(
+            tmp_path, WaveletStrategy(**PREDICTED), Classifier(), gradient_clip_val=1.0, gradient_clip_algorithm="value"
+        )
+
+
+class Logs(Classifier):
+    """Logs in all the usual ways, and keeps nothing else."""
+
+    def __init__(self):
+        super().__init__()
+        self.several = MetricCollection({"macro": MulticlassAccuracy(4), "top2": MulticlassAccuracy(4, top_k=2)})
+
+    def training_step(self, batch, batch_idx):
+        x, y = batch
+        logits = self.net(x)
+        loss = nn.functional.cross_entropy(logits, y)
+        self.accuracy.update(logits, y)
+        self.log("accuracy", self.accuracy, on_step=False, on_epoch=True)
+        self.log("loss", loss, on_epoch=True, batch_size=len(x))
+        self.log_dict(self.several(logits, y))
+        self.log_dict({"rate": self.optimizers().param_groups[0]["lr"], "hits": (logits.argmax(1) == y).float().mean()})
+        if batch_idx == 2:
+            self.log("rare", logits.square().mean())
+        return {"loss": loss, "logits": logits}
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.5)
+
+
+class Watches(Callback):
+    def __init__(self):
+        self.logs, self.schedules = [], []
+
+    def on_train_batch_end(self, trainer, module, outputs, *_):
+        values = {**trainer.callback_metrics, **{f"returned {name}": each for name, each in outputs.items()}}
+        self.logs.append({name: each.flatten()[-1].item() for name, each in values.items()})
+        if engine := getattr(trainer.strategy, "engine", None):
+            self.schedules.append(engine.schedule)
+
+
+def compare(folder, kind, *, callbacks=list, options=None, devices=1, **arguments):
+    """Compare the weights, and what each batch logs and returns, with unmodified Lightning; return the schedules."""
+    strategy = (WaveletStrategy if devices == 1 else WaveletDDPStrategy)(**options or {})
+    modules, watches = (kind(), kind()), (Watches(), Watches())
+    for each, module, watch in zip(("auto", strategy), modules, watches, strict=True):
+        fitted(folder, each, module, callbacks=[watch, *callbacks()], devices=devices, **arguments)
+    assert_close_weights(weights_of(kind()), *map(weights_of, modules))
+    assert_same_logs(watches[0].logs, watches[1].logs)
+    assert modules[0].outputs == modules[1].outputs
+    return watches[1].schedules
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"accumulate_grad_batches": 4, "gradient_clip_val": 0.1},
+        {"gradient_clip_val": 0.01, "gradient_clip_algorithm": "value"},
+        {"callbacks": lambda: [stock.GradientAccumulationScheduler({1: 3}), stock.EarlyStopping("val")]},
+        {"callbacks": lambda: [stock.StochasticWeightAveraging(0.05, swa_epoch_start=1)]},
+        {"callbacks": lambda: [stock.WeightAveraging()]},
+    ],
+    ids=["accumulation", "clipping by value", "changing accumulation", "swa", "averaging"],
+)
+def test_split_batches_train_and_log_as_in_lightning(tmp_path, arguments):
+    assert {each.name for each in compare(tmp_path, Logs, **arguments)} == {"tick-tock"}
+
+
+class UsesClosure(Logs):
+    def configure_optimizers(self):
+        return torch.optim.LBFGS(self.parameters(), lr=0.1, max_iter=2)
+
+
+class KeepsGradients(Logs):
+    def optimizer_zero_grad(self, epoch, batch_idx, optimizer):
+        if batch_idx % 2:
+            optimizer.zero_grad()
+
+
+class Skips(Logs):
+    def training_step(self, batch, batch_idx):
+        return None if batch_idx == 3 else super().training_step(batch, batch_idx)
+
+
+class UsesMetricLater(Logs):
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)["loss"]
+        return loss * (1 + self.accuracy.compute()) if batch_idx else loss
+
+
+@pytest.mark.parametrize("kind", [UsesClosure, KeepsGradients, Skips, UsesMetricLater])
+def test_unusual_modules_train_as_in_lightning(tmp_path, kind):
+    assert compare(tmp_path, kind, max_epochs=1)[0].microbatches > 1
+
+
+def test_measurements_for_a_budget_are_not_logged(tmp_path):
+    assert compare(tmp_path, UsesMetricLater, options={"budget": "8GiB"})
+
+
+def test_a_step_that_keeps_a_list_gets_whole_batches(tmp_path):
+    assert "outputs" in compare(tmp_path, Classifier)[-1].reason
+
+
+class Manual(Logs):
+    automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.optimizers().zero_grad()
+        self.manual_backward(super().training_step(batch, batch_idx)["loss"])
+        self.optimizers().step()
+
+
+def test_manual_optimization_runs_without_an_engine(tmp_path):
+    with pytest.warns(UserWarning, match="manual optimization"):
+        assert not compare(tmp_path, Manual)
+
+
+@pytest.mark.parametrize("last", range(1, 9))
+def test_the_other_import_name_with_every_size_of_last_batch(last):
+    sizes = []
+
+    class Sums(pytorch_lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Classifier().net
+
+        def training_step(self, batch):
+            return nn.functional.cross_entropy(self.net(batch[0]), batch[1], reduction="sum")
+
+        def on_train_batch_end(self, *_):
+            if engine := getattr(self.trainer.strategy, "engine", None):
+                sizes.append(engine.schedule.microbatches)
+
+        configure_optimizers = Logs.configure_optimizers
+
+    modules = Sums(), Sums(), Sums()
+    for strategy, module in zip(("auto", other_name.WaveletStrategy()), modules[1:], strict=True):
+        pytorch_lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=1, barebones=True).fit(
+            module, loader(8 + last)
+        )
+    assert_close_weights(*map(weights_of, modules))
+    assert sizes[0] > 1
 
 
 def on_ranks(folder):
     """Two epochs with dropout, and the second of them once more from a checkpoint; then ranks that train apart."""
+    cost.MIN_WORK = 0
+    assert compare(folder, Logs, devices=2, accumulate_grad_batches=2)[0].microbatches > 1
+    compare(folder, Logs, devices=2, options={"exchange": "LocalSGD(period=1)"})
+    compare(folder, Manual, devices=2)
     rank, found = int(os.environ["RANK"]), []
     for saved in (None, f"{folder}/epoch=0.ckpt"):
         module = Classifier(dropout=0.2)

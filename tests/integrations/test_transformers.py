@@ -3,8 +3,10 @@
 import math
 import os
 
+import peft
 import pytest
 import torch
+import transformers
 from transformers import (
     BertConfig,
     BertForSequenceClassification,
@@ -17,9 +19,11 @@ from transformers import (
 
 import wavelet
 from wavelet.integrations.transformers import WaveletTrainer
+from wavelet.microbatches import cost
 
 from .. import models
-from ..exchange.ranks import assert_all_resume
+from ..exchange.ranks import command
+from .compare import ARGUMENTS, PREDICTED, assert_trains_alike, weights_of
 
 IGNORED = -100
 
@@ -47,7 +51,14 @@ def texts(count=44):
 
 
 def classes(count=44):
-    return [{"input_ids": text["input_ids"], "labels": number % 3} for number, text in enumerate(texts(count))]
+    return [
+        {
+            "input_ids": text["input_ids"],
+            "attention_mask": (torch.arange(12) < 3 + number % 9).long(),
+            "labels": number % 3,
+        }
+        for number, text in enumerate(texts(count))
+    ]
 
 
 def trainer(kind, folder, model, data, *, options=None, callbacks=None, eval_dataset=None, **arguments):
@@ -68,39 +79,6 @@ def losses(made):
     return [entry["loss"] for entry in made.state.log_history if "loss" in entry]
 
 
-@pytest.mark.parametrize(
-    ("model", "data", "accumulate"),
-    [(language_model, texts, 1), (language_model, texts, 4), (classifier, classes, 1)],
-)
-def test_the_plain_loops_rule_ends_where_the_plain_trainer_does(tmp_path, model, data, accumulate):
-    """Texts and epochs of unlike length: with 4 batches for an update, the last of an epoch has 2."""
-    more = {"gradient_accumulation_steps": accumulate}
-    plain = trainer(Trainer, tmp_path, model(), data(), **more)
-    plain.train()
-    waves = trainer(WaveletTrainer, tmp_path, model(), data(), options={"update": "synchronous"}, **more)
-    waves.train()
-    for mine, theirs in zip(waves.model.parameters(), plain.model.parameters(), strict=True):
-        torch.testing.assert_close(mine, theirs, rtol=1e-3, atol=1e-4)
-    assert losses(waves) == pytest.approx(losses(plain), rel=1e-3)
-    norms, theirs = (
-        {entry["step"]: entry["grad_norm"] for entry in made.state.log_history if "grad_norm" in entry}
-        for made in (waves, plain)
-    )
-    assert len(norms) == len(theirs)
-    assert list(norms.values()) == pytest.approx([theirs[step] for step in norms], rel=1e-2)
-    assert waves.state.global_step == plain.state.global_step
-
-
-def test_the_plain_trainer_adds_up_losses_that_do_not_look_at_the_number_of_items(tmp_path):
-    """BERT's: docs/trainers.md says so."""
-    told = {"gradient_accumulation_steps": 2, "num_train_epochs": 1, "max_steps": 1}
-    plain = trainer(Trainer, tmp_path, classifier(), classes(), **told)
-    waves = trainer(WaveletTrainer, tmp_path, classifier(), classes(), **told)
-    plain.train()
-    waves.train()
-    assert losses(plain)[0] == pytest.approx(2 * losses(waves)[0], rel=1e-4)
-
-
 class Recording(WaveletTrainer):
     def training_step(self, model, inputs, num_items_in_batch=None):
         self.seen.append({name: value.clone() for name, value in inputs.items()})
@@ -108,7 +86,7 @@ class Recording(WaveletTrainer):
 
 
 def test_weights_are_bitwise_those_of_the_engine_with_the_same_batches(tmp_path):
-    made = trainer(Recording, tmp_path, language_model(), texts(), lr_scheduler_type="constant")
+    made = trainer(Recording, tmp_path, language_model(), texts(), lr_scheduler_type="constant", options=PREDICTED)
     made.seen = []
     made.train()
 
@@ -118,16 +96,18 @@ def test_weights_are_bitwise_those_of_the_engine_with_the_same_batches(tmp_path)
 
     net = language_model()
     optimizer = trainer(Trainer, tmp_path, net, texts()).create_optimizer()
-    with wavelet.Wavelet(net, optimizer, loss, clip_grad_norm=1.0) as engine:
+    with wavelet.Wavelet(net, optimizer, loss, clip_grad_norm=1.0, **PREDICTED) as engine:
         for batch in made.seen:
             engine.step(batch)
     assert len(made.seen) == 12
     models.assert_same(models.trained_weights(made.model), models.trained_weights(net))
 
 
-def test_a_run_that_is_resumed_is_bitwise_the_same_and_others_can_go_on(tmp_path):
+@pytest.mark.parametrize("options", [{}, PREDICTED])
+def test_a_run_that_is_resumed_is_bitwise_the_same_and_others_can_go_on(tmp_path, options):
+    """The resumed run takes its rule from the checkpoint."""
     saves = {"save_strategy": "steps", "save_steps": 4, "num_train_epochs": 2}
-    whole = trainer(WaveletTrainer, tmp_path / "waves", language_model(0.1), texts(), **saves)
+    whole = trainer(WaveletTrainer, tmp_path / "waves", language_model(0.1), texts(), options=options, **saves)
     whole.train()
     resumed = trainer(WaveletTrainer, tmp_path / "waves", language_model(0.1), texts(), **saves)
     resumed.train(resume_from_checkpoint=str(tmp_path / "waves" / "checkpoint-4"))
@@ -150,27 +130,6 @@ class Weighted:
         loss = torch.nn.functional.cross_entropy(outputs.logits, labels, weight=torch.tensor([1.0, 5.0, 20.0]))
         self.log({"aux": 1.0})
         return (loss, outputs) if return_outputs else loss
-
-
-class WeightedInWaves(Weighted, WaveletTrainer):
-    def loss_weight(self, inputs):
-        return torch.tensor([1.0, 5.0, 20.0])[inputs["labels"]].sum().item()
-
-
-def test_a_loss_with_class_weights_counts_by_them(tmp_path):
-    kinds = (type("Plain", (Weighted, Trainer), {}), None), (WeightedInWaves, {"update": "synchronous"})
-    stays = {"learning_rate": 0.0}  # or a gradient of almost zero would decide where AdamW goes
-    plain, waves = (
-        trainer(kind, tmp_path, classifier(), classes(), options=options, **stays) for kind, options in kinds
-    )
-    plain.train()
-    waves.train()
-    norms, theirs = (
-        [entry["grad_norm"] for entry in made.state.log_history if "loss" in entry] for made in (waves, plain)
-    )
-    assert norms == pytest.approx(theirs, rel=1e-4)
-    assert losses(waves) == pytest.approx(losses(plain), rel=1e-4)
-    assert sum("aux" in entry for entry in waves.state.log_history) == 2 * 12  # once a half, and not before
 
 
 def test_a_batch_without_labels_is_logged_as_the_trainer_does(tmp_path):
@@ -209,56 +168,12 @@ def test_callbacks_and_evaluations_see_the_newest_weights(tmp_path):
             save_strategy="steps",
             save_steps=3,
             load_best_model_at_end=True,
+            optim="sgd",
         )
         made.train()
         evaluated = [entry["eval_loss"] for entry in made.state.log_history if "eval_loss" in entry]
         found[kind] = [*reads.found, *evaluated, made.evaluate()["eval_loss"]]
     assert found[WaveletTrainer] == pytest.approx(found[Trainer], rel=1e-4)
-
-
-class OfTheUsers:
-    """Mixed into both Trainers: losses that count in other ways than by samples."""
-
-    calls = 0
-
-    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
-        self.calls += 1
-        labels = inputs["labels"]
-        if self.kind == "contrastive":
-            features = model(input_ids=inputs["input_ids"], output_hidden_states=True).hidden_states[-1]
-            logits, labels, weights = features[:, 0] @ features[:, -1].T / 5, torch.arange(len(labels)), None
-        else:
-            logits, weights = model(input_ids=inputs["input_ids"]).logits, torch.tensor([1.0, 2.0, 5.0])
-        return torch.nn.functional.cross_entropy(logits, labels, weights)
-
-
-@pytest.mark.parametrize("kind", ["ignored labels", "class weights", "contrastive"])
-def test_parts_count_as_the_loss_does(tmp_path, kind):
-    data, model, more, options = classes(), classifier, {}, {"update": "synchronous"}
-    if kind == "ignored labels":
-        data = [{**each, "labels": IGNORED if number % 8 > 3 else each["labels"]} for number, each in enumerate(data)]
-    if kind == "contrastive":
-        data, model, more = texts(48), language_model, {"gradient_accumulation_steps": 2}
-        options["divide"] = False
-    found = []
-    for base, given in ((Trainer, None), (WaveletTrainer, options)):
-        kinds = (base,) if kind == "ignored labels" else (OfTheUsers, base)
-        made = trainer(
-            type("Mine", kinds, {"kind": kind}), tmp_path, model(), data, options=given, num_train_epochs=1,
-            optim="sgd", max_grad_norm=0, **more,
-        )  # fmt: skip
-        made.train()
-        found.append(made)
-    plain, waves = found
-    if kind != "contrastive":  # of which the plain Trainer adds up the losses of two batches
-        for one, other in zip(waves.model.parameters(), plain.model.parameters(), strict=True):
-            torch.testing.assert_close(one, other, rtol=1e-3, atol=1e-5)
-        assert losses(waves) == pytest.approx(losses(plain), rel=1e-3)
-    else:
-        mine, theirs = (sum(losses(made)) for made in (waves, plain))
-        assert mine == pytest.approx(theirs / 2, rel=0.1)
-    if kind == "class weights":
-        assert (plain.calls, waves.calls) == (6, 12)
 
 
 class MakesItsOwn:
@@ -275,19 +190,6 @@ class MakesItsOwn:
         return loss
 
 
-def test_a_trainer_may_make_its_optimizer_and_log_in_its_loss(tmp_path):
-    found = []
-    for kind in (Trainer, WaveletTrainer):
-        mine = type("Mine", (MakesItsOwn, kind), {})
-        made = trainer(mine, tmp_path, classifier(), classes(), max_steps=3)
-        made.train()
-        found.append(made)
-    own = [entry for entry in found[1].state.log_history if "own" in entry]
-    assert len(own) == 6 and not any("grad_norm" in entry for entry in own)  # of each half of a batch
-    for one, other in zip(*(each.model.parameters() for each in found), strict=True):
-        torch.testing.assert_close(one, other, rtol=1e-2, atol=1e-3)
-
-
 class Normalises(torch.nn.Module):
     """With BatchNorm, by which samples meet while it trains, and nowhere else."""
 
@@ -300,18 +202,14 @@ class Normalises(torch.nn.Module):
         return {"loss": torch.nn.functional.cross_entropy(self.head(self.layers(input_ids)), labels)}
 
 
-def test_a_model_with_batch_norm_is_divided_in_silence(tmp_path, recwarn):
-    many = {"per_device_train_batch_size": 24}  # of few, BatchNorm learns worse
-    trainer(WaveletTrainer, tmp_path, Normalises(), classes(48), max_steps=2, **many).train()
-    assert not [str(warning.message) for warning in recwarn if "divided" in str(warning.message)]
-
-
 def test_a_callback_that_looks_for_gradients_is_told(tmp_path):
     class Looks(TrainerCallback):
         def on_pre_optimizer_step(self, args, state, control, **_):
             pass
 
-    made = trainer(WaveletTrainer, tmp_path, classifier(), classes(), callbacks=[Looks()], max_steps=1)
+    made = trainer(
+        WaveletTrainer, tmp_path, classifier(), classes(), callbacks=[Looks()], options=PREDICTED, max_steps=1
+    )
     with pytest.warns(UserWarning, match=r"Looks\.on_pre_optimizer_step finds no gradients"):
         made.train()
 
@@ -334,16 +232,193 @@ def test_what_waves_cannot_do_is_refused_and_a_failure_ends_them(tmp_path):
         made.train()
 
 
-def on_ranks(folder):
-    """Two epochs on this rank; rank 0 saves and leaves its weights."""
-    made = trainer(WaveletTrainer, folder, language_model(0.1), texts(), save_strategy="steps", save_steps=2)
+def compare(folder, model, data, *bases, options=None, **arguments):
+    given = {"optim": "sgd", "learning_rate": 0.3, "num_train_epochs": 1, **arguments}
+    return assert_trains_alike(
+        type("Mine", (*bases, Trainer), {}), lambda kind: trainer(kind, folder, model(), data, **given), options
+    )
+
+
+@pytest.mark.parametrize("last", range(1, 9))
+def test_every_size_of_last_batch(tmp_path, last):
+    first, _ = compare(tmp_path, classifier, classes(8 + last))
+    assert (first.name, first.trimmed) == ("tick-tock", True)
+
+
+def with_lora():
+    return peft.get_peft_model(classifier(), peft.LoraConfig(task_type="SEQ_CLS", init_lora_weights=False))
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "arguments"),
+    [
+        (language_model, texts, {"gradient_accumulation_steps": 4}),
+        (language_model, texts, {"label_smoothing_factor": 0.1, "max_grad_norm": -1}),
+        (classifier, classes, {"gradient_accumulation_steps": 4, "max_grad_norm": 0.01}),
+        (
+            classifier,
+            classes,
+            {"optim": "schedule_free_sgd", "eval_strategy": "steps", "eval_steps": 2, "eval_dataset": classes(8)},
+        ),
+        (with_lora, classes, {}),
+    ],
+    ids=["tokens", "smoothing", "clipping", "schedule-free", "lora"],
+)
+def test_the_trainers_arguments_hold(tmp_path, model, data, arguments):
+    assert all(each.microbatches > 1 for each in compare(tmp_path, model, data(), **arguments))
+
+
+def test_seq2seq(tmp_path):
+    def make(kind):
+        config = transformers.T5Config(
+            vocab_size=64,
+            d_model=16,
+            d_kv=8,
+            d_ff=16,
+            num_layers=1,
+            num_heads=2,
+            dropout_rate=0.0,
+            decoder_start_token_id=0,
+        )
+        data = [
+            {**one, "labels": other["labels"].flip(0)[:9]} for one, other in zip(classes(13), texts(13), strict=True)
+        ]
+        arguments = transformers.Seq2SeqTrainingArguments(tmp_path, **ARGUMENTS)
+        return kind(transformers.T5ForConditionalGeneration(config), arguments, train_dataset=data)
+
+    assert all(each.trimmed for each in assert_trains_alike(transformers.Seq2SeqTrainer, make))
+
+
+@pytest.mark.parametrize("base", [Weighted, MakesItsOwn])
+def test_a_loss_logs_once_per_batch(tmp_path, base):
+    assert compare(tmp_path, classifier, classes(24), base)[-1].microbatches > 1
+
+
+class Counts:
+    calls = 0
+
+    def compute_loss(self, *args, **kwargs):
+        self.calls += 1
+        return super().compute_loss(*args, **kwargs) / self.calls
+
+
+@pytest.mark.parametrize("options", [{}, {"budget": "8GiB"}])
+def test_a_loss_that_changes_the_trainer_gets_whole_batches(tmp_path, options):
+    assert "changes 'trainer.calls'" in compare(tmp_path, classifier, classes(24), Counts, options=options)[-1].reason
+
+
+def test_a_forced_split_keeps_the_scale_of_a_summed_loss(tmp_path):
+    class Remembers:
+        def compute_loss(self, model, inputs, **kwargs):
+            self.last = inputs
+            return super().compute_loss(model, inputs, **kwargs)
+
+    with pytest.warns(UserWarning, match="microbatches=2 was asked for"):
+        assert compare(tmp_path, language_model, texts(16), Remembers, options={"microbatches": 2})[0].microbatches == 2
+
+
+class SecondBackward:
+    def training_step(self, model, inputs, num_items_in_batch=None):
+        loss = super().training_step(model, inputs, num_items_in_batch)
+        self.accelerator.backward(self.compute_loss(model, inputs).square())
+        return loss
+
+
+def test_a_training_step_may_run_a_second_backward(tmp_path):
+    assert compare(tmp_path, classifier, classes(16), SecondBackward)[0].microbatches > 1
+
+
+def test_batch_norm_and_gradient_hooks_get_whole_batches(tmp_path):
+    class Clamps(TrainerCallback):
+        def on_train_begin(self, args, state, control, model, **_):
+            model.classifier.weight.register_hook(lambda gradient: gradient.clamp(min=0))
+
+    assert "BatchNorm" in compare(tmp_path, Normalises, classes(16))[0].reason
+    assert "hook" in compare(tmp_path, classifier, classes(16), callbacks=[Clamps()])[0].reason
+
+
+@pytest.mark.parametrize("options", [{}, PREDICTED])
+def test_bf16_casts_only_the_forward(tmp_path, options):
+    seen = set()
+
+    def loss(outputs, labels, num_items_in_batch=None):
+        seen.add(
+            (
+                outputs.logits.dtype,
+                torch.is_autocast_enabled("cpu"),
+                torch.equal(outputs.logits, outputs.logits.bfloat16()),
+            )
+        )
+        return torch.nn.functional.cross_entropy(outputs.logits, labels)
+
+    made = trainer(WaveletTrainer, tmp_path, classifier(), classes(8), options=options, bf16=True, max_grad_norm=-1)
+    made.compute_loss_func = loss
     made.train()
-    resumed = trainer(WaveletTrainer, folder, language_model(0.1), texts(), save_strategy="no")
-    resumed.train(resume_from_checkpoint=f"{folder}/checkpoint-2")
-    found = [models.trained_weights(each.model) for each in (made, resumed)]
+    assert seen == {(torch.float32, False, True)}
+
+
+@pytest.mark.parametrize("options", [{}, {"update": "delayed"}])
+def test_the_optimizer_steps_once_per_update(tmp_path, options):
+    steps, updates = [], []
+    made = trainer(
+        WaveletTrainer, tmp_path, classifier(), classes(16), options={**options, "after_update": updates.append}
+    )
+    made.create_optimizer().register_step_post_hook(lambda *_: steps.append(1))
+    made.train()
+    assert len(steps) == len(updates) == 4
+
+
+def test_the_trainer_chooses_the_compiler(tmp_path, monkeypatch):
+    asked = []
+    monkeypatch.setattr(torch, "compile", lambda model, backend="inductor", **_: asked.append(backend) or model)
+    compare(tmp_path, classifier, classes(8), torch_compile_backend="aot_eager")
+    assert asked == ["aot_eager"] * 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ({"optim": "schedule_free_sgd"}, "schedule-free"),
+        ({"optim": "lomo"}, "LOMO"),
+        ({"torch_compile_backend": "eager"}, "torch_compile_backend"),
+    ],
+)
+def test_an_asynchronous_rule_refuses_at_the_start(tmp_path, arguments, named):
+    with pytest.raises(ValueError, match=named):
+        trainer(WaveletTrainer, tmp_path, classifier(), classes(8), options=PREDICTED, **arguments).train()
+
+
+class ChecksTimeout(TrainerCallback):
+    def on_train_begin(self, args, state, control, **_):
+        assert self.trainer.engine.runtime.options.exchange.timeout == args.ddp_timeout
+
+
+def on_ranks(folder):
+    cost.MIN_WORK = 0
+    assert compare(folder, language_model, texts(), gradient_accumulation_steps=2)[0].microbatches > 1
+    compare(folder, classifier, classes(32), SecondBackward)
+    found = []
+    for number, options in enumerate([{}, PREDICTED]):
+        checks = ChecksTimeout()
+        made = checks.trainer = trainer(
+            WaveletTrainer,
+            f"{folder}/{number}",
+            language_model(0.1),
+            texts(),
+            options=options,
+            callbacks=[checks],
+            save_strategy="steps",
+            save_steps=2,
+        )
+        made.train()
+        resumed = trainer(WaveletTrainer, folder, language_model(0.1), texts())
+        resumed.train(resume_from_checkpoint=f"{folder}/{number}/checkpoint-2")
+        found.append(weights_of(made.model))
+        assert torch.equal(found[-1], weights_of(resumed.model))
     torch.save(found, f"{folder}/{os.environ['RANK']}.pt")
 
 
 @pytest.mark.distributed
-def test_on_two_ranks_all_have_the_same_and_resume_bitwise(tmp_path):
-    assert_all_resume(tmp_path, on_ranks)
+def test_two_ranks_train_as_ddp_does_and_resume_bitwise(tmp_path):
+    command(tmp_path, function=on_ranks)
+    models.assert_same(*(torch.load(tmp_path / f"{rank}.pt") for rank in range(2)))

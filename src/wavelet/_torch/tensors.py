@@ -36,3 +36,10 @@ def storage_id(tensor: Tensor) -> int:
 def schema_of(operator: Any) -> Any:
     """Return the schema of an ATen operator."""
     return operator._schema
+
+
+def current_dispatch_mode() -> TorchDispatchMode | None:
+    """Return the innermost dispatch mode of this thread."""
+    from torch.utils._python_dispatch import _get_current_dispatch_mode
+
+    return _get_current_dispatch_mode()

@@ -1,154 +1,150 @@
-"""Accelerate in waves: ``with Waves(accelerator, model, optimizer):`` around the loop that you have."""
+"""The integration with Accelerate: put ``with Waves(accelerator, model, optimizer):`` around your loop."""
 
 from __future__ import annotations
 
-import math
-from collections import deque
-from contextlib import ExitStack, suppress
+import warnings
+from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
 
-import torch
 from accelerate import Accelerator
-from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
 from wavelet.engine import Wavelet
-from wavelet.integrations.tools import end, replaced, travelling_with
-from wavelet.training.arguments import Words
-from wavelet.training.step import Step
+from wavelet.in_place import update
+from wavelet.integrations.asynchronous.accelerate import AsynchronousLoop
+from wavelet.integrations.gradient import ToolGradient
+from wavelet.integrations.run import Run
+from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
+from wavelet.training.arguments import LossFunction
+
+_OF_THE_FORWARD = ("budget", "plan", "blocks", "autocast", "compile")
+"""Options that need the engine to run the forward."""
 
 
 class Waves:
-    """Inside, ``model(…)`` and ``accelerator.backward(loss)`` are those of the waves; the loop stays as it is.
+    """Lets Wavelet run the backward of an Accelerate loop. Clipping and the optimizer step stay in the loop.
 
-    The loop computes the loss itself, so batches cannot be divided: each wave takes whole ones. There are two waves if
-    ``gradient_accumulation_steps`` is even, and else one, with which nothing is faster. The waves update when the last
-    backward of an accumulation is done, so ``optimizer.step()`` must follow each of these.
+    A loss that the loop has computed cannot be split any more. For microbatches, pass ``loss`` and call
+    ``waves.backward(batch)`` in place of the forward and ``accelerator.backward``.
 
     Args:
         accelerator: yours.
-        model: as ``accelerator.prepare`` gave it.
+        model: as ``accelerator.prepare`` returned it.
         optimizer: likewise.
-        options: arguments of `wavelet.Wavelet`. With ``clip_grad_norm`` the waves clip, in place of
-            ``accelerator.clip_grad_norm_``.
+        loss: ``loss(model, batch)``, as for `wavelet.Wavelet`.
+        options: other arguments of `wavelet.Wavelet`. Without ``loss``, those that act on the forward, such as
+            ``budget``, select ``update="predicted"``.
 
     Raises:
-        ValueError: for what waves cannot do.
+        ValueError: an option cannot be combined with the accelerator's settings.
     """
 
-    def __init__(self, accelerator: Accelerator, model: nn.Module, optimizer: Any, **options: Any) -> None:
-        if accelerator.mixed_precision not in ("no", "bf16"):
-            raise ValueError(f"waves do not scale losses here, as {accelerator.mixed_precision} needs: use bf16.")
-        accumulate = accelerator.gradient_accumulation_steps
-        given = {"waves": 1 if accumulate % 2 else 2, "accumulate": accumulate, "divide": False, **options}
-        self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
-        self._clip = given.get("clip_grad_norm")
-        self._norm = math.nan  # in the last update that told it
-        self.engine = Wavelet(accelerator.unwrap_model(model), optimizer.optimizer, self._loss, **given)
-        self._while_training = ExitStack()
-        self._step: Any = None  # a batch between its forward and its backward
-        self._is_left_out = False  # whether gradients were cleared since that forward
-        self._num_open = 0  # batches since the last update
-        self._is_updated = False  # and optimizer.step() has not followed
-        self._ended: deque[Step] = deque(maxlen=2)  # the last batches that an update followed
+    engine: Wavelet | None = None
+    """None only where Accelerate runs a backward of its own, as with DeepSpeed."""
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        model: nn.Module,
+        optimizer: Any,
+        *,
+        loss: LossFunction | None = None,
+        **options: Any,
+    ) -> None:
+        self._accelerator, self._model, self._optimizer, self._loss = accelerator, model, optimizer, loss
+        self._plain_backward, self._plain_step = accelerator.backward, optimizer.step
+        self._inputs: Any = None
+        self._run: Run | None = None
+        if obstacle := obstacle_of(accelerator):
+            stand_aside(options, obstacle)
+        else:
+            self._run = Run(optimizer.optimizer, self._checked(options), self._start)
 
     def __enter__(self) -> Waves:
-        self._forward, self._plain_step = self._model.forward, self._optimizer.step
-        self._plain_zero_grad = self._optimizer.zero_grad
-        for each in (
-            travelling_with(self._optimizer.optimizer, self.engine),
-            replaced(self._model, "forward", self._run),
-            replaced(self._accelerator, "backward", self._backward),
-            replaced(self._accelerator, "clip_grad_norm_", self._check_clip),
-            replaced(self._optimizer, "step", self._follow),
-            replaced(self._optimizer, "zero_grad", self._zero_grad),
-        ):
-            self._while_training.enter_context(each)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._leave_out()
-        self._while_training.close()
-        end(self.engine, error)
+        if self._run is not None:
+            self._run.close(error)
 
-    def _run(self, *args: Any, **kwargs: Any) -> Any:
-        """The model's forward."""
-        if not (self._model.training and torch.is_grad_enabled()):
-            return self._forward(*args, **kwargs)
-        if self._is_updated:
-            raise ValueError(
-                "no optimizer.step() has followed accelerator.backward(), and the waves have updated all the same: "
-                "leave out a batch before its backward."
+    def backward(self, batch: Any) -> Any:
+        """Do what ``accelerator.backward(loss(model, batch))`` does, and return the loss function's result.
+
+        Raises:
+            ValueError: no ``loss`` was given.
+        """
+        if (loss := self._loss) is None:
+            raise ValueError("waves.backward(batch) needs the loss function: pass Waves(..., loss=loss).")
+        if self.engine is not None and self.engine.update == "synchronous":
+            return self._compute(batch, lambda microbatch, _: loss(self._model, microbatch))
+        result = loss(self._model, batch)
+        self._accelerator.backward(result if isinstance(result, Tensor) else result["loss"])
+        return result
+
+    def _checked(self, options: dict[str, Any]) -> dict[str, Any]:
+        options = check_options(
+            options,
+            {"clip_grad_norm": "with fp16, call accelerator.clip_grad_norm_"} if self._accelerator.scaler else {},
+        )
+        if self._loss is None and (options.get("microbatches") not in (None, 1) or options.get("split")):
+            raise ValueError("splitting needs the loss function: pass loss=, and call waves.backward(batch).")
+        unmet = [name for name in ("grad_scaler", *(() if self._loss else _OF_THE_FORWARD)) if options.get(name)]
+        if options.get("accumulate") not in (None, self._accelerator.gradient_accumulation_steps):
+            unmet.append("accumulate")
+        if unmet and not (options.get("update") or options.get("plan") or self._loss):
+            options["update"] = "predicted"
+        for name in unmet if rule_of(options) == "synchronous" else ():
+            remedy = (
+                "pass loss=, and call waves.backward(batch)" if name in _OF_THE_FORWARD else "set it in Accelerator"
             )
-        if self._is_left_out:
-            if self._num_open or self._accelerator.num_processes > 1:
-                raise ValueError(
-                    "optimizer.zero_grad() has left out a batch, and waves cannot take back the others of its update: "
-                    "leave batches out before their forward."
-                )
-            self._leave_out()
-        if self._step is not None:  # once more for the same loss
-            return self._replica(*args, **kwargs)
-        self._step = greenlet(self.engine.step)  # which runs until `_loss` has the outputs
-        return self._resumed((args, kwargs))
+            warnings.warn(f"{name}= has no effect here under update='synchronous': {remedy}.", stacklevel=3)
+            del options[name]
+        return options
 
-    def _loss(self, replica: nn.Module, batch: Any) -> Tensor:
-        """Go back to the user's loop with the outputs, until it has a loss."""
-        self._replica = replica
-        args, kwargs = batch
-        loss: Tensor = getcurrent().parent.switch(replica(*args, **kwargs))
-        return loss
-
-    _loss.words = Words(  # type: ignore[attr-defined]
-        model="A loss must follow from what model(…) gives alone: a penalty on weights, say, belongs into its forward"
-    )
-
-    def _backward(self, loss: Tensor, **_: Any) -> None:
-        if self._step is None:
-            raise ValueError(
-                "accelerator.backward() has no forward before it: call model(…) itself, and not its layers alone."
+    def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
+        model = self._model
+        if rule_of(options) != "synchronous":
+            self.engine = AsynchronousLoop(self._accelerator, model, self._optimizer, options, stack).engine
+            return self.engine
+        options = {**options, **({} if self._loss else {"microbatches": 1})}
+        self._max_norm, self._scheduler = options.get("clip_grad_norm"), options.pop("scheduler", None)
+        if isinstance(model, nn.parallel.DistributedDataParallel) and (self._loss or options.get("exchange")):
+            model = model.module  # the engine synchronizes the ranks in place of DDP
+        self._gradient = ToolGradient(model, self._optimizer.optimizer, options, stack)
+        if model is not self._model:
+            stack.enter_context(replaced(self._model, "forward", model.__call__))
+        if self._loss is None:
+            # A lambda, since deepcopy(model) would copy a bound method's object too.
+            hook = model.register_forward_pre_hook(
+                lambda _, *inputs: setattr(self, "_inputs", inputs), with_kwargs=True
             )
-        step: Step = self._resumed(loss)
-        self._step, self._is_left_out = None, False
-        self._num_open += 1
+            stack.enter_context(hook)
+        stack.enter_context(replaced(self._accelerator, "backward", self._backward))
+        stack.enter_context(replaced(self._optimizer, "step", self._step))
+        self.engine = self._gradient.engine
+        return self.engine
+
+    def _compute(self, batch: Any, compute: Any) -> Any:
+        scale = scale_of(self._plain_backward, self._accelerator.device)
+        return self._gradient.backward(batch, compute, scale=scale, sync=self._accelerator.sync_gradients).result
+
+    def _backward(self, loss: Tensor, **kwargs: Any) -> None:
+        inputs, self._inputs = self._inputs, None  # their size decides the schedule
+        if self._loss is None and not kwargs:
+            self._compute(inputs, lambda *_: loss)
+            return
+        self._plain_backward(loss, **kwargs)
         if self._accelerator.sync_gradients:
-            self._ended.append(step)
-            if self._num_open % self.engine.accumulate:
-                self.engine.flush()  # the last update of an epoch has fewer batches
-            self._num_open, self._is_updated = 0, True
+            self._gradient.synchronize()
 
-    def _follow(self, *args: Any, **kwargs: Any) -> Any:
-        """``optimizer.step()``, which finds no gradients."""
-        if self._step is not None:
-            raise ValueError("optimizer.step() has no backward before it: call accelerator.backward(loss).")
-        self._is_updated = False
-        return self._plain_step(*args, **kwargs)
-
-    def _zero_grad(self, *args: Any, **kwargs: Any) -> Any:
-        self._is_left_out = self._step is not None  # unless its backward follows
-        return self._plain_zero_grad(*args, **kwargs)
-
-    def _leave_out(self) -> None:
-        """Let a forward without a backward be as if it had not been."""
-        step, self._step, self._is_left_out = self._step, None, False
-        if step is not None:
-            with suppress(Exception):  # it comes back from there
-                step.throw(RuntimeError("a forward was given no backward"))
-
-    def _resumed(self, value: Any) -> Any:
-        try:
-            return self._step.switch(value)
-        except BaseException:
-            self._step = None
-            raise
-
-    def _check_clip(self, _: Any, max_norm: float, norm_type: float = 2) -> Tensor:
-        """The norm in the update before, which is there already; the first is waited for."""
-        if max_norm != self._clip or norm_type != 2:
-            raise ValueError(f"the waves clip: give Waves(…, clip_grad_norm={max_norm}).")
-        if self._ended and (norm := self._ended[0].grad_norm) is not None:  # as of an epoch's last, with fewer batches
-            self._norm = norm
-        return torch.tensor(self._norm)
+    def _step(self, *args: Any, **kwargs: Any) -> Any:
+        if updates := self._accelerator.sync_gradients:
+            self._gradient.finish_update()
+            update.clip(self._optimizer, self._max_norm)
+        result = self._plain_step(*args, **kwargs)
+        if updates and self._scheduler is not None:
+            self._scheduler.step()
+        return result

@@ -1,4 +1,4 @@
-"""What all tools need: the engine's state inside the optimizer's, and methods that are others for a while."""
+"""What all integrations share: checking options, and replacing a tool's methods during training."""
 
 from __future__ import annotations
 
@@ -6,64 +6,17 @@ import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet.engine import Wavelet
+from wavelet.exchange import AllReduce
 from wavelet.replicas.runtime import ReplicaRuntime
-
-NAME = "wavelet"
-"""Of the engine's state in the optimizer's."""
-
-
-@contextmanager
-def travelling_with(optimizer: Optimizer, engine: Wavelet) -> Iterator[None]:
-    """Inside, ``optimizer.state_dict()`` holds the state of ``engine`` too, and loading one loads the other.
-
-    So a run that a tool resumes goes on bitwise, and one without waves can go on from the same file. Both states have
-    the same tensors where they can, which ``torch.save`` writes once.
-    """
-    loading: list[dict[str, Any]] = []
-
-    def add(saved: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
-        if saved is not optimizer:  # the waves' copies have the same hooks
-            return None
-        own = engine.runtime.live_state()
-        return {**state, NAME: own} if own["num_batches"] else None
-
-    def take(loaded: Optimizer, state: dict[str, Any]) -> None:
-        if loaded is optimizer and NAME in state:
-            loading.append(state[NAME])
-
-    def load(loaded: Optimizer) -> None:
-        if loaded is not optimizer or not loading:
-            return
-        state = loading.pop()
-        if state["apart"]:
-            warnings.warn(
-                "the checkpoint was saved while ranks trained apart, and has the weights of rank 0 alone: save after a "
-                "multiple of the exchange's period.",
-                stacklevel=3,
-            )
-        try:
-            engine.load_state_dict(state)
-        except ValueError as error:
-            warnings.warn(f"training goes on from the weights and the optimizer alone: {error}", stacklevel=3)
-
-    handles = [
-        optimizer.register_state_dict_post_hook(add),
-        optimizer.register_load_state_dict_pre_hook(take),
-        optimizer.register_load_state_dict_post_hook(load),
-    ]
-
-    try:
-        yield
-    finally:
-        for handle in handles:
-            handle.remove()
 
 
 def check_options(options: Mapping[str, Any], told: Mapping[str, str]) -> dict[str, Any]:
@@ -76,6 +29,7 @@ def check_options(options: Mapping[str, Any], told: Mapping[str, str]) -> dict[s
     Raises:
         ValueError: naming the first of those, and where it belongs; or what the engine does not know.
     """
+    told = {"fused": "the tool steps the optimizer, so create that with fused=True", **told}
     known = set(inspect.signature(Wavelet).parameters) - {"model", "optimizer", "loss", *told}
     for name in options:
         if name in told:
@@ -83,6 +37,68 @@ def check_options(options: Mapping[str, Any], told: Mapping[str, str]) -> dict[s
         if name not in known:
             raise ValueError(f"{name} is no option of the engine: it has {', '.join(sorted(known))}.")
     return dict(options)
+
+
+def rule_of(options: Mapping[str, Any]) -> str:
+    """Return the update rule that the options ask for."""
+    return str(options.get("update") or getattr(options.get("plan"), "update", "synchronous"))
+
+
+def with_timeout(options: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:
+    """Let ranks wait for each other as long as the tool's DDP would, unless the options say otherwise."""
+    if timeout is None or _is_alone() or options.get("exchange") or "timeout" in options:
+        return dict(options)
+    seconds = timeout.total_seconds()
+    return {**options, "exchange": AllReduce(timeout=seconds), "timeout": max(300.0, 2 * seconds)}
+
+
+def refuse_asynchronous(options: Mapping[str, Any], optimizer: Optimizer | None, used: Mapping[str, Any]) -> None:
+    """Raise a ValueError that names the first feature in use which an asynchronous rule cannot honour."""
+    for feature, is_used in {**used, "a schedule-free optimizer": hasattr(optimizer, "train")}.items():
+        if is_used:
+            raise ValueError(f"update={rule_of(options)!r} does not support {feature}: use update='synchronous'.")
+
+
+def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
+    """Warn that the tool trains without an engine, or raise a ValueError if an option depends on one."""
+    needed = [
+        name
+        for name in ("budget", "plan", "exchange", "after_update", "clip_grad_norm", "scheduler")
+        if options.get(name)
+    ]
+    if rule_of(options) != "synchronous":
+        needed.append("update")
+    if needed:
+        raise ValueError(f"{needed[0]}= cannot be combined with {obstacle}: leave one of them out.")
+    warnings.warn(f"Wavelet cannot run the backward with {obstacle}, so training runs without it.", stacklevel=3)
+
+
+def obstacle_of(accelerator: Any) -> str:
+    """Name what makes Accelerate run a backward of its own; empty if it uses torch's."""
+    kind: str = accelerator.distributed_type.value
+    if kind != "NO" and not kind.startswith("MULTI_"):
+        return kind
+    if getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
+        return "tensor or context parallelism"
+    return "LOMO" if accelerator.has_lomo_optimizer else "fp8" if accelerator.mixed_precision == "fp8" else ""
+
+
+def scale_of(backward: Callable[[Tensor], object], device: torch.device) -> float:
+    """Return the factor that a tool's ``backward`` applies to a loss, for accumulation and loss scaling."""
+    probe = torch.ones((), device=device, requires_grad=True)
+    backward(probe)
+    assert probe.grad is not None
+    return float(probe.grad)
+
+
+def num_labels(inputs: Mapping[str, Any], *, shifts: bool) -> int | None:
+    """Count the labels that a loss of transformers does not ignore; with ``shifts``, after the first column."""
+    labels = inputs.get("shift_labels", inputs.get("labels"))
+    if not isinstance(labels, Tensor) or not labels.dim() or labels.is_floating_point():
+        return None
+    if shifts and "shift_labels" not in inputs and labels.dim() > 1:
+        labels = labels[..., 1:]
+    return int(labels.ne(-100).sum())
 
 
 def is_trial(engine: Wavelet, model: nn.Module) -> bool:
@@ -99,8 +115,7 @@ def last_norm(engine: Wavelet) -> float | None:
 
 def end(engine: Wavelet, error: BaseException | None = None) -> None:
     """Close the engine; after an error of the tool's, with all updates that the tool has counted."""
-    alone = not dist.is_initialized() or dist.get_world_size() == 1
-    if error is not None and alone:  # other ranks may never come to these batches
+    if error is not None and _is_alone():  # other ranks may never come to these batches
         with suppress(Exception):
             engine.drain()
     engine.__exit__(None if error is None else type(error), error, None)
@@ -117,3 +132,7 @@ def replaced(owner: object, name: str, function: Callable[..., Any]) -> Iterator
         delattr(owner, name)
         if before is not None:
             setattr(owner, name, before)
+
+
+def _is_alone() -> bool:
+    return not dist.is_initialized() or dist.get_world_size() == 1

@@ -1,26 +1,31 @@
-"""The Trainer of transformers in waves: `WaveletTrainer` in place of ``Trainer``, and nothing else changes."""
+"""The integration with transformers: use `WaveletTrainer` in place of ``Trainer``."""
 
 from __future__ import annotations
 
-import copy
-import math
-import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
-import torch
 from accelerate.optimizer import AcceleratedOptimizer
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
-from transformers import Trainer, TrainerCallback
+from transformers import Trainer
 
 from wavelet.engine import Wavelet
-from wavelet.integrations.tools import check_options, end, is_trial, last_norm, replaced, travelling_with
-from wavelet.training.arguments import Words
-from wavelet.training.loss import num_targets
-from wavelet.updates import rule_named
+from wavelet.integrations.asynchronous.transformers import AsynchronousSteps
+from wavelet.integrations.run import Run
+from wavelet.integrations.tools import (
+    check_options,
+    num_labels,
+    obstacle_of,
+    replaced,
+    rule_of,
+    stand_aside,
+    with_timeout,
+)
+from wavelet.integrations.trainer_steps import TrainerSteps
 
 _TOLD = {
     "accumulate": "set gradient_accumulation_steps in TrainingArguments",
@@ -28,191 +33,122 @@ _TOLD = {
     "autocast": "set bf16=True in TrainingArguments",
     "compile": "set torch_compile=True in TrainingArguments",
     "scheduler": "the Trainer steps its own",
-    "grad_scaler": "use bf16=True in TrainingArguments",
+    "grad_scaler": "set fp16=True in TrainingArguments",
 }
-_IGNORED = -100
-"""A label that no loss of transformers counts."""
 
 
 class WaveletMixin:
-    """Lets any Trainer train in waves: ``class WaveletSFTTrainer(WaveletMixin, SFTTrainer): pass``.
+    """Lets Wavelet compute the gradients of any Trainer: ``class Trainer(WaveletMixin, SFTTrainer): pass``.
 
-    Arguments, callbacks, logging, evaluation, saving and resuming are the Trainer's own; what ``TrainingArguments`` say
-    of accumulation, clipping, precision and compiling is passed on. ``compute_loss`` gets a part of a batch and a copy
-    of the model for it. The update has the mean over all tokens of its batches, or over their samples where there are
-    no labels for each token. Under torchrun ranks agree as ``exchange`` says, without DDP.
+    The Trainer keeps its optimizer step, clipping, scheduler, precision, callbacks, logging and checkpoints.
+    ``compute_loss`` is called for each microbatch. Under torchrun the engine synchronizes the ranks in place of DDP.
 
     Args:
-        wavelet_options: arguments of `wavelet.Wavelet`, such as ``{"budget": "1x"}``.
+        wavelet_options: arguments of `wavelet.Wavelet`, such as ``{"budget": "2GiB"}``.
 
     Raises:
-        ValueError: at the beginning of ``train()``, for what waves cannot do.
+        ValueError: at the start of ``train()``, if an option cannot be combined with the Trainer's arguments.
     """
 
     engine: Wavelet | None = None
+    """The engine, during ``train()``."""
 
     # The Trainer's:
     args: Any
     accelerator: Any
-    model: Any
-    callback_handler: Any
     optimizer: Any
     create_optimizer: Callable[..., Any]
-    current_gradient_accumulation_steps: int
 
     def __init__(self, *args: Any, wavelet_options: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         self._wavelet_options = check_options(wavelet_options or {}, _TOLD)
-        self._while_training = ExitStack()
-        self._taken: Tensor | None = None  # the loss that the Trainer would call backward of
-        self._is_trying = False  # whether compute_loss only runs to be looked at
-        self._norm: Callable[[], float | None] | None = None  # of the last gradient; None inside of a loss
+        self._wavelet_run: Run | None = None
+        self._asynchronous: AsynchronousSteps | None = None
+        self._has_loss_weight = type(self).loss_weight is not WaveletMixin.loss_weight
         super().__init__(*args, **kwargs)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        """As the Trainer's; once it has an optimizer, the waves are made for that."""
-        create = self.create_optimizer  # maybe the user's own
+        """Train as the Trainer does. The engine starts as soon as there is an optimizer."""
+        if obstacle := _obstacle(self):
+            stand_aside(self._wavelet_options, obstacle)
+            return super().train(*args, **kwargs)  # type: ignore[misc]
+        create = self.create_optimizer
 
-        def create_and_begin(*args: Any, **kwargs: Any) -> Any:
-            created = create(*args, **kwargs)
-            self._end()  # of a try that has run out of memory
-            optimizer = self.optimizer
-            self._begin(optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer)
+        def create_and_start(*args: Any, **kwargs: Any) -> Any:
+            created, optimizer = create(*args, **kwargs), self.optimizer
+            while isinstance(optimizer, AcceleratedOptimizer):
+                optimizer = optimizer.optimizer
+            self._end_engine()  # of an attempt that has run out of memory
+            options = with_timeout(self._wavelet_options, timedelta(seconds=self.args.ddp_timeout))
+            self._wavelet_run = Run(optimizer, options, partial(self._start_engine, optimizer))
             return created
 
+        without_ddp = partial(self.accelerator.prepare_model, evaluation_mode=True)
         try:
-            with replaced(self, "create_optimizer", create_and_begin):
+            with (
+                replaced(self, "create_optimizer", create_and_start),
+                replaced(self.accelerator, "prepare_model", without_ddp),
+            ):
                 output = super().train(*args, **kwargs)  # type: ignore[misc]
         except BaseException as error:
-            self._end(error)
+            self._end_engine(error)
             raise
-        self._end()
+        self._end_engine()
         return output
 
-    def training_step(self, model: nn.Module, inputs: dict[str, Any], num_items_in_batch: Any = None) -> Tensor:
-        """Hand a batch to the waves; gives what it adds to the loss that is logged."""
-        assert self.engine is not None
-        window, whole = self.current_gradient_accumulation_steps, self.args.gradient_accumulation_steps
-        num_items, self._counts = self._num_items(inputs), num_items_in_batch is not None
-        if not self.model.training:  # since an evaluation
-            self.model.train()
-        step = self.engine.step(inputs)
-        self._norm = lambda: step.grad_norm
-        if window < whole and self.accelerator.sync_gradients:
-            self.engine.flush()  # the last update of an epoch has fewer batches
-            self._norm = partial(last_norm, self.engine)
-        share = 1 / window
-        if num_items is not None and num_items_in_batch is not None:
-            share = self._num_averaging * num_items / (float(num_items_in_batch) or math.nan)
-        return torch.tensor(step.loss * share, device=self.args.device)
+    def training_step(self, model: nn.Module, inputs: dict[str, Any], num_items_in_batch: Any = None) -> Any:
+        """Compute a batch's gradient, and return what the batch adds to the logged loss."""
+        if self._asynchronous is None:
+            return self._plain_training_step(model, inputs, num_items_in_batch)
+        return self._asynchronous.training_step(inputs, num_items_in_batch)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        """As the Trainer's, with the gradient's norm, which is known later than elsewhere."""
-        if self._is_trying:
-            return
-        if self._norm is not None and "loss" in logs and (norm := self._norm()) is not None:
-            logs["grad_norm"] = norm
+        """Log as the Trainer does. Under an asynchronous rule the gradient norm comes from the waves."""
+        if (steps := self._asynchronous) is not None:
+            if steps.is_trying:
+                return
+            if steps.norm is not None and "loss" in logs and (norm := steps.norm()) is not None:
+                logs["grad_norm"] = norm
         super().log(logs, *args, **kwargs)  # type: ignore[misc]
 
-    def _begin(self, optimizer: Optimizer) -> None:
-        args, accelerator = self.args, self.accelerator
-        _check(args, accelerator)
-        for callback in self.callback_handler.callbacks:
-            if type(callback).on_pre_optimizer_step is not TrainerCallback.on_pre_optimizer_step:
-                warnings.warn(
-                    f"{type(callback).__name__}.on_pre_optimizer_step finds no gradients in waves: what it does to "
-                    "them has no effect.",
-                    stacklevel=2,
-                )
-        options = {
-            "accumulate": args.gradient_accumulation_steps,
-            "clip_grad_norm": args.max_grad_norm or math.inf,  # for the norm, which is logged
-            "autocast": torch.bfloat16 if accelerator.mixed_precision == "bf16" else None,
-            "compile": bool(args.torch_compile),
-            **self._wavelet_options,
-        }
-        self.engine = Wavelet(self.model, optimizer, self._loss, **options)
-        without_ddp = partial(accelerator.prepare_model, evaluation_mode=True)
-        for each in (
-            travelling_with(optimizer, self.engine),
-            replaced(accelerator, "backward", self._take_loss),
-            replaced(accelerator, "clip_grad_norm_", lambda *_, **__: None),
-            replaced(accelerator, "prepare_model", without_ddp),
-        ):
-            self._while_training.enter_context(each)
-
-    def _end(self, error: BaseException | None = None) -> None:
-        engine, self.engine, self._norm = self.engine, None, None
-        self._while_training.close()
-        if engine is not None:
-            end(engine, error)
-
-    def _loss(self, model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
-        """The Trainer's own step, up to its backward, as if there were no other batches or ranks in the update."""
-        assert self.engine is not None
-        num_items, weight = self._num_items(inputs), self.loss_weight(inputs)
-        self._is_trying = is_trial(self.engine, model)
-        told = num_items * self._num_averaging if num_items is not None and self._counts else None
-        window, self.current_gradient_accumulation_steps = self.current_gradient_accumulation_steps, 1
-        self._norm = None
-        me = self
-        try:
-            with ExitStack() as unchanged:
-                if self._is_trying:
-                    me = copy.copy(self)  # with the user's counters
-                    unchanged.enter_context(replaced(model, "train", lambda *_: model))  # and the modes it is tried in
-                super(WaveletMixin, me).training_step(model, inputs, told)  # type: ignore[misc]
-        finally:
-            self.current_gradient_accumulation_steps, self._is_trying = window, False
-        loss, self._taken = self._taken, None
-        assert loss is not None
-        if type(self).loss_weight is WaveletMixin.loss_weight and num_targets(loss) is not None:
-            weight = None  # the engine sees what it is a mean of
-        return {"loss": loss, "weight": weight if rule_named(self.engine.update).whole_rounds else None}
-
-    _loss.words = Words(  # type: ignore[attr-defined]
-        weight="override loss_weight(inputs) to give {}",
-        whole="gradient_accumulation_steps={} and wavelet_options={{'divide': False}}",
-        model="compute_loss must use the model that it is given, and not self.model",
-    )
-
     def loss_weight(self, inputs: Mapping[str, Any]) -> float | None:
-        """How much a part of a batch counts, where that cannot be seen from the loss, as it can from a cross-entropy.
+        """Return how many items the loss of a microbatch is a mean over.
 
-        By default as many labels as the Trainer takes the loss to be a mean of; None lets samples count alike. Override
-        it if your ``compute_loss`` is another mean.
+        The gradient check tries samples, labels and tokens by itself. Override this if ``compute_loss`` is another mean.
         """
         return self._num_items(inputs)
 
     def _num_items(self, inputs: Mapping[str, Any]) -> int | None:
-        labels = inputs.get("shift_labels", inputs.get("labels"))
-        if not isinstance(labels, Tensor) or not labels.dim() or labels.is_floating_point():
-            return None
-        if getattr(self, "_loss_shifts_labels", False) and "shift_labels" not in inputs and labels.dim() > 1:
-            labels = labels[..., 1:]
-        return int(labels.ne(_IGNORED).sum())
+        return num_labels(inputs, shifts=getattr(self, "_loss_shifts_labels", False))
 
-    @property
-    def _num_averaging(self) -> int:
-        """By how many ranks ``compute_loss`` multiplies, as DDP then takes their mean."""
-        return int(self.accelerator.num_processes) if self.args.average_tokens_across_devices else 1
+    def _plain_training_step(self, *args: Any) -> Any:
+        return super().training_step(*args)  # type: ignore[misc]
 
-    def _take_loss(self, loss: Tensor, **_: Any) -> None:
-        self._taken = loss
+    def _start_engine(self, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> Wavelet:
+        is_default = rule_of(options) == "synchronous"
+        self._asynchronous = None if is_default else AsynchronousSteps(self, optimizer, options, stack)
+        self.engine = (self._asynchronous or TrainerSteps(self, optimizer, options, stack)).engine
+        return self.engine
+
+    def _end_engine(self, error: BaseException | None = None) -> None:
+        run, self._wavelet_run, self._asynchronous, self.engine = self._wavelet_run, None, None, None
+        if run is not None:
+            run.close(error)
 
 
 class WaveletTrainer(WaveletMixin, Trainer):
-    """``transformers.Trainer`` in waves; see `WaveletMixin`."""
+    """``transformers.Trainer`` with `WaveletMixin`."""
 
 
-def _check(args: Any, accelerator: Any) -> None:
-    """Refuse what waves cannot do.
-
-    Raises:
-        ValueError: naming the argument.
-    """
-    if args.n_gpu > 1:
-        raise ValueError("one process has several GPUs: start one a GPU, with torchrun --nproc-per-node.")
-    if args.deepspeed or args.fsdp:
-        raise ValueError("waves need the whole model on each rank: leave deepspeed and fsdp out, or use Trainer.")
-    if accelerator.mixed_precision not in ("no", "bf16"):
-        raise ValueError(f"waves do not scale losses here, as {accelerator.mixed_precision} needs: use bf16=True.")
+def _obstacle(trainer: Any) -> str:
+    args = trainer.args
+    used = {
+        "several GPUs in one process": args.n_gpu > 1,
+        "DeepSpeed": args.deepspeed,
+        "FSDP": args.fsdp,
+        "a model that was sharded when it was loaded": getattr(
+            trainer, "is_distributed_loading_by_transformers", False
+        ),
+        "LOMO": args.optim in ("lomo", "adalomo"),
+        "activation offloading": getattr(args, "activation_offloading", False),
+    }
+    return next((name for name, is_used in used.items() if is_used), obstacle_of(trainer.accelerator))

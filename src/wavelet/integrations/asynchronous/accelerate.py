@@ -1,0 +1,138 @@
+"""An Accelerate loop under an asynchronous rule."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from contextlib import ExitStack, suppress
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from greenlet import getcurrent, greenlet
+from torch import Tensor, nn
+
+from wavelet._torch.optimizers import mark_stepped
+from wavelet.engine import Wavelet
+from wavelet.integrations.tools import refuse_asynchronous, replaced
+from wavelet.training.arguments import Words
+from wavelet.training.step import Step
+
+
+class AsynchronousLoop:
+    """Until ``stack`` closes, the model's forward and ``accelerator.backward`` run in the waves, on whole batches.
+
+    Raises:
+        ValueError: the accelerator asks for something that the rule cannot do.
+    """
+
+    def __init__(
+        self, accelerator: Accelerator, model: nn.Module, optimizer: Any, options: dict[str, Any], stack: ExitStack
+    ) -> None:
+        precision = accelerator.mixed_precision
+        refuse_asynchronous(options, optimizer.optimizer, {precision: precision not in ("no", "bf16")})
+        accumulate = accelerator.gradient_accumulation_steps
+        given = {"waves": 1 if accumulate % 2 else 2, "accumulate": accumulate, "divide": False, **options}
+        self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
+        self._clip = given.get("clip_grad_norm")
+        self._norm = math.nan  # in the last update that told it
+        self.engine = Wavelet(accelerator.unwrap_model(model), optimizer.optimizer, self._loss, **given)
+        self._step: Any = None  # a batch between its forward and its backward
+        self._is_left_out = False  # whether gradients were cleared since that forward
+        self._num_open = 0  # batches since the last update
+        self._is_updated = False  # and optimizer.step() has not followed
+        self._ended: deque[Step] = deque(maxlen=2)  # the last batches that an update followed
+        self._forward, self._plain_zero_grad = model.forward, optimizer.zero_grad
+        for each in (
+            replaced(model, "forward", self._run),
+            replaced(accelerator, "backward", self._backward),
+            replaced(accelerator, "clip_grad_norm_", self._check_clip),
+            replaced(
+                accelerator,
+                "clip_grad_value_",
+                lambda *_, **__: refuse_asynchronous(options, None, {"clipping by value": True}),
+            ),
+            replaced(optimizer, "step", self._follow),
+            replaced(optimizer, "zero_grad", self._zero_grad),
+        ):
+            stack.enter_context(each)
+        stack.callback(self._leave_out)
+
+    def _run(self, *args: Any, **kwargs: Any) -> Any:
+        """The model's forward."""
+        if not (self._model.training and torch.is_grad_enabled()):
+            return self._forward(*args, **kwargs)
+        if self._is_updated:
+            raise ValueError(
+                "no optimizer.step() has followed accelerator.backward(), and the waves have updated all the same: "
+                "leave out a batch before its backward."
+            )
+        if self._is_left_out:
+            if self._num_open or self._accelerator.num_processes > 1:
+                raise ValueError(
+                    "optimizer.zero_grad() has left out a batch, and waves cannot take back the others of its update: "
+                    "leave batches out before their forward."
+                )
+            self._leave_out()
+        if self._step is not None:  # once more for the same loss
+            return self._replica(*args, **kwargs)
+        self._step = greenlet(self.engine.step)  # which runs until `_loss` has the outputs
+        return self._resumed((args, kwargs))
+
+    def _loss(self, replica: nn.Module, batch: Any) -> Tensor:
+        """Go back to the user's loop with the outputs, until it has a loss."""
+        self._replica = replica
+        args, kwargs = batch
+        loss: Tensor = getcurrent().parent.switch(replica(*args, **kwargs))
+        return loss
+
+    _loss.words = Words(  # type: ignore[attr-defined]
+        model="A loss must follow from what model(…) gives alone: a penalty on weights, say, belongs into its forward"
+    )
+
+    def _backward(self, loss: Tensor, **_: Any) -> None:
+        if self._step is None:
+            raise ValueError(
+                "accelerator.backward() has no forward before it: call model(…) itself, and not its layers alone."
+            )
+        step: Step = self._resumed(loss)
+        self._step, self._is_left_out = None, False
+        self._num_open += 1
+        if self._accelerator.sync_gradients:
+            self._ended.append(step)
+            if self._num_open % self.engine.accumulate:
+                self.engine.flush()  # the last update of an epoch has fewer batches
+            self._num_open, self._is_updated = 0, True
+
+    def _follow(self, *args: Any, **kwargs: Any) -> Any:
+        """Stand in for ``optimizer.step()``, which the waves make."""
+        if self._step is not None:
+            raise ValueError("optimizer.step() has no backward before it: call accelerator.backward(loss).")
+        self._is_updated = False
+        mark_stepped(self._optimizer.optimizer)
+
+    def _zero_grad(self, *args: Any, **kwargs: Any) -> Any:
+        self._is_left_out = self._step is not None  # unless its backward follows
+        return self._plain_zero_grad(*args, **kwargs)
+
+    def _leave_out(self) -> None:
+        """Let a forward without a backward be as if it had not been."""
+        step, self._step, self._is_left_out = self._step, None, False
+        if step is not None:
+            with suppress(Exception):  # it comes back from there
+                step.throw(RuntimeError("a forward was given no backward"))
+
+    def _resumed(self, value: Any) -> Any:
+        try:
+            return self._step.switch(value)
+        except BaseException:
+            self._step = None
+            raise
+
+    def _check_clip(self, _: Any, max_norm: float, norm_type: float = 2) -> Tensor:
+        """The norm in the update before, which is there already; the first is waited for."""
+        if max_norm != self._clip or norm_type != 2:
+            raise ValueError(f"the waves clip: give Waves(…, clip_grad_norm={max_norm}).")
+        if self._ended and (norm := self._ended[0].grad_norm) is not None:  # as of an epoch's last, with fewer batches
+            self._norm = norm
+        return torch.tensor(self._norm)

@@ -1,0 +1,135 @@
+"""Lightning's training step under an asynchronous rule."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet._torch.optimizers import mark_stepped
+from wavelet.engine import Wavelet
+from wavelet.integrations.asynchronous.views import metrics_of, view_of
+from wavelet.integrations.tools import is_trial, refuse_asynchronous
+from wavelet.replicas.hidden_state import refuse_hidden_state
+from wavelet.training.arguments import Words
+from wavelet.updates import rule_named
+
+
+class AsynchronousSteps:
+    """Takes over the strategy's training step, backward and optimizer step.
+
+    Raises:
+        ValueError: the module or the Trainer asks for something that the rule cannot do.
+    """
+
+    def __init__(self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool]) -> None:
+        trainer = module.trainer
+        unsupported = {
+            "gradient_clip_algorithm='value'": trainer.gradient_clip_algorithm not in (None, "norm"),
+            "configure_gradient_clipping": is_overridden("configure_gradient_clipping", module),
+            "precision='16-mixed'": trainer.precision == "16-mixed",
+        }
+        refuse_asynchronous(options, trainer.optimizers[0], unsupported)
+        for hook in ("on_after_backward", "on_before_optimizer_step"):
+            if is_overridden(hook, module):
+                warnings.warn(
+                    f"{hook} finds no gradients in waves: for their norm use trainer.strategy.last_step.grad_norm.",
+                    stacklevel=2,
+                )
+        self._module, self._precision = module, trainer.precision_plugin
+        self._seen_as: dict[nn.Module, Any] = {}  # the view of each replica
+        self._num_open = 0  # batches since the last update
+        self._is_stepping = False
+        self.engine = Wavelet(
+            module,
+            trainer.optimizers[0],
+            self._loss,
+            accumulate=trainer.accumulate_grad_batches,
+            clip_grad_norm=trainer.gradient_clip_val or math.inf,
+            **options,
+        )
+
+    def training_step(self, batch: Any, *numbers: int) -> Any:
+        """Hand a batch to the waves; gives what ``training_step`` gave, without its graph."""
+        engine, module = self.engine, self._module
+        if module.trainer.accumulate_grad_batches != engine.accumulate:
+            raise ValueError(
+                "accumulate_grad_batches has changed in training, maybe by a callback, as StochasticWeightAveraging "
+                "does for BatchNorm: waves need it to stay as it is."
+            )
+        if not self._is_stepping and not module.trainer.fit_loop._should_accumulate():
+            raise ValueError(
+                "optimizer_step() of this module runs a batch without optimizer.step(), and in waves an update follows "
+                "all the same: let it call optimizer.step(closure=closure) each time."
+            )
+        self._numbers = numbers
+        self._num_open += 1
+        self._num_losses = 0  # of parts that gave one
+        module.trainer.strategy.last_step = step = engine.step(batch)
+        self._log_for(batch)
+        if not self._num_losses:
+            return None
+        loss = torch.tensor(step.loss, device=module.device)
+        return {"loss": loss, **step.outputs} if step.outputs else loss
+
+    def backward(self, closure_loss: Tensor) -> Any:
+        """Call the hooks around a backward, which the waves run."""
+        return self._precision.post_backward(self._precision.pre_backward(closure_loss, self._module), self._module)
+
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
+        """Run the closure and the hooks that follow it, without the optimizer step, which the waves make."""
+        self._is_stepping = True
+        try:
+            result = self._precision._wrap_closure(self._module, optimizer, closure)
+        finally:
+            self._is_stepping = False
+        mark_stepped(optimizer)
+        if self._num_open % self.engine.accumulate:
+            self.engine.flush()  # the last update of an epoch has fewer batches
+        self._num_open = 0
+        return result
+
+    def _loss(self, replica: nn.Module, batch: Any) -> Any:
+        if is_trial(self.engine, replica):
+            return _tried(replica, batch, self._numbers)
+        self._log_for(batch)
+        first = replica not in self._seen_as
+        if first:
+            self._seen_as[replica] = view_of(self._module, replica)
+        module, held = self._seen_as[replica]
+        for each in held:
+            each.follow()
+        looks = refuse_hidden_state(self._module, metrics_of(self._module)) if first else nullcontext()
+        with self._precision.train_step_context(), looks:
+            output = module.training_step(batch, *self._numbers)
+        if output is None:  # as Lightning has it, there is nothing to learn from these samples
+            if not rule_named(self.engine.update).whole_rounds:
+                raise ValueError(f"{self.engine.update!r} cannot leave out a batch for which training_step gives None.")
+            trained = next(parameter for parameter in replica.parameters() if parameter.requires_grad)
+            return {"loss": trained.flatten()[:0].sum(), "weight": 0.0}
+        self._num_losses += 1
+        return output
+
+    _loss.words = Words(  # type: ignore[attr-defined]
+        weight="return {} as 'weight' beside 'loss'",
+        whole="accumulate_grad_batches={} and WaveletStrategy(divide=False)",
+        model="training_step must reach its layers as attributes of self, not by a function that holds them",
+    )
+
+    def _log_for(self, batch: Any) -> None:
+        """Values that are logged now count by the samples of this batch, or part."""
+        results: Any = self._module.trainer._results
+        results.batch, results.batch_size = batch, None
+
+
+def _tried(copy: Any, batch: Any, numbers: tuple[int, ...]) -> Any:
+    """What a copy gives that is there to be looked at: nothing of it is logged."""
+    copy.log = copy.log_dict = lambda *_, **__: None
+    output = copy.training_step(batch, *numbers)
+    return output if isinstance(output, Mapping) else {"loss": output}

@@ -1,0 +1,131 @@
+"""Computing a tool's gradient with ``engine.backward``. The tool keeps the rest of its step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet._torch.tensors import current_dispatch_mode
+from wavelet.devices import map_tensors
+from wavelet.engine import Wavelet
+from wavelet.exchange import AllReduce
+from wavelet.integrations.recording import Recording
+from wavelet.memory import NewPath
+from wavelet.memory.available import is_allocation_failure
+from wavelet.microbatches.check import Inconclusive
+from wavelet.microbatches.microbatch import Unchecked
+from wavelet.microbatches.sandbox import Sandbox
+from wavelet.training.step import Step
+
+Compute = Callable[[Any, Recording | None], Any]
+"""Returns a batch's loss, a mapping with it, or None to skip the batch. There is no recording for a whole batch."""
+_NO_BATCH = torch.zeros(1)
+
+
+class Computed(NamedTuple):
+    """The engine's step, the `Compute` function's result for the whole batch, and each microbatch's recording."""
+
+    step: Step
+    result: Any
+    recordings: list[Recording]
+
+
+class ToolGradient:
+    """A synchronous engine whose loss function is given anew with each batch.
+
+    Attributes:
+        is_forced: whether the user has asked for microbatches even if the check fails.
+    """
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> None:
+        options = dict(options)
+        if split := options.get("split"):
+            options["split"] = lambda batch: (1, lambda _: batch) if batch is _NO_BATCH else split(batch)
+        # Only budgets and strategies look at the optimizer. Without them it may be of any kind.
+        has_strategy = not isinstance(options.get("exchange"), AllReduce | None)
+        needs_optimizer = has_strategy or options.get("budget") or options.get("plan")
+        self.engine = Wavelet(model, optimizer if needs_optimizer else None, self._loss, **options)
+        self.is_forced = options.get("microbatches") not in (None, "auto", 1)
+        self._is_synchronized = False
+        self._current: Any = None
+        if after_update := options.get("after_update"):
+            stack.enter_context(optimizer.register_step_post_hook(torch.no_grad()(lambda *_: after_update(model))))
+
+    @property
+    def is_measuring(self) -> bool:
+        """Whether the loss runs for a memory measurement, which must succeed even if batches cannot be split."""
+        return self.engine.checking and not isinstance(current_dispatch_mode(), Sandbox)
+
+    def backward(self, batch: Any, compute: Compute, *, scale: float, sync: bool) -> Computed:
+        """Add the batch's gradient to ``.grad``, and then make the calls that its microbatches have postponed."""
+        forwards: list[Any] = []
+        self._current = batch, compute, forwards
+        try:
+            step = self.engine.backward(batch, scale=scale, sync=sync)
+        finally:
+            self._current = None
+        self._is_synchronized = sync
+        if not isinstance(forwards[-1], Recording):
+            return Computed(step, forwards[-1], [])
+        recordings = forwards[-self.engine.schedule.microbatches :]  # earlier ones belong to abandoned attempts
+        loss = torch.tensor(step.loss, **recordings[-1].notes["loss"])
+        return Computed(step, recordings[-1].replay({**step.outputs, "loss": loss}), recordings)
+
+    def synchronize(self) -> None:
+        """Average ``.grad`` over the ranks, after a backward that the engine has not run."""
+        if self.engine.runtime.exchange.num_ranks > 1:
+            self.backward(_NO_BATCH, lambda *_: None, scale=1.0, sync=True)
+
+    def finish_update(self) -> None:
+        """Make sure that the ranks have synchronized since the last update, whoever has run the backward."""
+        if not self._is_synchronized:
+            self.synchronize()
+        self._is_synchronized = False
+
+    def _loss(self, model: nn.Module, batch: Any) -> Any:
+        whole, compute, forwards = self._current
+        checking = self.engine.checking
+        if whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)):
+            forwards.append(compute(whole, None))
+            return _loss_in(forwards[-1])
+        recording, may_refuse = Recording(), checking or not self.is_forced
+        try:
+            result = compute(batch, recording)
+        except Exception as error:
+            if checking or not may_refuse or isinstance(error, (Unchecked, NewPath)) or is_allocation_failure(error):
+                raise
+            # It may come from a postponed call. If not, the whole batch raises it again.
+            raise Unchecked(f"the step raised {type(error).__name__} on a microbatch") from error
+        refusal = "the step returned no loss" if result is None else recording.refusal
+        if refusal and may_refuse and not self.is_measuring:
+            raise Inconclusive(refusal)
+        loss = _loss_in(result)
+        weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
+        recording.postponed("result", lambda merged: merged)(loss if result is None else result)
+        recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
+        if not checking:
+            forwards.append(recording)
+        return {**recording.take_outputs(loss), "loss": loss, "weight": recording.notes.get("weight", weight)}
+
+
+def _loss_in(result: Any) -> Any:
+    if result is None:
+        return torch.zeros((), requires_grad=True).clone()
+    return result.get("loss", result) if isinstance(result, Mapping) else result
+
+
+def _shapes(batch: Any) -> list[Any]:
+    """Describe a batch so that it differs from its microbatches, but not from a copy on another device."""
+    shapes: list[Any] = []
+
+    def note(value: Any) -> Any:
+        shapes.append(value.shape if isinstance(value, Tensor) and not value.is_nested else id(value))
+        return value
+
+    map_tensors(batch, note, opens=lambda _: True)
+    return shapes

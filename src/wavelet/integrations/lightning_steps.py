@@ -1,0 +1,94 @@
+"""Lightning's training step under the default rule."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torchmetrics import Metric, MetricCollection
+
+from wavelet.in_place.model import replaced_attributes
+from wavelet.integrations.gradient import ToolGradient
+from wavelet.integrations.recording import Recording
+from wavelet.training.step import FinishedStep
+from wavelet.updates.gradients import add_, give_gradients, take_gradients
+
+
+class LightningSteps:
+    """Computes the gradient during the training step, and returns a loss whose backward hands it over.
+
+    Lightning calls ``zero_grad()`` between the two, so the first gradient of an update is kept aside until then.
+    """
+
+    def __init__(
+        self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool], stack: ExitStack
+    ) -> None:
+        self._module, self._gradient = module, ToolGradient(module, module.trainer.optimizers[0], options, stack)
+        self.engine = self._gradient.engine
+        self._keeps_old_gradients = is_overridden("optimizer_zero_grad", module) or any(
+            is_overridden("on_before_zero_grad", each) for each in (module, *module.trainer.callbacks)
+        )
+
+    def training_step(self, batch: Any, *args: Any) -> Any:
+        """Return what the module's ``training_step`` would return for the whole batch."""
+        trainer = self._module.trainer
+        accumulate, updates = trainer.accumulate_grad_batches, not trainer.fit_loop._should_accumulate()
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        loss_scale = 1.0 if scaler is None else scaler.get_scale()
+        parameters = [each for group in trainer.optimizers[0].param_groups for each in group["params"]]
+        zeroed = parameters if trainer.fit_loop.epoch_loop.batch_idx % accumulate == 0 else []
+        old = take_gradients(zeroed)
+        if not self._keeps_old_gradients:
+            old = [None] * len(zeroed)
+        step, result, _ = self._gradient.backward(
+            batch, partial(self._compute, args), scale=loss_scale / accumulate, sync=updates
+        )
+        output = result["loss"] if isinstance(result, Mapping) else result
+        loss = torch.zeros(()) if output is None else output.detach()
+        norm: Any = _norm(parameters) / loss_scale if updates else None
+        extra = {key: result[key] for key in result if key != "loss"} if isinstance(result, Mapping) else {}
+        trainer.strategy.last_step = FinishedStep(step.number, loss.detach(), extra, norm)  # type: ignore[arg-type]
+        new = take_gradients(zeroed)
+        give_gradients(zeroed, old)
+        if result is None:
+            return None
+
+        def hand_over(_: Tensor) -> None:
+            total = take_gradients(zeroed)
+            add_(total, new)
+            give_gradients(zeroed, total)
+            new.clear()
+
+        loss.requires_grad_().register_hook(hand_over)
+        return {**extra, "loss": loss} if isinstance(result, Mapping) else loss
+
+    def _compute(self, args: tuple[Any, ...], batch: Any, recording: Recording | None) -> Any:
+        module = self._module
+        with ExitStack() as stack:
+            if recording is not None:
+                logging = {name: recording.postponed(name, getattr(module, name)) for name in ("log", "log_dict")}
+                stack.enter_context(replaced_attributes(module, **logging))
+                metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
+                for metric, calls in [(each, self._stand_ins(path, each, recording)) for path, each in metrics]:
+                    stack.enter_context(replaced_attributes(metric, **calls))
+            with module.trainer.precision_plugin.train_step_context():
+                return module.training_step(batch, *args)
+
+    def _stand_ins(self, path: str, metric: nn.Module, recording: Recording) -> dict[str, Any]:
+        names = "forward", "update", "compute", "reset"
+        if self._gradient.is_measuring:
+            clone = copy.deepcopy(metric)
+            return {name: getattr(clone, name) for name in names}
+        if self._gradient.is_forced:  # it cannot fall back to the whole batch if the step uses a metric's value
+            return {}
+        return {name: recording.postponed(f"{path}.{name}", getattr(metric, name)) for name in names}
+
+
+def _norm(parameters: list[Tensor]) -> Tensor:
+    gradients = [each.grad for each in parameters if each.grad is not None]
+    return nn.utils.get_total_norm([each.coalesce().values() if each.is_sparse else each for each in gradients])

@@ -1,0 +1,21 @@
+"""The integration with ``pytorch_lightning``: ``Trainer(strategy=WaveletStrategy())``."""
+
+from pytorch_lightning.strategies import DDPStrategy, SingleDeviceStrategy
+from pytorch_lightning.utilities.model_helpers import is_overridden
+
+from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
+
+
+class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):
+    """Lets Wavelet compute the gradients on one device. Keyword arguments go to `wavelet.Wavelet`.
+
+    ``training_step`` runs for each microbatch. ``self.log`` and the module's torchmetrics see the whole batch, once.
+    """
+
+    _is_overridden = staticmethod(is_overridden)
+
+
+class WaveletDDPStrategy(DDPMixin, DDPStrategy):
+    """The same on several ranks, which synchronize as ``exchange`` says; by default as DDP does."""
+
+    _is_overridden = staticmethod(is_overridden)

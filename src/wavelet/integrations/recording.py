@@ -1,0 +1,121 @@
+"""Postponing what a loss logs, so that it is logged once, with the whole batch's values.
+
+The numbers and tensors in each postponed call become outputs of the loss, which the engine verifies and merges.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from functools import partial
+from numbers import Real
+from typing import Any, NamedTuple, NoReturn
+
+from torch import Tensor, nn
+
+from wavelet.devices import map_tensors
+from wavelet.microbatches.microbatch import Unchecked
+
+
+class Pending:
+    """The result of a postponed call. It can be passed to a later one; any other use keeps the batch whole."""
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        raise Unchecked("the step uses the value of a metric")
+
+    __bool__ = __float__ = __str__ = __format__ = __getitem__ = item = _refuse
+
+
+class _Call(NamedTuple):
+    name: str
+    function: Callable[..., Any]
+    arguments: Any
+    result: Pending
+
+
+class _Output:
+    def __init__(self, name: str, value: Any) -> None:
+        self.name, self.is_scalar = name, not getattr(value, "ndim", 0)
+
+
+class Recording:
+    """The postponed calls of one microbatch.
+
+    Attributes:
+        notes: values that the integration merges by itself.
+        refusal: why batches must stay whole; empty if they need not.
+    """
+
+    def __init__(self) -> None:
+        self._calls: list[_Call] = []
+        self.notes: dict[str, Any] = {}
+        self.refusal = ""
+
+    def postponed(self, name: str, function: Callable[..., Any]) -> Callable[..., Pending]:
+        """Return a stand-in for ``function`` that records its calls."""
+
+        def record(*args: Any, **kwargs: Any) -> Pending:
+            label = f"{name}({args[0]})" if args and isinstance(args[0], str) else name
+            while any(call.name == label for call in self._calls):
+                label += "+"
+            self._calls.append(
+                _Call(
+                    label,
+                    function,
+                    ([copy.copy(each) if isinstance(each, dict) else each for each in args], kwargs),
+                    Pending(),
+                )
+            )
+            return self._calls[-1].result
+
+        return record
+
+    def take_outputs(self, loss: Tensor) -> dict[str, Any]:
+        """Move the values out of the recorded calls, and return them by name."""
+        outputs: dict[str, Any] = {}
+
+        def take(call: str, layout: list[Any], value: Any) -> Any:
+            if value is loss:
+                return _Output("loss", value)
+            if isinstance(value, (Pending, nn.Module)) or callable(value):
+                return value
+            if value is None or isinstance(value, (str, bool)):
+                layout.append(value)
+                return value
+            name = f"{call}[{len(layout)}]"
+            layout.append(getattr(value, "shape", ())[1:])
+            outputs[name] = value
+            return _Output(name, value)
+
+        for index, call in enumerate(self._calls):
+            layout: list[Any] = []
+            self._calls[index] = call._replace(arguments=_map(call.arguments, partial(take, call.name, layout)))
+            # This must be the same in all microbatches. Trimmed columns would come back as zeros, which a metric counts.
+            outputs[f"shapes in {call.name}"] = str(layout)
+        return outputs
+
+    def replay(self, outputs: Mapping[str, Any]) -> Any:
+        """Make the calls with the merged ``outputs``, which include the loss, and return the last one's result."""
+        results: dict[Pending, Any] = {}
+
+        def fill(value: Any) -> Any:
+            if isinstance(value, _Output):
+                return _scalar(outputs[value.name]) if value.is_scalar else outputs[value.name]
+            return results[value] if isinstance(value, Pending) else value
+
+        result = None
+        for call in self._calls:
+            args, kwargs = _map(call.arguments, fill)
+            result = results[call.result] = call.function(*args, **kwargs)
+        return result
+
+
+def _map(value: Any, change: Callable[[Any], Any]) -> Any:
+    return map_tensors(value, change, opens=lambda each: not isinstance(each, nn.Module))
+
+
+def _scalar(value: Any) -> Any:
+    """Average a value that a forced split has left with one entry per microbatch."""
+    if isinstance(value, list) and isinstance(value[0], Real):
+        return sum(value) / len(value)
+    return value.float().mean() if isinstance(value, Tensor) and value.dim() else value

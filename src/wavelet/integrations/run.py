@@ -1,0 +1,112 @@
+"""The engine of one training run. Its state is saved inside the optimizer's, where the unmodified tool ignores it."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from torch.optim import Optimizer
+
+from wavelet.engine import Wavelet
+from wavelet.formats.engine_state import upgrade_engine_state
+from wavelet.integrations.tools import end
+
+NAME = "wavelet"
+"""The key of the engine's state in the optimizer's."""
+_BESIDE_THE_TOOLS = (
+    "version",
+    "update",
+    "random",
+    "in_place",
+    "num_steps",
+    "strategy",
+    "ranks",
+    "alike",
+    "apart",
+    "exchange",
+)
+"""What a synchronous engine needs beside the weights and the optimizer state, which the tool saves."""
+
+
+class Run:
+    """Starts an engine, and starts another if a checkpoint brings an asynchronous rule.
+
+    Args:
+        optimizer: the one whose state the tool saves.
+        options: for the engine.
+        start: makes an engine from options, and puts its changes to the tool on the stack.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, options: dict[str, Any], start: Callable[[dict[str, Any], ExitStack], Wavelet]
+    ) -> None:
+        self._optimizer, self._options, self._start = optimizer, options, start
+        self._changes, self._hooks = ExitStack(), ExitStack()
+        self._loading: dict[str, Any] | None = None
+        self._is_saving = False
+        self.engine = start(options, self._changes)
+        with suppress(AttributeError):  # a wrapper that skips Optimizer.__init__ has no hooks
+            self._hooks.enter_context(optimizer.register_state_dict_post_hook(self._add_state))
+            self._hooks.enter_context(optimizer.register_load_state_dict_pre_hook(self._take_state))
+            self._hooks.enter_context(optimizer.register_load_state_dict_post_hook(self._load_state))
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Undo the changes to the tool and close the engine."""
+        self._hooks.close()
+        self._changes.close()
+        end(self.engine, error)
+
+    def _live_state(self) -> dict[str, Any]:
+        self._is_saving = True  # the engine asks the optimizer for its state too
+        try:
+            return self.engine.runtime.live_state()
+        finally:
+            self._is_saving = False
+
+    def _add_state(self, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
+        if optimizer is not self._optimizer or self._is_saving:  # the replicas' optimizers have the same hooks
+            return None
+        own = self._live_state()
+        if not own["num_batches"]:
+            return None
+        return {**state, NAME: _reduced(own) if own["update"] == "synchronous" else own}
+
+    def _take_state(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
+        if optimizer is self._optimizer:
+            self._loading = state.get(NAME)
+
+    def _load_state(self, optimizer: Optimizer) -> None:
+        if optimizer is not self._optimizer or self._loading is None:
+            return
+        state, self._loading = upgrade_engine_state(self._loading), None
+        if state["apart"]:
+            warnings.warn(
+                "the checkpoint was saved while ranks trained apart, and has the weights of rank 0 alone: save after a "
+                "multiple of the exchange's period.",
+                stacklevel=3,
+            )
+        try:
+            if state["update"] != self.engine.update:
+                self._switch_to(state["update"])
+            self.engine.load_state_dict(
+                self._live_state() | _reduced(state) if state["update"] == "synchronous" else state
+            )
+        except ValueError as error:
+            warnings.warn(f"training goes on from the weights and the optimizer alone: {error}", stacklevel=3)
+
+    def _switch_to(self, rule: str) -> None:
+        if self._options.get("update"):
+            raise ValueError(f"the checkpoint was saved with update={rule!r}, not {self.engine.update!r}.")
+        self._changes.close()
+        self.engine.close()
+        try:
+            self.engine = self._start({**self._options, "update": rule}, self._changes)
+        except ValueError:
+            self.engine = self._start(self._options, self._changes)
+            raise
+
+
+def _reduced(state: dict[str, Any]) -> dict[str, Any]:
+    return {key: state[key] for key in _BESIDE_THE_TOOLS if key in state}

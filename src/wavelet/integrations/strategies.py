@@ -1,0 +1,158 @@
+"""The behaviour of the Lightning strategies, independent of the name under which Lightning is imported."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from wavelet.engine import Wavelet
+from wavelet.integrations.asynchronous.lightning import AsynchronousSteps
+from wavelet.integrations.lightning_steps import LightningSteps
+from wavelet.integrations.run import NAME, Run
+from wavelet.integrations.tools import check_options, replaced, rule_of, stand_aside, with_timeout
+from wavelet.training.step import Step
+
+if TYPE_CHECKING:
+    from lightning.pytorch.strategies import Strategy
+else:
+    Strategy = object
+
+_TOLD = {
+    "compile": "compile parts of the module, as self.net = torch.compile(self.net)",
+    "accumulate": "set accumulate_grad_batches in the Trainer",
+    "clip_grad_norm": "set gradient_clip_val in the Trainer",
+    "autocast": "set precision='bf16-mixed' in the Trainer",
+    "scheduler": "give it in configure_optimizers",
+    "grad_scaler": "set precision='16-mixed' in the Trainer",
+}
+
+
+class _Mixin(Strategy):
+    last_step: Step
+    """The last batch's step, with its ``grad_norm``."""
+
+    engine: Wavelet | None = None
+    """The engine, during ``fit()``."""
+
+    _is_overridden: Callable[[str, Any], bool]
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__()
+        self._options = check_options(options, _TOLD)
+        self._run: Run | None = None
+        self._steps: LightningSteps | AsynchronousSteps | None = None
+
+    def setup_optimizers(self, trainer: Any) -> None:
+        """Also start the engine."""
+        self._end()
+        super().setup_optimizers(trainer)
+        if obstacle := self._obstacle():
+            stand_aside(self._options, obstacle)
+        else:
+            options = with_timeout(self._options, getattr(self, "_timeout", None))
+            self._run = Run(self.optimizers[0], options, self._start)
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Also load the engine's state, which includes the random state."""
+        super().load_optimizer_state_dict(checkpoint)
+        fetcher = self.lightning_module.trainer.fit_loop._data_fetcher
+        if fetcher is not None and any(NAME in state for state in checkpoint["optimizer_states"]):
+            iter(fetcher)  # estimated_stepping_batches has begun the epoch with the earlier random state
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the module's ``training_step`` through the engine."""
+        return (self._steps or super()).training_step(*args, **kwargs)
+
+    def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Run the backward, unless the waves of an asynchronous rule do."""
+        if isinstance(self._steps, AsynchronousSteps):
+            return self._steps.backward(closure_loss)
+        return super().backward(closure_loss, *args, **kwargs)
+
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
+        """Step the optimizer, unless the waves of an asynchronous rule do."""
+        if isinstance(self._steps, AsynchronousSteps):
+            return self._steps.optimizer_step(optimizer, closure)
+        with ExitStack() as stack:
+            if self.engine is not None and not self.engine.runtime.exchange.alike:
+                stack.enter_context(replaced(optimizer, "step", partial(_step_after_closure, optimizer.step)))
+            return super().optimizer_step(optimizer, closure, *args, **kwargs)
+
+    def on_exception(self, exception: BaseException) -> None:
+        """Also close the engine."""
+        super().on_exception(exception)
+        self._end(exception)
+
+    def teardown(self) -> None:
+        """Also close the engine."""
+        self._end()
+        super().teardown()
+
+    def _obstacle(self) -> str:
+        if not self.lightning_module.automatic_optimization:
+            return "manual optimization"
+        return "a module that overrides backward()" if self._is_overridden("backward", self.lightning_module) else ""
+
+    def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
+        if rule_of(options) == "synchronous":
+            self._steps = LightningSteps(self.lightning_module, options, self._is_overridden, stack)
+        else:
+            self._steps = AsynchronousSteps(self.lightning_module, options, self._is_overridden)
+        self.engine = self._steps.engine
+        return self.engine
+
+    def _end(self, error: BaseException | None = None) -> None:
+        run, self._run, self._steps, self.engine = self._run, None, None, None
+        if run is not None:
+            run.close(error)
+
+
+class SingleDeviceMixin(_Mixin):
+    """For ``SingleDeviceStrategy``."""
+
+    parallel_devices: list[torch.device] | None = None  # the Trainer fills in its choice
+
+    @property
+    def root_device(self) -> torch.device:
+        """The device that the Trainer has chosen."""
+        return self.parallel_devices[0] if self.parallel_devices else torch.device("cpu")
+
+
+class DDPMixin(_Mixin):
+    """For ``DDPStrategy``."""
+
+    def configure_ddp(self) -> None:
+        """Wrap the module in DDP only if no engine will synchronize the ranks."""
+        if self._obstacle():
+            super().configure_ddp()
+
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """With the random numbers of each rank, as rank 0's state is saved for all."""
+        state: dict[str, Any] = super().optimizer_state(optimizer)
+        if NAME in state:
+            of_ranks = [None] * self.world_size
+            dist.all_gather_object(of_ranks, state[NAME]["random"])
+            state[NAME]["random_of_ranks"] = of_ranks
+        return state
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """With this rank's own random numbers."""
+        for state in checkpoint["optimizer_states"]:
+            of_ranks = state.get(NAME, {}).get("random_of_ranks", ())
+            if len(of_ranks) == self.world_size:
+                state[NAME]["random"] = of_ranks[self.global_rank]
+        super().load_optimizer_state_dict(checkpoint)
+
+
+def _step_after_closure(step: Callable[..., Any], closure: Callable[[], Any] = lambda: None, **kwargs: Any) -> Any:
+    """An exchange strategy acts in the optimizer's pre-step hook, so the gradient must exist by then."""
+    result = closure()
+    step(**kwargs)
+    return result

@@ -1,0 +1,134 @@
+"""The trainers of TRL and sentence-transformers, each against the unmodified one."""
+
+import random
+
+import pytest
+import sentence_transformers
+import tokenizers
+import transformers
+import trl
+from datasets import Dataset
+from huggingface_hub import constants
+from peft import LoraConfig
+from sentence_transformers.sentence_transformer import losses
+
+from .compare import ARGUMENTS, PREDICTED, assert_trains_alike
+
+SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+WORDS = ["<pad>", "<eos>", *(f"w{number}" for number in range(30))]
+
+
+@pytest.fixture(autouse=True)
+def _offline(monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
+
+
+def tokenizer():
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: i for i, word in enumerate(WORDS)}, "<pad>"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<eos>")
+
+
+def rows(count, *columns, **others):
+    draw = random.Random(0)
+    texts = {
+        name: [" " + " ".join(draw.choices(WORDS[2:], k=draw.randint(2, 9))) for _ in range(count)] for name in columns
+    }
+    return Dataset.from_dict(texts | others)
+
+
+def llama(kind=transformers.LlamaForCausalLM):
+    return kind(transformers.LlamaConfig(**SIZES, pad_token_id=0, eos_token_id=1, num_labels=1, initializer_range=0.2))
+
+
+def lora():
+    return {"peft_config": LoraConfig(r=2, target_modules=["v_proj"], init_lora_weights=False)}
+
+
+def reference():
+    return {"ref_model": llama()}
+
+
+def compare(folder, name, data, more=dict, options=None, **arguments):
+    def make(kind):
+        model = llama(transformers.LlamaForSequenceClassification) if name == "Reward" else llama()
+        config = getattr(trl, f"{name}Config")(str(folder), **ARGUMENTS, **arguments)
+        return kind(model=model, args=config, train_dataset=data, processing_class=tokenizer(), **more())
+
+    return assert_trains_alike(getattr(trl, f"{name}Trainer"), make, options)
+
+
+@pytest.mark.parametrize("more", [dict, lora])
+def test_sft(tmp_path, more):
+    schedules = compare(tmp_path, "SFT", rows(21, "prompt", "completion"), more, gradient_accumulation_steps=2)
+    assert all(each.microbatches > 1 and each.trimmed for each in schedules)
+
+
+@pytest.mark.parametrize(("strategy", "splits"), [("bfd", False), ("wrapped", True)])
+def test_sft_with_packing(tmp_path, strategy, splits):
+    schedules = compare(tmp_path, "SFT", rows(30, "text"), packing=True, packing_strategy=strategy, max_length=16)
+    assert (schedules[0].microbatches > 1) == splits
+
+
+@pytest.mark.parametrize("last", range(1, 7))
+def test_dpo_with_every_size_of_last_batch(tmp_path, last):
+    data = rows(6 + last, "prompt", "chosen", "rejected")
+    schedules = compare(tmp_path, "DPO", data, reference, per_device_train_batch_size=6)
+    assert [each.microbatches > 1 for each in schedules] == [True, last > 1]
+
+
+def test_dpo_with_lora(tmp_path):
+    assert all(
+        each.microbatches > 1 for each in compare(tmp_path, "DPO", rows(21, "prompt", "chosen", "rejected"), lora)
+    )
+
+
+def test_reward_with_margins(tmp_path):
+    data = rows(13, "chosen", "rejected", margin=[number / 10 for number in range(13)])
+    assert all(each.microbatches > 1 for each in compare(tmp_path, "Reward", data))
+
+
+def test_an_asynchronous_rule_does_not_separate_pairs(tmp_path):
+    with pytest.raises(ValueError, match="does not support pairs"):
+        compare(tmp_path, "Reward", rows(2, "chosen", "rejected"), options=PREDICTED)
+
+
+def test_grpo(tmp_path):
+    def reward(completions, **_):
+        return [float(each.count("1")) for each in completions]
+
+    schedules = compare(
+        tmp_path,
+        "GRPO",
+        rows(4, "prompt"),
+        lambda: {"reward_funcs": reward},
+        num_generations=4,
+        max_completion_length=5,
+        num_iterations=2,
+    )
+    assert schedules[0].microbatches > 1
+
+
+@pytest.mark.parametrize(
+    ("loss", "splits"),
+    [
+        ("CosineSimilarityLoss", True),
+        ("MultipleNegativesRankingLoss", False),
+        ("CachedMultipleNegativesRankingLoss", False),
+    ],
+)
+def test_sentence_transformers(tmp_path, loss, splits):
+    transformers.set_seed(0)
+    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
+    transformers.BertModel(config).save_pretrained(tmp_path)
+    tokenizer().save_pretrained(tmp_path)
+
+    def make(kind):
+        model = sentence_transformers.SentenceTransformer(str(tmp_path), device="cpu", local_files_only=True)
+        arguments = sentence_transformers.SentenceTransformerTrainingArguments(str(tmp_path), **ARGUMENTS)
+        data = rows(14, "one", "other", label=[0.0, 1.0] * 7)
+        return kind(model=model, args=arguments, train_dataset=data, loss=getattr(losses, loss)(model))
+
+    schedules = assert_trains_alike(sentence_transformers.SentenceTransformerTrainer, make)
+    assert {each.microbatches > 1 for each in schedules} == {splits}
