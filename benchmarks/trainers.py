@@ -1,208 +1,331 @@
-"""What Trainer, Lightning and Accelerate cost in waves: each against the engine in a loop of its own.
+"""Speed and peak memory of Trainer, TRL, sentence-transformers, Lightning and Accelerate, without and with Wavelet.
 
-python benchmarks/trainers.py
+python benchmarks/trainers.py DATA [--cases trainer sft-lora] [--json FILE]
 
-All train the same GPT-2 with the same batches. A tool and the engine take turns of a few batches in one process: a
-machine whose speed changes from minute to minute is then as fast for one as for the other. Accelerate's loop computes
-the loss itself, so each wave takes a whole batch: the engine beside it does so too.
+DATA is a folder with banking77-train.csv (PolyAI's Banking77) and gsm8k-test.jsonl (OpenAI's GSM8K). The models are
+pretrained and run in fp32 on the CPU. Both sides of a case get a fresh process and the same batches, and take turns.
+The first round, which includes the gradient check, is reported apart from the others.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
-import logging
-import math
+import csv
+import json
+import multiprocessing
+import os
+import random
 import statistics
+import sys
 import tempfile
 import time
-import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import torch
-from greenlet import getcurrent, greenlet
-from torch import Tensor, nn
+import transformers
 from torch.utils.data import DataLoader
 
-import wavelet
-from wavelet.report.progress import Bar
-from wavelet.text.tables import Table, as_text, significant
+from wavelet.report.machine import machine, peak_resident_bytes, versions
+from wavelet.text.tables import Table, as_text
 
-BATCH, LENGTH = 16, 64
-TURN = 6
-"""Batches."""
-
-
-def model() -> nn.Module:
-    """Small, and the same each time."""
-    from transformers import GPT2Config, GPT2LMHeadModel
-
-    torch.manual_seed(0)
-    size = {"vocab_size": 256, "n_positions": LENGTH, "n_embd": 128, "n_layer": 4, "n_head": 4}
-    made: nn.Module = GPT2LMHeadModel(GPT2Config(**size, bos_token_id=0, eos_token_id=0))
-    return made
+MINILM, SMOLLM = "sentence-transformers/all-MiniLM-L6-v2", "HuggingFaceTB/SmolLM2-135M-Instruct"
+GPT2, T5 = "distilbert/distilgpt2", "google-t5/t5-small"
+BANKING, GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
+SIDES = "unmodified", "wavelet"
 
 
-def adamw(net: nn.Module) -> torch.optim.Optimizer:
-    """For all."""
-    return torch.optim.AdamW(net.parameters(), lr=1e-4)
+@dataclass
+class Side:
+    """One side of a case, in its own process."""
+
+    in_waves: bool
+    data: Path
+    folder: str
+    steps: int
+    per_round: int
+    pipe: Connection
+    done: int = 0
+    started: float = 0.0
+
+    def wait(self, report: Any = None) -> None:
+        """Report, and wait for the next turn."""
+        self.pipe.send(report)
+        self.pipe.recv()
+        self.started = time.perf_counter()
+
+    def stepped(self, loss: float, engine: Any) -> None:
+        self.done += 1
+        if self.done % self.per_round == 0:
+            seconds = (time.perf_counter() - self.started) / self.per_round
+            report = {"seconds": seconds, "loss": loss, "peak_bytes": peak_resident_bytes()}
+            if engine is not None:
+                report |= {"schedule": str(engine.schedule), "checks": engine.runtime.num_checks}
+            self.wait(report)
+
+    def rows(self, name: str) -> list[Any]:
+        with (self.data / name).open(encoding="utf-8", newline="") as file:
+            rows = list(csv.DictReader(file)) if name == BANKING else list(map(json.loads, file))
+        return random.Random(0).sample(rows, min(len(rows), 32 * self.steps))
+
+    def train(self, kind: Any, config: Any, batch: int, **given: Any) -> None:
+        """Run a Trainer with its default settings, apart from precision and reporting."""
+        if self.in_waves:
+            from wavelet.integrations.transformers import WaveletMixin
+
+            kind = type(kind.__name__, (WaveletMixin, kind), {})
+        side = self
+
+        class Turns(transformers.TrainerCallback):
+            def on_train_begin(self, *_: Any, **__: Any) -> None:
+                side.wait()
+
+            def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
+                if "loss" in logs:
+                    side.stepped(logs["loss"], getattr(made, "engine", None))
+
+        quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_steps": 1}
+        args = config(
+            self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, bf16=False, **quiet
+        )
+        made = kind(args=args, callbacks=[Turns()], **given)
+        made.train()
 
 
-def loss(net: nn.Module, batch: dict[str, Tensor]) -> Tensor:
-    """GPT-2's own."""
-    found: Tensor = net(**batch).loss
-    return found
+def pretrained(task: str, name: str, **options: Any) -> tuple[Any, Any]:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    model = getattr(transformers, f"AutoModelFor{task}").from_pretrained(name, dtype=torch.float32, **options)
+    return model.train(), tokenizer
 
 
-def texts(num_batches: int) -> list[dict[str, Tensor]]:
-    """Samples for so many batches."""
-    drawn = torch.randint(1, 256, (num_batches * BATCH, LENGTH), generator=torch.Generator().manual_seed(1))
-    return [{"input_ids": text, "labels": text} for text in drawn]
+def classification(side: Side) -> tuple[Any, DataLoader[Any]]:
+    model, tokenizer = pretrained("SequenceClassification", MINILM, num_labels=77)
+    rows = side.rows(BANKING)
+    classes = sorted({row["category"] for row in rows})
+    data: Any = [{**tokenizer(row["text"]), "labels": classes.index(row["category"])} for row in rows]
+    return model, DataLoader(data, 32, collate_fn=transformers.DataCollatorWithPadding(tokenizer))
 
 
-Tick = Callable[[], None]
+def preferences(side: Side) -> Any:
+    """Banking77's questions, each with its own intent as the chosen answer and another's as the rejected one."""
+    from datasets import Dataset
+
+    rows = side.rows(BANKING)
+    intents = [" " + row["category"].replace("_", " ") for row in rows]
+    return Dataset.from_dict({"prompt": [row["text"] for row in rows], "chosen": intents, "rejected": intents[::-1]})
 
 
-def engine(data: Any, tick: Tick, **options: Any) -> None:
-    """The loop that the others are compared with."""
-    net = model()
-    with wavelet.Wavelet(net, adamw(net), loss, clip_grad_norm=1.0, **options) as waves:
-        for batch in DataLoader(data, BATCH):
-            waves.step(batch)
-            tick()
+def trainer(side: Side) -> None:
+    model, loader = classification(side)
+    given = {"model": model, "train_dataset": loader.dataset, "data_collator": loader.collate_fn}
+    side.train(transformers.Trainer, transformers.TrainingArguments, 32, **given)
 
 
-def engine_with_whole_batches(data: Any, tick: Tick) -> None:
-    """Each wave takes a batch."""
-    engine(data, tick, accumulate=2, divide=False)
+def seq2seq(side: Side) -> None:
+    model, tokenizer = pretrained("Seq2SeqLM", T5)
+    data = [tokenizer(row["text"], text_target=row["category"].replace("_", " ")) for row in side.rows(BANKING)]
+    given = {
+        "model": model,
+        "train_dataset": data,
+        "data_collator": transformers.DataCollatorForSeq2Seq(tokenizer, model),
+    }
+    side.train(transformers.Seq2SeqTrainer, transformers.Seq2SeqTrainingArguments, 16, **given)
 
 
-def trainer(data: Any, tick: Tick) -> None:
-    """transformers'."""
-    from transformers import TrainerCallback, TrainingArguments
+def sft(side: Side, *, packing: bool) -> None:
+    from datasets import Dataset
+    from peft import LoraConfig
+    from trl import SFTConfig, SFTTrainer
 
-    from wavelet.integrations.transformers import WaveletTrainer
-
-    class Ticks(TrainerCallback):
-        def on_step_end(self, *_: Any, **__: Any) -> None:
-            tick()
-
-    net = model()
-    with tempfile.TemporaryDirectory() as folder:
-        quiet: dict[str, Any] = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_strategy": "no"}
-        told = TrainingArguments(folder, per_device_train_batch_size=BATCH, num_train_epochs=1, use_cpu=True, **quiet)
-        WaveletTrainer(net, told, train_dataset=data, optimizers=(adamw(net), None), callbacks=[Ticks()]).train()
+    model, tokenizer = pretrained("CausalLM", GPT2 if packing else SMOLLM)
+    data = Dataset.from_dict({"text": [row["question"] for row in side.rows(GSM8K)]})
+    given = {"model": model, "train_dataset": data, "processing_class": tokenizer}
+    if packing:
+        side.train(SFTTrainer, partial(SFTConfig, packing=True, max_length=128), 2, **given)
+    else:
+        side.train(SFTTrainer, SFTConfig, 8, peft_config=LoraConfig(target_modules=["q_proj", "v_proj"]), **given)
 
 
-def lightning(data: Any, tick: Tick) -> None:
-    """Its Trainer."""
-    from lightning.pytorch import Callback, LightningModule, Trainer
+def dpo(side: Side) -> None:
+    from trl import DPOConfig, DPOTrainer
+
+    model, tokenizer = pretrained("CausalLM", GPT2)
+    side.train(DPOTrainer, DPOConfig, 8, model=model, train_dataset=preferences(side), processing_class=tokenizer)
+
+
+def reward(side: Side) -> None:
+    from trl import RewardConfig, RewardTrainer
+
+    model, tokenizer = pretrained("SequenceClassification", MINILM, num_labels=1)
+    tokenizer.eos_token = tokenizer.sep_token
+    side.train(
+        RewardTrainer, RewardConfig, 16, model=model, train_dataset=preferences(side), processing_class=tokenizer
+    )
+
+
+def grpo(side: Side) -> None:
+    from trl import GRPOConfig, GRPOTrainer
+
+    def brevity(completions: list[str], **_: Any) -> list[float]:
+        return [-float(len(each)) for each in completions]
+
+    model, tokenizer = pretrained("CausalLM", GPT2)
+    given = {"model": model, "train_dataset": preferences(side).select_columns("prompt"), "processing_class": tokenizer}
+    side.train(
+        GRPOTrainer, partial(GRPOConfig, num_generations=4, max_completion_length=8), 8, reward_funcs=brevity, **given
+    )
+
+
+def contrastive(side: Side) -> None:
+    import sentence_transformers as st
+    from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
+
+    model, data = st.SentenceTransformer(MINILM, device="cpu"), preferences(side).remove_columns("rejected")
+    given = {"model": model, "train_dataset": data, "loss": MultipleNegativesRankingLoss(model)}
+    side.train(st.SentenceTransformerTrainer, st.SentenceTransformerTrainingArguments, 32, **given)
+
+
+def lightning(side: Side) -> None:
+    from lightning.pytorch import LightningModule, Trainer
 
     from wavelet.integrations.lightning import WaveletStrategy
 
-    class Ticks(Callback):
-        def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-            tick()
-
     class Module(LightningModule):
-        def __init__(self) -> None:
-            super().__init__()
-            self.net = model()
+        def training_step(self, batch: Any, _: int) -> Any:
+            loss = self.net(**batch).loss
+            self.log("loss", loss)
+            return loss
 
-        def training_step(self, batch: Any, _: int) -> Tensor:
-            return loss(self.net, batch)
+        def configure_optimizers(self) -> Any:
+            return torch.optim.AdamW(self.parameters(), lr=5e-5)
 
-        def configure_optimizers(self) -> torch.optim.Optimizer:
-            return adamw(self.net)
+        def on_train_start(self) -> None:
+            side.wait()
 
+        def on_train_batch_end(self, outputs: Any, *_: Any) -> None:
+            side.stepped(float(outputs["loss"]), getattr(self.trainer.strategy, "engine", None))
+
+    module = Module()
+    module.net, loader = classification(side)
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    told = Trainer(
-        accelerator="cpu", strategy=WaveletStrategy(), max_epochs=1, gradient_clip_val=1.0, callbacks=[Ticks()], **quiet
+    strategy = WaveletStrategy() if side.in_waves else "auto"
+    Trainer(accelerator="cpu", strategy=strategy, max_steps=side.steps, gradient_clip_val=1.0, **quiet).fit(
+        module, loader
     )
-    told.fit(Module(), DataLoader(data, BATCH))
 
 
-def accelerate(data: Any, tick: Tick) -> None:
-    """Its loop."""
+def accelerate(side: Side, *, splits: bool) -> None:
     from accelerate import Accelerator
 
     from wavelet.integrations.accelerate import Waves
 
-    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
-    net = model()
-    net, optimizer, loader = accelerator.prepare(net, adamw(net), DataLoader(data, BATCH))
-    with Waves(accelerator, net, optimizer, clip_grad_norm=1.0):
+    accelerator, (model, loader) = Accelerator(cpu=True), classification(side)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=5e-5), loader)
+    function = (lambda model, batch: model(**batch).loss) if splits else None
+    with Waves(accelerator, model, optimizer, loss=function) if side.in_waves else nullcontext() as waves:
+        side.wait()
         for batch in loader:
-            with accelerator.accumulate(net):
-                accelerator.backward(loss(net, batch))
-                accelerator.clip_grad_norm_(net.parameters(), 1.0)
-                optimizer.step()
-                optimizer.zero_grad()
-            tick()
+            if waves and splits:
+                loss = waves.backward(batch)
+            else:
+                accelerator.backward(loss := model(**batch).loss)
+            accelerator.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            side.stepped(loss.item(), waves and waves.engine)
 
 
-TOOLS = {
-    "Trainer": (trainer, engine),
-    "Lightning": (lightning, engine),
-    "Accelerate": (accelerate, engine_with_whole_batches),
+CASES: dict[str, tuple[str, Callable[[Side], None], int]] = {
+    "trainer": ("Trainer, MiniLM", trainer, 3),
+    "lightning": ("Lightning, MiniLM", lightning, 3),
+    "accelerate": ("Accelerate, MiniLM", partial(accelerate, splits=False), 2),
+    "accelerate-loss": ("Accelerate with loss=, MiniLM", partial(accelerate, splits=True), 2),
+    "seq2seq": ("Seq2SeqTrainer, T5-small", seq2seq, 1),
+    "sft-lora": ("SFTTrainer with LoRA, SmolLM2-135M", partial(sft, packing=False), 1),
+    "sft-packing": ("SFTTrainer with packing, DistilGPT-2", partial(sft, packing=True), 1),
+    "dpo": ("DPOTrainer, DistilGPT-2", dpo, 1),
+    "reward": ("RewardTrainer, MiniLM", reward, 1),
+    "grpo": ("GRPOTrainer, DistilGPT-2", grpo, 1),
+    "contrastive": ("sentence-transformers, MiniLM", contrastive, 1),
 }
-"""Each with the engine's loop that it is compared with."""
+"""The title, the training function and the steps per round of each case."""
 
 
-def wait_for_waves() -> None:
-    """Return when the process is idle: the last batches of one loop are not to run beside the next one's first."""
-    before = -math.inf
-    while time.process_time() - before > 0.002:
-        before = time.process_time()
-        time.sleep(0.01)
+def work(case: str, side: Side) -> None:
+    with Path(f"{side.folder}.log").open("w", encoding="utf-8") as log:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(log.fileno(), stream.fileno())
+    transformers.set_seed(0)
+    CASES[case][1](side)
 
 
-def in_turns(loops: Sequence[Callable[[Any, Tick], None]], num_turns: int, on_turn: Tick) -> list[list[float]]:
-    """Of each loop the seconds a batch in each turn but the first, in which everything is set up."""
-    referee, data = getcurrent(), texts((1 + num_turns) * TURN)
-
-    def player(train: Callable[[Any, Tick], None]) -> greenlet:
-        num_batches = 0
-
-        def tick() -> None:
-            nonlocal num_batches
-            num_batches += 1
-            if num_batches % TURN == 0:
-                referee.switch()
-
-        return greenlet(lambda: train(data, tick))
-
-    players = [player(loop) for loop in loops]
-    found: list[list[float]] = [[] for _ in loops]
-    for number in range(1 + num_turns):
-        for place in range(len(loops))[:: (-1) ** number]:  # nobody always comes first
-            start = time.perf_counter()
-            players[place].switch()
-            found[place].append((time.perf_counter() - start) / TURN)
-            wait_for_waves()
-            on_turn()
-    for each in players:
-        each.switch()  # to its end
-    return [seconds[1:] for seconds in found]
+def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
+    """Run both sides in alternating order. If one fails, return its output as ``error``."""
+    context, (title, _, per_round) = multiprocessing.get_context("spawn"), CASES[case]
+    pipes: dict[str, Connection] = {}
+    reports: dict[str, list[Any]] = {name: [] for name in SIDES}
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        for name in SIDES:
+            pipes[name], theirs = context.Pipe()
+            side = Side(name == "wavelet", data, f"{folder}/{name}", (rounds + 1) * per_round, per_round, theirs)
+            process = context.Process(target=work, args=(case, side))
+            process.start()
+            theirs.close()
+            stack.callback(process.join)
+            stack.callback(process.terminate)
+        try:
+            for name in SIDES:
+                pipes[name].recv()
+            for number in range(rounds + 1):
+                for name in SIDES[:: (-1) ** number]:
+                    time.sleep(0.05)  # until the other side's OpenMP threads stop spinning
+                    pipes[name].send(None)
+                    reports[name].append(pipes[name].recv())
+        except (EOFError, ConnectionError):
+            return {"title": title, "error": f"{name}: {Path(folder, f'{name}.log').read_text('utf-8')[-2000:]}"}
+    plain, waves = reports.values()
+    first, *speeds = (one["seconds"] / other["seconds"] for one, other in zip(plain, waves, strict=True))
+    return {
+        "title": title,
+        "speed": statistics.median(speeds),
+        "speed_range": [min(speeds), max(speeds)],
+        "first_round_speed": first,
+        "memory": waves[-1]["peak_bytes"] / plain[-1]["peak_bytes"],
+        "steps_per_round": per_round,
+        "rounds": reports,
+    }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--turns", type=int, default=50, help="of each loop")
-    num_turns = parser.parse_args().turns
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    columns = ("ms a batch", "the engine's loop", "speed", "middle half")
-    table = Table("Through the tools", ("", *columns), numbers=columns)
-    with Bar("trainers", 2 * (1 + num_turns) * len(TOOLS)) as bar:
-        done = itertools.count(1)
-        for name, loops in TOOLS.items():
-            tools, engines = in_turns(loops, num_turns, lambda: bar.update(next(done)))
-            low, middle, high = statistics.quantiles(own / its for own, its in zip(engines, tools, strict=True))
-            in_ms = (significant(statistics.median(seconds) * 1e3) for seconds in (tools, engines))
-            table.row(name, *in_ms, f"{middle:.2f}", f"{low:.2f}–{high:.2f}")
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--rounds", type=int, default=5, help="timed rounds, from 1 to 100")
+    parser.add_argument("--json", type=Path, help="written after every case")
+    given = parser.parse_args()
+    if not 1 <= given.rounds <= 100:
+        parser.error("--rounds must be from 1 to 100")
+    if missing := [name for name in (BANKING, GSM8K) if not (given.data / name).is_file()]:
+        parser.error(f"{given.data} has no {missing[0]}")
+    columns = "speed", "range", "first round", "peak memory"
+    table = Table("With Wavelet, relative to the unmodified tool", ("case", *columns), numbers=columns)
+    results: dict[str, Any] = {"machine": machine(), "versions": versions(), "cases": {}}
+    for case in given.cases:
+        found = results["cases"][case] = measure(case, given.data, given.rounds)
+        print(f"{case}: {found.get('error') or found['rounds']['wavelet'][-1]['schedule']}", file=sys.stderr)
+        if "error" not in found:
+            speed, first, memory = (f"{found[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
+            table.row(found["title"], speed, "{:.2f}–{:.2f}".format(*found["speed_range"]), first, memory)
+        if given.json:
+            given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
     print(as_text(table))
+    sys.exit(any("error" in each for each in results["cases"].values()))
 
 
 if __name__ == "__main__":

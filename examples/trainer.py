@@ -1,4 +1,4 @@
-"""A small GPT-2 that learns to count, with transformers' Trainer in waves: only the import of Trainer differs.
+"""A small GPT-2 learns to count with transformers' Trainer. Only the import of Trainer differs from the usual script.
 
 python examples/trainer.py --steps 100
 """
@@ -6,16 +6,26 @@ python examples/trainer.py --steps 100
 import argparse
 
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
+from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
 
 from wavelet.integrations.transformers import WaveletTrainer as Trainer
 
 
 def texts(count):
-    """Numbers that go up by one, modulo 32."""
-    starts = torch.randint(0, 32, (count, 1))
-    rows = (starts + torch.arange(24)) % 32
-    return [{"input_ids": row, "labels": row} for row in rows]
+    """Return padded sequences of 8 to 24 numbers that go up by one, modulo 32."""
+    rows = (torch.randint(0, 32, (count, 1)) + torch.arange(24)) % 32
+    masks = torch.arange(24) < torch.randint(8, 25, (count, 1))
+    return [
+        {"input_ids": row * mask, "attention_mask": mask.long(), "labels": row.masked_fill(~mask, -100)}
+        for row, mask in zip(rows, masks, strict=True)
+    ]
+
+
+class ShowSchedule(TrainerCallback):
+    """Optional: print how batches ran, and why. A model as small as this one is not split."""
+
+    def on_train_end(self, *_, **__):
+        print(trainer.engine.schedule)
 
 
 if __name__ == "__main__":
@@ -30,6 +40,6 @@ if __name__ == "__main__":
         given.output, max_steps=given.steps, per_device_train_batch_size=16, learning_rate=3e-3, logging_steps=20,
         report_to=[], save_strategy="no",
     )  # fmt: skip
-    trainer = Trainer(model, arguments, train_dataset=texts(2000), eval_dataset=texts(64))
+    trainer = Trainer(model, arguments, train_dataset=texts(2000), eval_dataset=texts(64), callbacks=[ShowSchedule()])
     trainer.train()
     print("loss:", round(trainer.evaluate()["eval_loss"], 3))

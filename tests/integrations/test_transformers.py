@@ -225,7 +225,7 @@ def test_what_waves_cannot_do_is_refused_and_a_failure_ends_them(tmp_path):
     assert made.engine is None
     with pytest.raises(ValueError, match="set gradient_accumulation_steps in TrainingArguments"):
         trainer(WaveletTrainer, tmp_path, classifier(), classes(), options={"accumulate": 2})
-    with pytest.raises(ValueError, match="budjet is no option of the engine: it has after_update, blocks, budget"):
+    with pytest.raises(ValueError, match=r"budjet is no option of the engine: it has after_update, .*budget"):
         trainer(WaveletTrainer, tmp_path, classifier(), classes(), options={"budjet": "1x"})
     made = trainer(WaveletTrainer, tmp_path, classifier(), classes(), options={"waves": 0})
     with pytest.raises(ValueError, match="waves=0"):

@@ -90,7 +90,7 @@ class Recording:
         for index, call in enumerate(self._calls):
             layout: list[Any] = []
             self._calls[index] = call._replace(arguments=_map(call.arguments, partial(take, call.name, layout)))
-            # This must be the same in all microbatches. Trimmed columns would come back as zeros, which a metric counts.
+            # All microbatches must agree on this: trimmed columns would come back as zeros, which a metric counts.
             outputs[f"shapes in {call.name}"] = str(layout)
         return outputs
 

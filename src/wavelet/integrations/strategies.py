@@ -68,7 +68,8 @@ class _Mixin(Strategy):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's ``training_step`` through the engine."""
-        return (self._steps or super()).training_step(*args, **kwargs)
+        step = super().training_step if self._steps is None else self._steps.training_step
+        return step(*args, **kwargs)
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         """Run the backward, unless the waves of an asynchronous rule do."""

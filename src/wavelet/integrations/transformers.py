@@ -113,7 +113,7 @@ class WaveletMixin:
     def loss_weight(self, inputs: Mapping[str, Any]) -> float | None:
         """Return how many items the loss of a microbatch is a mean over.
 
-        The gradient check tries samples, labels and tokens by itself. Override this if ``compute_loss`` is another mean.
+        The gradient check tries samples, labels and tokens by itself. Override this for any other mean.
         """
         return self._num_items(inputs)
 
