@@ -165,7 +165,7 @@ def test_a_buffer_that_shows_a_weight():
     """In a copy of the model it kept the weight of the beginning."""
     model = mlp()
     model.register_buffer("tied", model[0].weight.detach()[2:])
-    with pytest.raises(ValueError, match=r"the buffer 'tied' shows the weight '0.weight'.* use the weight itself"):
+    with pytest.raises(ValueError, match=r"the buffer 'tied' is a view of the parameter '0.weight'.* Call detach"):
         wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss)
 
 

@@ -217,8 +217,13 @@ class TimeFirst(nn.Module):
     [
         (small(), (torch.randn(16, 8), torch.zeros(16, dtype=torch.long)), and_more(by_class), "it has class weights"),
         (small(), (torch.randn(16, 8), torch.tensor([-100, 1] * 8)), and_more(of_tokens), "leaves targets out"),
-        (TimeFirst(nn.LSTM(8, 4)), (torch.randn(9, 4, 8), torch.ones(9, 4).long()), of_tokens, "time would be cut"),
-        (TimeFirst(nn.MultiheadAttention(4, 2)), (torch.randn(9, 3, 4), torch.ones(9, 3).long()), of_tokens, "cut"),
+        (TimeFirst(nn.LSTM(8, 4)), (torch.randn(9, 4, 8), torch.ones(9, 4).long()), of_tokens, "is time-major"),
+        (
+            TimeFirst(nn.MultiheadAttention(4, 2)),
+            (torch.randn(9, 3, 4), torch.ones(9, 3).long()),
+            of_tokens,
+            "is time-major",
+        ),
     ],
     ids=["class weights", "padding", "LSTM", "attention"],
 )

@@ -15,15 +15,30 @@ from wavelet.memory.plan import BudgetError, Plan
 from wavelet.memory.plan import make_plan as plan
 from wavelet.memory.profile import Profile
 from wavelet.schedules import Schedule
+from wavelet.text.warnings import (
+    AllocatorWarning,
+    BudgetWarning,
+    CheckpointWarning,
+    DataWarning,
+    ExchangeWarning,
+    ScheduleWarning,
+    TrainingWarning,
+    WaveletWarning,
+)
 from wavelet.training.step import LostBatchError, Step
 from wavelet.waves.turns import NoProgressError
 
 __all__ = [
+    "AllocatorWarning",
     "BalancedBatches",
     "BudgetError",
+    "BudgetWarning",
     "CheckpointError",
+    "CheckpointWarning",
     "Checkpoints",
+    "DataWarning",
     "ExchangeError",
+    "ExchangeWarning",
     "Job",
     "LoaderPosition",
     "LostBatchError",
@@ -31,8 +46,11 @@ __all__ = [
     "Plan",
     "Profile",
     "Schedule",
+    "ScheduleWarning",
     "Step",
+    "TrainingWarning",
     "Wavelet",
+    "WaveletWarning",
     "__version__",
     "exchange",
     "plan",

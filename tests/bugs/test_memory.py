@@ -28,7 +28,7 @@ def test_composer_2117_out_of_memory_says_what_to_change_and_leaves_whole_weight
     with pytest.raises(torch.OutOfMemoryError) as error, engine:
         for batch in enumerate(batches(8, size=6)):
             engine.step(batch)
-    assert any("waves=1 or smaller batches" in note for note in error.value.__notes__)
+    assert any("Pass budget=" in note for note in error.value.__notes__)
     serial = Serial(small(), momentum, rule="delayed", waves=2)
     for batch in batches(3, size=6):
         serial.step(batch)

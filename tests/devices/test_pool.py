@@ -284,7 +284,7 @@ def test_a_build_that_fails_leaves_the_systems_allocator(run, tmp_path):
     """One warning, that says why; and nothing half-built in the cache."""
     done = run(MAKE_TWO, WAVELET_CPU_ALLOCATOR="pool", CXX="false", XDG_CACHE_HOME=str(tmp_path))
     assert (done.returncode, done.stdout) == (0, "false\n")
-    assert done.stderr.count("RuntimeWarning") == 1
+    assert done.stderr.count("AllocatorWarning") == 1
     assert "WAVELET_CPU_ALLOCATOR=pool: false failed" in done.stderr
     assert "the system's allocator stays." in done.stderr
     assert list((tmp_path / "wavelet").iterdir()) == []

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from wavelet.checkpoints.contents import Contents, Found, is_stateful
 from wavelet.checkpoints.folder import Folder
 from wavelet.checkpoints.ranks import CheckpointError, Ranks, reason
 from wavelet.formats.versions import NewerFormatError
+from wavelet.text.warnings import CheckpointWarning, warn
 from wavelet.training.fork import quiet_before_fork
 
 
@@ -202,7 +202,7 @@ class Checkpoints:
         except CheckpointError as failure:
             if kind is None:
                 raise
-            warnings.warn(str(failure), stacklevel=2)  # what has happened first is what matters
+            warn(str(failure), CheckpointWarning)  # what has happened first is what matters
 
     # On rank 0.
 
@@ -287,7 +287,7 @@ class Checkpoints:
 
     def _warn(self, sentence: str) -> None:
         if self._ranks.rank == 0:
-            warnings.warn(sentence, stacklevel=3)
+            warn(sentence, CheckpointWarning)
 
     def wait_until_idle(self) -> None:
         """Before a fork: a worker could inherit a lock of the thread that writes."""

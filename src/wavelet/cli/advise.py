@@ -39,7 +39,7 @@ WORTH_IT = 1.03
 def advise(
     job: JobName,
     *,
-    seconds: Annotated[float, typer.Option(min=0.1, max=60, help="Of each of three rounds of each.")] = 1.0,
+    seconds: Annotated[float, typer.Option(min=0.1, max=60, help="Seconds per system in each of three rounds.")] = 1.0,
     batch_size: BatchSize = None,
     seed: Seed = 0,
     threads: Threads = None,
@@ -47,7 +47,7 @@ def advise(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Measure one and two waves for a few seconds, and say what to use."""
+    """Time the plain loop, one wave and two waves, and recommend one."""
     target = json_file(json, force)
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)

@@ -27,6 +27,7 @@ from wavelet.cli.saving import Terminated
 from wavelet.cli.simulate import simulate
 from wavelet.cli.train import train
 from wavelet.jobs import JobFileError
+from wavelet.text.warnings import WaveletWarning
 
 # typer may carry a click of its own, so click's error for wrong usage is reached through typer.
 UsageError: type[Exception] = typer.BadParameter.__mro__[1]
@@ -89,7 +90,7 @@ def _own_warnings_as_sentences() -> Iterator[None]:
     """They are for the user, who has no use for their place in the code."""
 
     def write(message: Warning | str, category: type[Warning], *place: Any) -> None:
-        own = category is UserWarning
+        own = category is UserWarning or issubclass(category, WaveletWarning)
         text = f"wavelet: {message}\n" if own else warnings.formatwarning(message, category, *place[:2])
         print(text, end="", file=sys.stderr)
 

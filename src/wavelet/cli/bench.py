@@ -94,31 +94,45 @@ class _Setting:
 def bench(
     context: typer.Context,
     jobs: Annotated[
-        list[str] | None, typer.Argument(metavar="JOB…", help="Jobs, job files or models; pretrained: all six.")
+        list[str] | None,
+        typer.Argument(metavar="JOB…", help="Jobs, job files or models; 'pretrained' runs that suite."),
     ] = None,
     *,
     rows: Annotated[str | None, typer.Option(help=f"In paired rounds: all, or some of {', '.join(ROWS)}.")] = None,
-    against: Annotated[str | None, typer.Option(help="plain, or plain,ddp.", show_default="plain,ddp")] = None,
-    seconds: Annotated[float | None, typer.Option(min=0.1, help="A timed run, about.", show_default="5")] = None,
+    against: Annotated[
+        str | None, typer.Option(help="Baselines: plain or plain,ddp.", show_default="plain,ddp")
+    ] = None,
+    seconds: Annotated[
+        float | None, typer.Option(min=0.1, help="Approximate seconds per timed run.", show_default="5")
+    ] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Timed batches, instead of --seconds.")] = None,
     rounds: Annotated[int | None, typer.Option(min=1, help="Runs of each system.", show_default="3; paired 8")] = None,
-    waves: Annotated[int, typer.Option(min=2, help="Waves, and processes of DDP.")] = 2,
-    update: Annotated[list[Rule] | None, typer.Option(help="A rule; repeatable.", show_default="all")] = None,
-    compile: Annotated[bool | None, typer.Option(help="Compiled systems too.", show_default="compile")] = None,
-    allocators: Annotated[str | None, typer.Option(help="glibc,tcmalloc,pool.", show_default="those found")] = None,
-    ranks: Annotated[int | None, typer.Option(min=2, help="Over so many processes, against DDP.")] = None,
-    rate: Annotated[str | None, typer.Option(help="Of each rank's link, as 500mbit.", show_default="one host")] = None,
+    waves: Annotated[int, typer.Option(min=2, help="Number of waves and of DDP processes.")] = 2,
+    update: Annotated[
+        list[Rule] | None, typer.Option(help="Update rule to measure; repeatable.", show_default="all")
+    ] = None,
+    compile: Annotated[
+        bool | None, typer.Option(help="Also measure with torch.compile.", show_default="compile")
+    ] = None,
+    allocators: Annotated[
+        str | None, typer.Option(help="Allocators to measure, from glibc,tcmalloc,pool.", show_default="those found")
+    ] = None,
+    ranks: Annotated[int | None, typer.Option(min=2, help="Compare with DDP on this many ranks.")] = None,
+    rate: Annotated[
+        str | None, typer.Option(help="Bandwidth of each rank's link, such as 500mbit.", show_default="one host")
+    ] = None,
     exchange: Annotated[
-        list[str] | None, typer.Option(help="A strategy, as 'LocalSGD(period=8)'; repeatable.", show_default="none")
+        list[str] | None,
+        typer.Option(help="Strategy to measure, such as 'LocalSGD(period=8)'; repeatable.", show_default="none"),
     ] = None,
     batch_size: BatchSize = None,
     device: Device = None,
     seed: Seed = 0,
-    demo: Annotated[bool, typer.Option("--demo", help="In a minute or two: the plain loop and Wavelet.")] = False,
+    demo: Annotated[bool, typer.Option("--demo", help="Run a short comparison with the plain loop.")] = False,
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Compare Wavelet with the plain loop and with data parallelism: in turn, in fresh processes."""
+    """Compare Wavelet with the plain loop and DDP, in separate processes that take turns."""
     target = json_file(json, force)
     if seconds and not math.isfinite(seconds):
         raise Refusal(f"--seconds {seconds} makes no sense: give a number")

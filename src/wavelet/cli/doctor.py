@@ -35,7 +35,7 @@ class Check:
 
 
 def doctor(json: Json = None, force: Force = False) -> None:
-    """Say what this machine offers to Wavelet."""
+    """Check the cores, allocator, compiler and distributed backends."""
     target = json_file(json, force)
     checks = list(_checks())
     table = Table("Wavelet on this machine", ("", "what", "finding"))

@@ -25,8 +25,10 @@ _OPTIONS = {
     "text_column": Annotated[str | None, _option(help="The column of the texts.", show_default="text")],
     "label_column": Annotated[str | None, _option(help="The column of the classes.", show_default="label")],
     "lora": Annotated[int | None, _option(min=1, max=4096, metavar="RANK", help="Train LoRA adapters of this rank.")],
-    "learning_rate": Annotated[float | None, _option(help="Of AdamW.", show_default="5e-5; 2e-4 with LoRA")],
-    "max_length": Annotated[int | None, _option(min=4, help="Truncate texts to so many tokens.", show_default="512")],
+    "learning_rate": Annotated[
+        float | None, _option(help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA")
+    ],
+    "max_length": Annotated[int | None, _option(min=4, help="Truncate texts to this many tokens.", show_default="512")],
 }
 
 

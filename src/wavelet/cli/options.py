@@ -41,14 +41,14 @@ class Rule(str, enum.Enum):
 JobName = Annotated[
     str, typer.Argument(metavar="JOB", help="A built-in job, path.py, path.py:function, or a Hugging Face model.")
 ]
-Seed = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="Of all random generators.")]
-BatchSize = Annotated[int | None, typer.Option(min=1, help="Samples in a batch.", show_default="the job's own")]
-Json = Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Also write the results here.")]
-Report = Annotated[Path | None, typer.Option("--report", metavar="FILE", help="Also write a page with pictures here.")]
-Force = Annotated[bool, typer.Option("--force", help="Overwrite files that are there.")]
+Seed = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="Seed for all random generators.")]
+BatchSize = Annotated[int | None, typer.Option(min=1, help="Samples per batch.", show_default="the job's own")]
+Json = Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Write the results as JSON.")]
+Report = Annotated[Path | None, typer.Option("--report", metavar="FILE", help="Write an HTML report.")]
+Force = Annotated[bool, typer.Option("--force", help="Overwrite existing files.")]
 Threads = Annotated[int | None, typer.Option(min=1, max=1024, help="Intra-op threads.", show_default="all cores")]
 Device = Annotated[str | None, typer.Option(help="cpu, cuda, or cuda:1.", show_default="cpu")]
-Accumulate = Annotated[int, typer.Option(min=1, help="Batches for one update.")]
+Accumulate = Annotated[int, typer.Option(min=1, help="Batches to accumulate per update.")]
 
 
 @contextlib.contextmanager

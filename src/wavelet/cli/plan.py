@@ -72,13 +72,18 @@ def plan(
     context: typer.Context,
     job: JobName,
     *,
-    budget: Annotated[str, typer.Option(help="1.25x of one wave's step memory, or 2GiB in all.")],
-    waves: Annotated[str, typer.Option(help="auto, or a number.")] = "auto",
+    budget: Annotated[
+        str, typer.Option(help="Memory budget: a total (2GiB), auto, or a multiple of one wave's step memory (1.25x).")
+    ],
+    waves: Annotated[str, typer.Option(help="Number of waves, or auto.")] = "auto",
     update: Annotated[Rule | None, typer.Option(help="The update rule.", show_default="synchronous")] = None,
     accumulate: Accumulate = 1,
-    ranks: Annotated[int | None, typer.Option(min=2, help="Shard the model over so many.", show_default="no")] = None,
+    ranks: Annotated[
+        int | None, typer.Option(min=2, help="Shard the model over this many ranks.", show_default="no")
+    ] = None,
     cluster: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Says how fast their links are.", show_default="1 Gbit/s")
+        Path | None,
+        typer.Option(metavar="FILE", help="Cluster file with the bandwidth for --ranks.", show_default="1 Gbit/s"),
     ] = None,
     batch_size: BatchSize = None,
     seed: Seed = 0,
@@ -87,7 +92,7 @@ def plan(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Plan the fastest schedule of a job within a memory budget, and show it: of waves, or of a sharded model."""
+    """Plan a job's schedule, or its sharding, within a memory budget."""
     target = json_file(json, force)
     typed = given(context, "waves", "update", "accumulate")
     if ranks and typed:

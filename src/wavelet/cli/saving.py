@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 Save = Annotated[Path | None, typer.Option(metavar="FOLDER", help="Save checkpoints here.")]
 Every = Annotated[int | None, typer.Option(min=1, help="Batches between checkpoints.", show_default="the end alone")]
-Resume = Annotated[str, typer.Option(help="Go on from a checkpoint: auto (the newest, if any), never, or its step.")]
-Keep = Annotated[int, typer.Option(min=1, help="Checkpoints that stay.")]
+Resume = Annotated[str, typer.Option(help="Checkpoint to resume: auto (the newest, if any), never, or a step.")]
+Keep = Annotated[int, typer.Option(min=1, help="Number of checkpoints to keep.")]
 
 
 def check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str:

@@ -67,16 +67,23 @@ def simulate(
         typer.Argument(metavar="[JOB]", help="A job to profile, or the JSON of wavelet profile.", show_default=False),
     ] = None,
     *,
-    period: Annotated[int, typer.Option(min=1, max=MAX_PERIOD, help="H of local SGD and DreamDDP.")] = 8,
+    period: Annotated[
+        int, typer.Option(min=1, max=MAX_PERIOD, help="Updates between averages in local SGD and DreamDDP.")
+    ] = 8,
     waves: Annotated[str, typer.Option(help="Numbers of waves to simulate.")] = "2",
-    budget: Annotated[str | None, typer.Option(help="Waves within so much memory.", show_default="free")] = None,
-    ranks: Annotated[str | None, typer.Option(help="Efficiency over these, as 2,4,8.", show_default="none")] = None,
-    rates: Annotated[str | None, typer.Option(help="Speed over these, as 10mbit,1gbit.", show_default="none")] = None,
+    budget: Annotated[str | None, typer.Option(help="Memory budget for the waves.", show_default="free")] = None,
+    ranks: Annotated[
+        str | None, typer.Option(help="World sizes to compare, such as 2,4,8.", show_default="none")
+    ] = None,
+    rates: Annotated[
+        str | None, typer.Option(help="Bandwidths to compare, such as 10mbit,1gbit.", show_default="none")
+    ] = None,
     exchange: Annotated[
-        list[str] | None, typer.Option(help="A strategy too, as 'EASGD(4)'; repeatable.", show_default="none")
+        list[str] | None, typer.Option(help="Additional strategy, such as 'EASGD(4)'; repeatable.", show_default="none")
     ] = None,
     stages: Annotated[
-        int | None, typer.Option(min=2, help="Also as if the model had to be divided in so many.", show_default="no")
+        int | None,
+        typer.Option(min=2, help="Also simulate FSDP2 and pipelines with this many stages.", show_default="no"),
     ] = None,
     batch_size: BatchSize = None,
     seed: Seed = 0,
@@ -85,7 +92,7 @@ def simulate(
     report: Report = None,
     force: Force = False,
 ) -> None:
-    """Simulate DDP, Wavelet, local SGD and DreamDDP on a cluster."""
+    """Simulate DDP, asynchronous waves, local SGD and DreamDDP on a cluster."""
     target, page = json_file(json, force), output_file(report, force)
     counts = waves_to_measure(waves)
     numbers, bandwidths = _numbers(ranks), _bandwidths(rates)

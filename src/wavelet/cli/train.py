@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json as json_format
-import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -41,6 +40,7 @@ from wavelet.exchange.parsing import complete_choice_of
 from wavelet.memory.plan import BudgetError
 from wavelet.report.outputfile import OutputFile
 from wavelet.text.tables import Table, mebibytes, show, significant
+from wavelet.text.warnings import WaveletWarning, warn
 from wavelet.training.arguments import MAX_WAVES
 
 if TYPE_CHECKING:
@@ -56,8 +56,11 @@ def train(
     context: typer.Context,
     job: JobName,
     *,
-    waves: Annotated[str, typer.Option(help="Waves on the device, or auto.")] = "2",
-    budget: Annotated[str | None, typer.Option(help="1.25x of one wave's step memory, or 2GiB in all.")] = None,
+    waves: Annotated[str, typer.Option(help="Number of waves, or auto.")] = "2",
+    budget: Annotated[
+        str | None,
+        typer.Option(help="Memory budget: a total (2GiB), auto, or a multiple of one wave's step memory (1.25x)."),
+    ] = None,
     update: Annotated[
         Rule | None, typer.Option(help="The update rule.", show_default="synchronous, or a resumed run's")
     ] = None,
@@ -66,7 +69,9 @@ def train(
         str | None, typer.Option(help="Microbatches per batch: auto, or a number.", show_default="auto")
     ] = None,
     no_trim: Annotated[bool, typer.Option("--no-trim", help="Keep the padding of each microbatch.")] = False,
-    resync: Annotated[str, typer.Option(help="Updates between averaging waves: auto, none, or a number.")] = "auto",
+    resync: Annotated[
+        str, typer.Option(help="Updates between replica averages: auto, none, or a number, which implies neighbour.")
+    ] = "auto",
     steps: Annotated[int | None, typer.Option(min=1, help="Batches to train.")] = None,
     epochs: Annotated[int | None, typer.Option(min=1, help="Passes over the data.", show_default="1")] = None,
     batch_size: BatchSize = None,
@@ -74,7 +79,7 @@ def train(
     threads: Threads = None,
     device: Device = None,
     compile: Annotated[bool, typer.Option("--compile", help="Compile the model.")] = False,
-    exchange: Annotated[str | None, typer.Option(help="How ranks agree, as 'LocalSGD(period=8)'.")] = None,
+    exchange: Annotated[str | None, typer.Option(help="How ranks synchronize, such as 'LocalSGD(period=8)'.")] = None,
     # Deprecated: these are arguments of --exchange now.
     period: Annotated[int | None, typer.Option(hidden=True)] = None,
     warmup: Annotated[int | None, typer.Option(hidden=True)] = None,
@@ -82,7 +87,7 @@ def train(
     max_norm: Annotated[float | None, typer.Option(hidden=True)] = None,
     block_momentum: Annotated[float | None, typer.Option(hidden=True)] = None,
     nesterov: Annotated[bool, typer.Option("--nesterov", hidden=True)] = False,
-    plain: Annotated[bool, typer.Option("--plain", help="Train the ordinary loop, to compare.")] = False,
+    plain: Annotated[bool, typer.Option("--plain", help="Use the plain PyTorch loop, for comparison.")] = False,
     report: Report = None,
     trace: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a Perfetto trace here.")] = None,
     model: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the trained model here.")] = None,
@@ -93,7 +98,7 @@ def train(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Train a job in waves, and show its speed, losses and peak memory. Under torchrun: on all ranks together."""
+    """Train a job, and report its speed, loss and peak memory. Use torchrun for several ranks."""
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
     target = json_file(json, force)
@@ -246,7 +251,7 @@ def _exchange(text: str | None, **flags: Any) -> Choice | None:
         raise Refusal(f"--exchange {text} makes no sense: {error}") from error
     if flags and is_first():
         verb = "is" if len(typed) == 1 else "are"
-        warnings.warn(f'{" and ".join(typed)} {verb} deprecated: write --exchange "{choice}"', stacklevel=2)
+        warn(f'{" and ".join(typed)} {verb} deprecated: write --exchange "{choice}"', WaveletWarning)
     return choice
 
 

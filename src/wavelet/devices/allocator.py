@@ -21,13 +21,14 @@ import subprocess
 import sys
 import tempfile
 import threading
-import warnings
 import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+
+from wavelet.text.warnings import AllocatorWarning, warn
 
 VARIABLE = "WAVELET_CPU_ALLOCATOR"
 
@@ -200,7 +201,7 @@ def _install_or_warn() -> None:
     try:
         install_pool()
     except PoolUnavailable as error:
-        warnings.warn(f"{VARIABLE}=pool: {error}; the system's allocator stays.", RuntimeWarning, stacklevel=4)
+        warn(f"{VARIABLE}=pool: {error}; the system's allocator stays.", AllocatorWarning)
 
 
 def _prebuilt() -> Iterator[Path]:

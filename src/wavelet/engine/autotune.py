@@ -26,6 +26,7 @@ from wavelet.microbatches.samples import Part, Samples
 from wavelet.replicas.optimizer import OptimizerCopy
 from wavelet.replicas.replica import check_model, make_replicas
 from wavelet.replicas.runtime import ReplicaRuntime
+from wavelet.text.warnings import BudgetWarning, ScheduleWarning, warn
 from wavelet.training.runtime import Runtime
 from wavelet.updates import RULES
 
@@ -49,7 +50,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
     try:
         parts = Samples().divide(batch, 2) if whole_rounds and accumulate == 1 else [Part(batch, None)]
     except ValueError as error:
-        warnings.warn(f"waves='auto' takes one wave: the batch cannot be divided among two, as {error}.", stacklevel=3)
+        warn(f"waves='auto' takes one wave: the batch cannot be divided among two, as {error}.", ScheduleWarning)
         return 1
 
     def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> ReplicaRuntime:
@@ -179,7 +180,8 @@ def untouched(model: nn.Module) -> Iterator[None]:
     state = RandomState(device)
     try:
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", message="the model is one block|a budget bounds|a batch is divided")
+            warnings.simplefilter("ignore", BudgetWarning)
+            warnings.simplefilter("ignore", ScheduleWarning)
             yield
     finally:
         state.restore()

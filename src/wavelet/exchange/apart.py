@@ -21,7 +21,7 @@ from wavelet.exchange.exchange import Count, Gradients, Own, Setting, Share
 from wavelet.exchange.ordered import OrderedAllReduce
 from wavelet.exchange.strategy import Strategy, Trajectory
 from wavelet.exchange.weights import MixedBuffers, Weights
-from wavelet.text.warnings import warn_caller
+from wavelet.text.warnings import ExchangeWarning, warn
 
 _ALIKE, _LEFT_OUT = "weights when all ranks were alike", "changes that were left out"
 """What is kept for each weight if changes are compressed."""
@@ -173,9 +173,10 @@ class Apart(AmongRanks):
         follow = [name for name, is_weight in self._keeps.items() if is_weight]
         if follow and self.apart and not self._warned:
             self._warned = True
-            warn_caller(
+            warn(
                 f"weights were written while ranks train apart, and {self._name} goes on from them as if all ranks had "
-                "them: write the same on all, or call engine.flush() before you write."
+                "them: write the same on all, or call engine.flush() before you write.",
+                ExchangeWarning,
             )
         for place, mine in enumerate(self._trajectories) if follow else ():
             weights = self._weights.of(self._wave(place, self._setting.newest()))

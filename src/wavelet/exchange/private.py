@@ -11,7 +11,7 @@ from torch import Tensor
 from wavelet.exchange.choice import Training, check_number, check_whole
 from wavelet.exchange.gossip import Gossip
 from wavelet.exchange.strategy import Trajectory
-from wavelet.text.warnings import warn_caller
+from wavelet.text.warnings import ExchangeWarning, warn
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -46,9 +46,10 @@ class PrivateGossip(Gossip):
         if training.update == "predicted" and training.waves != 1:
             raise ValueError("waves would go on with gradients without noise: use update='synchronous', or waves=1.")
         if training.loss_scaling and self.max_norm != float("inf"):
-            warn_caller(
+            warn(
                 "PrivateGossip treats a gradient that overflows as zero, so the GradScaler never lowers its scale and "
-                "training can stall: use bfloat16 or float32 without a scaler."
+                "training can stall: use bfloat16 or float32 without a scaler.",
+                ExchangeWarning,
             )
 
     def gradient(self, me: Trajectory, gradients: list[Tensor]) -> None:

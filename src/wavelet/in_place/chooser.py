@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -21,6 +20,7 @@ from wavelet.microbatches.splitter import NOT_FASTER, TOO_SMALL, Split, Splitter
 from wavelet.microbatches.verdict import Verdict
 from wavelet.schedules import Schedule
 from wavelet.schedules.builders import Tail
+from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.arguments import Options
 from wavelet.waves.graph import Graph
 from wavelet.waves.turns import Turns
@@ -166,9 +166,9 @@ class Chooser:
         if possible < 2:
             return whole
         reason = f"microbatches={count} was asked for, although {whole.reason}"
-        warnings.warn(
+        warn(
             f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
-            stacklevel=7,
+            ScheduleWarning,
         )
         return Split.unchecked(rows, [each.tolist() for each in torch.arange(rows.size).tensor_split(possible)], reason)
 

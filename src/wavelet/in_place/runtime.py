@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -25,6 +24,7 @@ from wavelet.in_place.runner import Runner
 from wavelet.memory.plan import Plan
 from wavelet.microbatches.rows import Rows
 from wavelet.schedules import Schedule
+from wavelet.text.warnings import ScheduleWarning, TrainingWarning, warn
 from wavelet.training.arguments import Options, check_all_optimized, check_inside_model, needs_closure
 from wavelet.training.calls import OneCall
 from wavelet.training.meeting import meet_ranks
@@ -46,9 +46,9 @@ class InPlaceRuntime(Runtime):
         self._model = Model(model, optimizer, compile=options.compile)
         self._device = make_own_device(self._model.device)
         if options.streams == "separate" and self._model.device.type == "cuda":
-            warnings.warn(
+            warn(
                 "streams='separate' needs an asynchronous rule such as update='predicted'; the current stream is used.",
-                stacklevel=4,
+                ScheduleWarning,
             )
         self._scale = LossScale.of(options.grad_scaler, 1)
         self._needs_closure = any(map(needs_closure, members(optimizer)))
@@ -104,10 +104,10 @@ class InPlaceRuntime(Runtime):
                 check_all_optimized(self.optimizer, self.model)
                 self._has_stepped = True
             elif any(each.grad is not None for each in self._model.parameters):
-                warnings.warn(
+                warn(
                     "engine.step() found gradients in .grad and drops them. If a backward() and an optimizer.step() "
                     "are left in your loop, delete them; to add to .grad, call engine.backward().",
-                    stacklevel=3,
+                    TrainingWarning,
                 )
             if self._needs_closure:
                 return self._step_with_closure(batch)
@@ -268,10 +268,10 @@ class InPlaceRuntime(Runtime):
         except BaseException as error:
             if self._runner.is_spoiled and accumulated.count:
                 self._accumulated = Accumulated()
-                warnings.warn(
+                warn(
                     f"a backward raised {type(error).__name__} while it was adding to the gradient of "
                     f"{accumulated.count} earlier batches, so that gradient is discarded.",
-                    stacklevel=4,
+                    TrainingWarning,
                 )
             raise
         accumulated.add(weight)

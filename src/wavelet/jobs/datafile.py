@@ -8,11 +8,12 @@ import io
 import json
 import re
 import unicodedata
-import warnings
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from wavelet.text.warnings import DataWarning, warn
 
 TEXT_COLUMNS = ("text", "sentence", "content", "question", "review")
 LABEL_COLUMNS = ("label", "labels", "category", "class", "intent", "sentiment")
@@ -62,7 +63,7 @@ def read_examples(
         _check_labels(records, labels, classes)
         if classes is None and (rare := [label for label, count in Counter(labels).items() if count == 1]):
             line, more = records[labels.index(rare[0])][0], f" ({len(rare)} labels occur once)" * (len(rare) > 1)
-            warnings.warn(f"{path}: only line {line} has the label {rare[0]!r}{more}.", stacklevel=2)
+            warn(f"{path}: only line {line} has the label {rare[0]!r}{more}.", DataWarning)
         return Examples(texts, labels)
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}.") from error
@@ -109,7 +110,7 @@ def _decode(raw: bytes, path: Path) -> str:
         partly_utf8 = not raw.decode("utf-8", "ignore").isascii()
         if encoding != "utf-8" or partly_utf8 or "\ufffd" in text or "\0" in text:
             raise ValueError(f"line {line} is not valid {encoding.upper()}: save the file as UTF-8 text") from error
-        warnings.warn(f"{path}: line {line} is not UTF-8, so the file is read as Windows-1252.", stacklevel=2)
+        warn(f"{path}: line {line} is not UTF-8, so the file is read as Windows-1252.", DataWarning)
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
         raise ValueError(f"line {line} has a NUL character: save the file as UTF-8 text")

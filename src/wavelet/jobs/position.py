@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Generic, TypeVar
@@ -15,6 +14,7 @@ from wavelet.devices.device import RandomState
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.jobs.batches import num_ranks
 from wavelet.jobs.job import kept_random_state
+from wavelet.text.warnings import CheckpointWarning, warn
 
 Batch = TypeVar("Batch")
 
@@ -159,7 +159,7 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
                         "give the loader of the run that was saved."
                     )
                 if number == 0 and self._first not in (None, _fingerprints(batch)):
-                    warnings.warn(_OTHERS, stacklevel=3)
+                    warn(_OTHERS, CheckpointWarning)
 
     def _pass_over(self, seen: int) -> None:
         """Leave out the first batches of the pass, as far as they hold no more than the samples ``seen``."""

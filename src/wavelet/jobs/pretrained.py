@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from wavelet.jobs.batches import num_ranks, own_rank
 from wavelet.jobs.datafile import Examples, read_examples
 from wavelet.jobs.job import Job, set_seeds
+from wavelet.text.warnings import DataWarning, warn
 
 Sample = tuple[list[int], int | None]
 """The tokens of a text, and its class if it has one."""
@@ -108,9 +109,9 @@ def text_job(
     held_out = settings.read(settings.validation, like=examples) if settings.validation else None
     config = _configuration(source, classes)
     tokenizer = _tokenizer(source, config, settings.max_length)
-    samples = _tokenize(examples, tokenizer, config, warn=settings.max_length is None)
+    samples = _tokenize(examples, tokenizer, config, warns=settings.max_length is None)
     if held_out:
-        validation = _tokenize(held_out, tokenizer, config, warn=False)
+        validation = _tokenize(held_out, tokenizer, config, warns=False)
     else:
         random.Random(0).shuffle(samples)  # every seed holds out the same examples
         count = min(len(samples) // 10, _MAX_HELD_OUT)
@@ -203,14 +204,14 @@ def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
     return tokenizer
 
 
-def _tokenize(examples: Examples, tokenizer: Any, config: Any, *, warn: bool) -> list[Sample]:
+def _tokenize(examples: Examples, tokenizer: Any, config: Any, *, warns: bool) -> list[Sample]:
     end = "" if examples.labels else tokenizer.eos_token or ""
     tokens: list[list[int]] = []
     for start in range(0, len(examples.texts), 256):  # the tokenizer's own records are far larger than the tokens
         tokens += tokenizer([text + end for text in examples.texts[start : start + 256]], truncation=True)["input_ids"]
     limit = tokenizer.model_max_length
-    if warn and (count := sum(len(row) == limit for row in tokens)):
-        warnings.warn(f"{count} of {len(tokens)} texts are cut off at {limit} tokens (--max-length).", stacklevel=2)
+    if warns and (count := sum(len(row) == limit for row in tokens)):
+        warn(f"{count} of {len(tokens)} texts are cut off at {limit} tokens (--max-length).", DataWarning)
     if examples.labels is None:
         return [(row, None) for row in tokens]
     return [(row, config.label2id[label]) for row, label in zip(tokens, examples.labels, strict=True)]

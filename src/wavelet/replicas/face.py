@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import operator
-import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -20,6 +19,7 @@ from wavelet.exchange.fsdp import is_sharded, reshard
 from wavelet.replicas.guarded import Guard
 from wavelet.replicas.replica import Replica
 from wavelet.replicas.rules.rule import UpdateRule
+from wavelet.text.warnings import TrainingWarning, warn
 from wavelet.updates import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.waves.model_state import Attributes, BufferSlots, Values, cloned, fits
 
@@ -188,10 +188,10 @@ class Face:
         for index in itertools.compress(range(len(changed)), changed):
             rule.write(index, own[index].data)
         if any(parameter.grad is not None for parameter in itertools.compress(self.parameters, changed)):
-            warnings.warn(
+            warn(
                 "the model was trained between two batches, with gradients that are not the engine's: if a backward() "
                 "and an optimizer.step() are left in your loop, delete them, as engine.step() makes the updates.",
-                stacklevel=4,
+                TrainingWarning,
             )
         if not self._loaded() and not _are_same(self._optimizer_state(), self._states):
             rule.adopt_optimizer(self.optimizer)

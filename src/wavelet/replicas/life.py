@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -14,6 +13,7 @@ from wavelet.exchange import Exchange, ExchangeError
 from wavelet.replicas.face import Face
 from wavelet.replicas.making import Machinery
 from wavelet.replicas.wave import WaveGroup
+from wavelet.text.warnings import TrainingWarning, warn
 from wavelet.training.calls import OneCall
 from wavelet.training.fork import quiet_before_fork
 from wavelet.waves.turns import NoProgressError
@@ -175,7 +175,7 @@ def _forget(waves: WaveGroup, device: Device, exchange: Exchange, leave: Callabl
     if not waves.idle:
         failure = waves.turns.failure
         reason = "" if failure is None else f" to an error in a wave ({type(failure).__name__}: {failure})"
-        warnings.warn(f"an engine was dropped without close(), and its last batches are lost{reason}.", stacklevel=1)
+        warn(f"an engine was dropped without close(), and its last batches are lost{reason}.", TrainingWarning)
     _stop(waves, device)
     exchange.forget()
     leave()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections import deque
 from dataclasses import replace
 from typing import Any
@@ -18,6 +17,7 @@ from wavelet.memory.request import Request
 from wavelet.replicas.rules.rule import UpdateRule
 from wavelet.replicas.study import Study, Watch
 from wavelet.replicas.wave import Wave, WaveGroup
+from wavelet.text.warnings import BudgetWarning, warn
 from wavelet.waves.compiling import is_compiled
 from wavelet.waves.watcher import Event, timed
 
@@ -128,7 +128,7 @@ class Memory:
         self._watch_edges(plan)
         if plan.waves > 1:
             if is_new and plan.profile.num_blocks == 1:
-                warnings.warn(_one_block(plan), stacklevel=7)
+                warn(_one_block(plan), BudgetWarning)
             if is_new and self._device.device.type == "cpu" and allocator_in_use() == "glibc":
                 _warn_of_glibc()
 
@@ -162,10 +162,10 @@ class Memory:
 
 @functools.cache  # once is enough
 def _warn_of_glibc() -> None:
-    warnings.warn(
+    warn(
         "a budget bounds what PyTorch allocates; under glibc the process may keep a multiple of that, as one wave "
         "frees what another allocated: start it with WAVELET_CPU_ALLOCATOR=pool to bound that too.",
-        stacklevel=8,
+        BudgetWarning,
     )
 
 

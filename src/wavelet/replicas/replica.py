@@ -133,8 +133,8 @@ def _check_apart(model: nn.Module) -> None:
         if name in buffers or other in buffers:
             buffer, weight = (name, other) if name in buffers else (other, name)
             raise ValueError(
-                f"the buffer {buffer!r} shows the weight {weight!r}, and would not in a copy of the model: use the "
-                "weight itself in the forward, with detach()."
+                f"the buffer {buffer!r} is a view of the parameter {weight!r}, and copying the model breaks the "
+                "aliasing. Call detach() on the parameter in forward() instead."
             )
         raise ValueError(
             f"{name!r} and {other!r} are different parameters in the same memory, which come apart in a copy: tie "

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import operator
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from wavelet.exchange import Count, Share
 from wavelet.replicas.rules.rule import UpdateRule
+from wavelet.text.warnings import TrainingWarning, warn
 from wavelet.updates.hyper_parameters import HyperParameters
 
 _OFTEN = 3
@@ -65,7 +65,7 @@ class Rounds:
             self._trained = list(map(operator.or_, self._trained, trainable))  # the sum has gradients of both
             self._num_extended += 1
             if self._num_extended == _OFTEN and self._rule.predicting:
-                warnings.warn(_IN_TURNS, stacklevel=6)
+                warn(_IN_TURNS, TrainingWarning)
 
     def share(self, weight: float | None, samples: float | None = None) -> Share:
         """How much the next part counts in its round.

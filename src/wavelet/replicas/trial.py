@@ -6,7 +6,6 @@ import itertools
 import math
 import operator
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
@@ -27,6 +26,7 @@ from wavelet.microbatches.samples import Part, Samples
 from wavelet.replicas.counts import Counts, find_counts
 from wavelet.replicas.division import Learnt
 from wavelet.replicas.replica import Replica, make_replicas
+from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.arguments import Options, Words
 from wavelet.training.loss import num_targets, split_result
 from wavelet.waves.compiling import is_compiled
@@ -73,8 +73,8 @@ def try_parts(
         found = _Found()
     if found.is_sum and known is None:
         raise ValueError(
-            "the loss is a sum over the samples, and a batch is divided among the waves: give their mean, and a rate "
-            "for that, or use waves=1."
+            "the loss is a sum over the samples, but this rule averages the gradients of microbatches. Use "
+            "update='synchronous', or use reduction='mean' and retune the learning rate."
         )
     unlike = found.unlike
     if found.normalizes and part.samples < LEAST_TO_NORMALIZE:
@@ -84,9 +84,9 @@ def try_parts(
         )
     told = known is not None and known.told
     if unlike and not told:
-        warnings.warn(
+        warn(
             f"a batch is divided among the waves, and its loss is not the mean of the losses of its parts: {unlike}.",
-            stacklevel=4,
+            ScheduleWarning,
         )
     return Learnt(found.single, told or bool(unlike))
 
@@ -112,11 +112,11 @@ def try_counting(
         runs = [partial(run, each) for each in (few, *samples.divide(few.batch, 2))]
         counts, shaped = find_counts(replica, begun, runs)
     if shaped:
-        warnings.warn(
+        warn(
             f"a batch is divided among the waves, and the forward keeps {shaped[0]!r}, a buffer with an entry for each "
             "sample, where the next part finds other samples: if it is a state and no mere table, hand over whole "
             f"batches, with {options.words.whole.format('K')}, or use waves=1.",
-            stacklevel=4,
+            ScheduleWarning,
         )
     return counts
 
@@ -307,8 +307,8 @@ def _cuts_time(whole: _Tried, parts: Sequence[_Tried], words: Words) -> str:
     if all(map(operator.le, whole.clues.lengths, longest)):
         return ""
     return (
-        "a module takes time before samples, and time would be cut: give it batch_first=True and such batches, or hand "
-        f"over whole batches, with {words.whole.format('K')}"
+        "an RNN or attention input is time-major, so splitting dimension 0 would split the sequences. Use "
+        f"batch_first=True with batch-major inputs, or keep batches whole with {words.whole.format('K')}"
     )
 
 

@@ -191,7 +191,7 @@ class Wave:
         if hasattr(error, "add_note"):
             error.add_note(f"raised {self.doing} on the {self.name}")
             if "out of memory" in str(error).lower():
-                error.add_note("Two waves hold two batches: try waves=1 or smaller batches.")
+                error.add_note("Each wave holds a replica and activations. Pass budget=, or use update='synchronous'.")
 
 
 class WaveGroup:

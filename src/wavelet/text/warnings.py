@@ -1,4 +1,4 @@
-"""Warnings that point at the user's code."""
+"""The warning classes, and warnings that point at the user's code."""
 
 from __future__ import annotations
 
@@ -6,9 +6,41 @@ import inspect
 import warnings
 
 
-def warn_caller(message: str) -> None:
+class WaveletWarning(UserWarning):
+    """The base class of Wavelet's warnings. Deprecated Python names use Python's own categories."""
+
+
+class ScheduleWarning(WaveletWarning):
+    """A batch does not run as requested, or splitting it may change the gradient."""
+
+
+class TrainingWarning(WaveletWarning):
+    """The loop uses the engine in a way that skips, repeats or loses updates."""
+
+
+class BudgetWarning(WaveletWarning):
+    """A memory budget prevents overlap, or does not bound resident memory."""
+
+
+class AllocatorWarning(WaveletWarning, RuntimeWarning):
+    """The requested CPU allocator is unavailable."""
+
+
+class ExchangeWarning(WaveletWarning):
+    """A distributed strategy may not train as intended."""
+
+
+class CheckpointWarning(WaveletWarning):
+    """A checkpoint was skipped or not saved, or a run does not resume exactly."""
+
+
+class DataWarning(WaveletWarning):
+    """A data file looks mistyped, or its texts are truncated."""
+
+
+def warn(message: str, category: type[WaveletWarning]) -> None:
     """Warn at the innermost frame outside Wavelet, however deep the runtime's own calls are."""
     frame, level = inspect.currentframe(), 1
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("wavelet", "torch", "contextlib"):
         frame, level = frame.f_back, level + 1
-    warnings.warn(message, stacklevel=level)
+    warnings.warn(message, category, stacklevel=level)

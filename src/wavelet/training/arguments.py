@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import MethodType
@@ -20,6 +19,7 @@ from wavelet.devices import local
 from wavelet.devices.device import RandomState
 from wavelet.exchange import Choice
 from wavelet.memory import Request
+from wavelet.text.warnings import TrainingWarning, warn
 from wavelet.updates import UpdateSettings, members, rule_named
 
 MAX_WAVES = 64
@@ -258,21 +258,21 @@ def check_all_optimized(optimizer: Optimizer, model: nn.Module) -> None:
     held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     left = [name for name, each in model.named_parameters() if each.requires_grad and id(each) not in held]
     if left:
-        warnings.warn(
+        warn(
             f"{len(left)} trainable parameters, {left[0]!r} first, are in no group of the optimizer and will not "
             "change. If another optimizer in your loop has them, give both, as optimizer=[first, second]; or freeze "
             "them by requires_grad_(False), which saves their gradients.",
-            stacklevel=4,
+            TrainingWarning,
         )
 
 
 def check_scheduler(scheduler: Any, num_steps: int | None) -> None:
     """Warn if the user has stepped the engine's scheduler too, since it had made so many steps."""
     if num_steps is not None and getattr(scheduler, "_step_count", None) == num_steps + 1:
-        warnings.warn(
+        warn(
             "scheduler.step() was called, and the engine steps its scheduler itself, so the rate moves twice: delete "
             "your call, or leave out scheduler=.",
-            stacklevel=7,
+            TrainingWarning,
         )
 
 
