@@ -461,7 +461,7 @@ def test_a_drain_and_the_batch_after_it_launch_few_kernels_and_rarely_wait(machi
 
 @pytest.mark.parametrize("microbatches", ["auto", 4])
 def test_in_place_a_gpu_splits_small_batches_only_when_asked(machine, microbatches):
-    model = Text(width=128)
+    model = Text(width=256)
     with wavelet.Wavelet(model, None, next_token, update="synchronous", microbatches=microbatches) as engine:
         assert_plain(engine, model, next_token, texts(size=64, longest=40))
     assert (engine.schedule.microbatches, engine.schedule.waves) == ((4, 2) if microbatches == 4 else (1, 1))

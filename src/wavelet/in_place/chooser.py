@@ -180,8 +180,6 @@ def obstacle_to_split_backward(graph: Graph) -> str:
     """
     weights = find_weight_gradients(graph)
     work = sum(each.flops() for each in weights if isinstance(each, Convolution))
-    if 2 * work <= sum(each.flops() for each in weights) or work < 2 * cost.MIN_WORK * torch.get_num_threads() * len(
-        graph.nodes
-    ):
+    if 2 * work <= sum(each.flops() for each in weights) or not cost.is_large(work, torch.get_num_threads()):
         return "a second wave would have too little to do"
     return graph.obstacle()

@@ -24,7 +24,8 @@ GPU_THREADS = 256
 """How many CPU threads a GPU counts as, so that its microbatches stay large."""
 MAX_MICROBATCHES = 16
 
-_MIN_OPERATORS = 200
+_MIN_BATCH = 4000
+"""The least work of a forward, in `MIN_WORK`. Switching from all threads to two waves costs about 10 ms a batch."""
 _ONE_WAVE = 0.25
 """How much slower work is with all threads in one wave than in two waves. About one microbatch runs like that."""
 _FOR_MEMORY = 1.01
@@ -70,9 +71,14 @@ class Cost(NamedTuple):
         return min(fixed, 10 * MIN_WORK * threads * self.operators) / self.per_element
 
 
+def is_large(work: float, threads: int) -> bool:
+    """Whether a batch whose forward has this much work can gain from waves of so many threads."""
+    return work >= _MIN_BATCH * MIN_WORK * threads
+
+
 def is_tiny(parameters: int, elements: int) -> bool:
     """Whether a batch is too small for waves even if every parameter met every element of it."""
-    return 2 * parameters * elements < MIN_WORK * _MIN_OPERATORS
+    return not is_large(2 * parameters * elements, 1)
 
 
 def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:

@@ -87,7 +87,9 @@ class Wish:
         """Whether the batch would be split at all."""
         if self.count or self.min_count > 1 or verdict.cost is None:
             return True
-        return verdict.cost.max_microbatches(elements_of(rows.batch), self.threads) > 1
+        elements = elements_of(rows.batch)
+        is_large = cost.is_large(elements * verdict.cost.per_element, self.threads)
+        return is_large and verdict.cost.max_microbatches(elements, self.threads) > 1
 
     def groups(self, rows: Rows, verdict: Verdict) -> list[list[int]]:
         """Return the samples of each microbatch."""
