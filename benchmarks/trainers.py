@@ -278,7 +278,7 @@ def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
             process.start()
             theirs.close()
             stack.callback(process.join)
-            stack.callback(process.terminate)
+            stack.callback(process.kill)  # Lightning catches SIGTERM
         try:
             for name in SIDES:
                 pipes[name].recv()
