@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -131,6 +132,23 @@ def autocasting(device: torch.device, dtype: torch.dtype | None) -> AbstractCont
     return nullcontext() if dtype is None else torch.autocast(device.type, dtype=dtype)
 
 
+_MT19937_BYTES = 624 * 4 + 4
+_known_states: dict[bytes, Any] = {}
+
+
+def _numpy_state() -> Any:
+    """Return NumPy's random state. Reading it takes 0.1 ms, so it is read again only if its memory has changed."""
+    generator = numpy.random.get_bit_generator()
+    if type(generator) is not numpy.random.MT19937:
+        return numpy.random.get_state(legacy=True)
+    memory = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
+    state: Any = _known_states.get(memory)
+    if state is None or state[3]:  # a stored normal draw is used up without a change there
+        _known_states.clear()
+        state = _known_states[memory] = numpy.random.get_state(legacy=True)
+    return state
+
+
 class RandomState:
     """The random states at the moment of construction.
 
@@ -141,7 +159,7 @@ class RandomState:
     def __init__(self, device: Device | None = None) -> None:
         self._device = device
         self._python = random.getstate()
-        self._numpy: Any = numpy.random.get_state(legacy=True)
+        self._numpy: Any = _numpy_state()
         self._torch = torch.get_rng_state()
         self._on_device = None if device is None else device.random_state()
 
@@ -149,6 +167,7 @@ class RandomState:
         """Make them current again."""
         random.setstate(self._python)
         numpy.random.set_state(self._numpy)
+        _known_states.clear()
         torch.set_rng_state(self._torch)
         if self._device is not None:
             self._device.set_random_state(self._on_device)

@@ -17,7 +17,7 @@ from wavelet.waves.graph import Graph
 from wavelet.waves.turns import Stopped, Turns
 from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
 
-_MAX_QUEUED = 3
+_MAX_QUEUED = 8
 """Weight gradients that may wait for the other wave. Each keeps an activation and its gradient in memory."""
 
 
