@@ -123,8 +123,9 @@ def test_a_term_that_grows_from_zero_is_noticed_by_a_later_check(monkeypatch):
     with wavelet.Wavelet(model, None, loss) as engine:
         for seed in range(2):
             assert_plain(engine, model, loss, texts(seed))
-        factor = 1.0
-        assert_plain(engine, model, loss, texts(2))
+        for seed in range(2, 18):
+            factor = float(seed != 16)  # and it is not forgotten if it happens to be zero when a check is due
+            assert_plain(engine, model, loss, texts(seed))
 
 
 def test_outputs_have_the_order_and_shape_of_the_whole_batch():

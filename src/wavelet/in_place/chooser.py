@@ -158,7 +158,7 @@ class Chooser:
 
     def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
         possible = min(count, rows.size // (2 if self._model.batch_norm() else 1))
-        if possible < count and (self._model.is_sharded or self._model.wrappers):
+        if possible < count and self._model.communicates:
             raise ValueError(
                 f"microbatches={count} needs a larger batch than {rows.size} samples, since every rank must run as "
                 "many backwards."

@@ -65,6 +65,7 @@ class BatchGradient:
         self.direct = choice.schedule.waves > 1 or choice.split.verdict is not None
         self.is_spoiled = False
         self.outputs: Mapping[str, Any] = {}
+        self._is_recoverable = recoverable
         self._keeps_apart = recoverable or not self._split.is_whole
         self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}
         self._results: list[Result] = []
@@ -87,8 +88,10 @@ class BatchGradient:
         own = {} if split.is_whole or is_rehearsed else self._take()
         if self._choice.prepare is not None:
             self._choice.prepare()
+        # A loss function may change its batch, as by popping the labels, and a retry needs it as it was.
+        batch = move(microbatch.batch, None, copy=True) if self._is_recoverable else microbatch.batch
         with self._choice.watch(index, turns) as watcher:
-            loss, given, outputs = run_loss(self._model, self._options, microbatch.batch)
+            loss, given, outputs = run_loss(self._model, self._options, batch)
         reported = num_targets(loss) if given is None and split.reported else given
         if given is None and reported and not split.counts_targets:
             reported = len(microbatch.rows)
@@ -106,7 +109,7 @@ class BatchGradient:
             factor = self._weigh(index, reported)
         if not is_rehearsed and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
-        if not factor and not (self._model.is_sharded or self._model.wrappers):
+        if not factor and not self._model.communicates:
             return Forwarded(None, None, watcher)
         if factor != 1:
             loss = (loss if loss.element_size() > 2 else loss.float()) * factor  # a loss scale does not fit in 16 bits
@@ -145,6 +148,10 @@ class BatchGradient:
         """Return the factor of a microbatch's loss. Counts that the loss reports are known only one by one."""
         split, estimate = self._split, self._demand.estimate or 1.0
         share = split.shares[index]
+        if self._model.communicates:  # what the ranks have already averaged cannot be corrected by one of them
+            self._shares.append(share)
+            self.outputs = merge_outputs(self._results, None)
+            return share * self._demand.factor(None)
         if split.reported and reported is None and split.verdict is not None:
             raise Unchecked("the loss has changed since it was checked, and no longer tells what it is a mean over")
         if split.reported and reported is not None:

@@ -25,7 +25,8 @@ class Model:
     Attributes:
         parameters: the model's, followed by those that only the optimizer has.
         ever_trained: the ids of those that have required a gradient at some time.
-        size: their number of elements.
+        communicates: whether DDP or FSDP averages the gradients in each backward.
+        size: the number of elements in all parameters.
 
     Raises:
         ValueError: there is nothing to train.
@@ -43,6 +44,7 @@ class Model:
                 raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
         self.device = next(each.device for each in self.parameters if not each.is_meta)
         self.wrappers = ddp_modules(module)
+        self.communicates = self.is_sharded or bool(self.wrappers)
         self._compiled = compiled_forward(module, release_lock=False) if compile else None
 
     def refresh(self) -> None:
@@ -76,7 +78,7 @@ class Model:
 
     def needs_plain_backward(self) -> str:
         """Say why batches must run whole through torch's own backward; empty if they need not."""
-        if self.is_sharded or self.wrappers:
+        if self.communicates:
             return f"{'FSDP' if self.is_sharded else 'DistributedDataParallel'} communicates during the backward"
         if self.is_lazy:
             return "the model has lazy parameters"

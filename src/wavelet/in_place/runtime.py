@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from wavelet.devices import local, make_own_device
+from wavelet.devices import make_own_device
 from wavelet.exchange import ExchangeError, Share
 from wavelet.exchange.fsdp import mean_over_shards
 from wavelet.in_place import saving, update
@@ -21,6 +21,7 @@ from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.model import Model
 from wavelet.in_place.ranks import Ranks
 from wavelet.in_place.runner import Runner
+from wavelet.in_place.updater import Updater
 from wavelet.memory.plan import Plan
 from wavelet.microbatches.rows import Rows
 from wavelet.schedules import Schedule
@@ -31,8 +32,8 @@ from wavelet.training.meeting import meet_ranks
 from wavelet.training.runtime import Runtime
 from wavelet.training.state import check_state, common_state, load_common, on_device
 from wavelet.training.step import FinishedStep, Step
-from wavelet.updates import LossScale, members
-from wavelet.updates.gradients import all_finite, divide_, take_gradients
+from wavelet.updates import members
+from wavelet.updates.gradients import take_gradients
 from wavelet.waves.turns import NoProgressError
 from wavelet.waves.watcher import Event, timed
 
@@ -50,14 +51,12 @@ class InPlaceRuntime(Runtime):
                 "streams='separate' needs an asynchronous rule such as update='predicted'; the current stream is used.",
                 ScheduleWarning,
             )
-        self._scale = LossScale.of(options.grad_scaler, 1)
         self._needs_closure = any(map(needs_closure, members(optimizer)))
         self._accumulated, self._calls, self._hooks = Accumulated(), OneCall(), ExitStack()
         self._num_batches = 0
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
-        self._is_closed = self._is_exchanging = self._has_stepped = self._uses_backward = self._follows_optimizer = (
-            False
-        )
+        self._is_closed = self._is_exchanging = False
+        self._has_stepped = self._uses_backward = self._follows_optimizer = False
         self._failure: BaseException | None = None
         self._ranks: Ranks | None = None
         if options.exchange is not None:
@@ -74,6 +73,7 @@ class InPlaceRuntime(Runtime):
                 bounded=options.request is not None,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
+        self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
         self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
 
     @property
@@ -140,7 +140,7 @@ class InPlaceRuntime(Runtime):
                     self._follow_optimizer()
             gradient = self._run(batch, choice, Demand(lambda weight: scale, scale), sends=reduces)
             if ranks is not None and reduces:
-                self._divide(ranks.finish())
+                self._updater.divide(ranks.finish())
             return self._finished(gradient, None)
 
     def drain(self) -> None:
@@ -195,7 +195,7 @@ class InPlaceRuntime(Runtime):
             self._model.refresh()
             return {
                 **common_state(self, self._device),
-                **saving.save(self._model, self.optimizer, self._scale),
+                **saving.save(self._model, self.optimizer, self._updater.scale),
                 **self._accumulated.state_dict(self._model.parameters),
                 **self._runner.state_dict(),
                 **self._inherited,
@@ -207,9 +207,9 @@ class InPlaceRuntime(Runtime):
         with self._call(), torch.inference_mode(False):  # tensors made in it could not be trained with
             self._model.refresh()
             check_state(self, state)
-            saving.check(state, self._model, self.optimizer, self._scale)
+            saving.check(state, self._model, self.optimizer, self._updater.scale)
             state = on_device(state, self._device)
-            saving.load(state, self._model, self.optimizer, self._scale)
+            saving.load(state, self._model, self.optimizer, self._updater.scale)
             self._runner.load_state_dict(state)
             self._accumulated = Accumulated.from_state(state, self._model.parameters)
             self._num_batches, self._scheduled = state["num_steps"], None
@@ -248,7 +248,7 @@ class InPlaceRuntime(Runtime):
 
     def _accumulate(self, batch: Any, choice: Choice, *, updates: bool) -> BatchGradient:
         """Add a batch to the update's sum, weighted by its samples or by the ``"weight"`` that its loss returns."""
-        accumulated, scale = self._accumulated, self._loss_scale()
+        accumulated, scale = self._accumulated, self._updater.loss_scale()
         weight = samples = self._count_samples(batch)
 
         def factor(given: float | None) -> float:
@@ -299,27 +299,13 @@ class InPlaceRuntime(Runtime):
         self._ranks.begin(count, self._accumulated.pattern(self._model.parameters))
 
     def _update(self) -> Tensor | None:
-        """Update with the sum in ``.grad``, and return the gradient norm if it was computed."""
-        ranks, scale, parameters, norm = self._ranks, self._scale, self._model.parameters, None
         size, self._accumulated = self._accumulated.size, Accumulated()
-        if ranks is None and scale is not None:
-            scale.unscale_([each.grad for each in parameters], 0)
-        self._divide(size if ranks is None else ranks.finish())
-        if is_finite := scale is None or all_finite([each.grad for each in parameters]):
-            with nullcontext() if ranks is None else ranks.agreed_settings():
-                norm = update.clip(self.optimizer, self._max_norm(self.options.settings.clip_grad_norm))
-                update.step(self.optimizer, fused=self.options.tuning.fused and self._runner.released is None)
-            self._after_update()
-        if scale is not None:
-            scale.updated([0], finite=is_finite)
-            scale.publish()
-        if ranks is not None:
-            ranks.updated()
+        norm = self._updater.update(size, fused=self.options.tuning.fused and self._runner.released is None)
         self._step_scheduler()
         return norm
 
     def _step_with_closure(self, batch: Any) -> Step:
-        if self.accumulate > 1 or self._scale or self._ranks or len(members(self.optimizer)) > 1:
+        if self.accumulate > 1 or self._updater.scale or self._ranks or len(members(self.optimizer)) > 1:
             raise ValueError(
                 "an optimizer that needs a closure cannot be combined with accumulate=, grad_scaler=, other optimizers "
                 "or several ranks in engine.step(): call engine.backward(batch) in a closure of your own."
@@ -338,7 +324,7 @@ class InPlaceRuntime(Runtime):
             self.optimizer.step(closure)
         finally:
             take_gradients(self._model.parameters)
-        self._after_update()
+        self._updater.after_update()
         self._step_scheduler()
         return self._finished(*evaluations[0])
 
@@ -348,7 +334,7 @@ class InPlaceRuntime(Runtime):
         self._is_exchanging = ranks is not None
         while True:
             left = self._accumulated
-            self._loss_scale()
+            self._updater.loss_scale()
             if not (left.count if ranks is None else ranks.begin_at_flush(left.count, left.pattern(parameters))):
                 break
             if ranks is not None:
@@ -380,8 +366,8 @@ class InPlaceRuntime(Runtime):
             if not self._calls.is_entered:
                 with self._call():
                     self._begin(1)
-                    self._divide(ranks.finish())
-                    update.clip(self.optimizer, self._max_norm(None))
+                    self._updater.divide(ranks.finish())
+                    update.clip(self.optimizer, self._updater.max_norm(None))
 
         def after(*_: Any) -> None:
             if not self._calls.is_entered:
@@ -398,29 +384,6 @@ class InPlaceRuntime(Runtime):
             return None
         rows = Rows.of(batch, self.options.tuning.split)
         return None if isinstance(rows, str) else rows.size
-
-    def _loss_scale(self) -> float:
-        if self._scale is None:
-            return 1.0
-        self._scale.adopt()
-        if self._ranks is not None:
-            self._ranks.inverse_scale = self._scale.inverse(0)
-        return self._scale.value(0)
-
-    def _max_norm(self, default: float | None) -> float | None:
-        if self.exchange.max_step_norm is None:
-            return default
-        rate = max(float(group["lr"]) for group in self.optimizer.param_groups)
-        return self.exchange.max_step_norm / rate if rate > 0 else None
-
-    def _divide(self, divisor: float) -> None:
-        if divisor not in (0, 1):
-            divide_([None if each.grad is None else local(each.grad) for each in self._model.parameters], divisor)
-
-    def _after_update(self) -> None:
-        if self.options.after_update is not None:
-            with torch.no_grad():
-                self.options.after_update(self.model)
 
     def _finished(self, gradient: BatchGradient, norm: Tensor | None) -> Step:
         self._num_batches += 1

@@ -48,6 +48,10 @@ class Mismatch(Unchecked):
     """The microbatches gave another result than the whole batch; another way of splitting may still work."""
 
 
+class Coupled(Mismatch):
+    """The difference is far beyond rounding although nothing was trimmed, so a later match would be luck."""
+
+
 class Inconclusive(Unchecked):
     """The check failed for a reason that may pass, such as a forward that sets something up at its first call."""
 
@@ -122,7 +126,7 @@ class Check:
         )
         wanted, *gradients = _aligned(projections)
         norm = float(wanted.norm())
-        if not 0 < norm < math.inf:
+        if not math.isfinite(norm) or not (norm or verdict.weightings):
             raise Inconclusive(f"the gradient of the checked samples is {'zero' if norm == 0 else 'not finite'}")
         errors = {}
         for name, shares in all_shares(parts).items():
@@ -168,7 +172,8 @@ class Check:
         }
         best = min(errors.values(), default=math.inf)
         if best > self._tolerance:
-            raise Mismatch(f"the {what} of microbatches differs from the whole batch's by {best:.2g} of its size")
+            kind = Coupled if 100 * self._tolerance < best < math.inf and not verdict.sides else Mismatch
+            raise kind(f"the {what} of microbatches differs from the whole batch's by {best:.2g} of its size")
         # Rounding may favour a weighting that is almost right, so all stay that are about as good as the best.
         weightings = [name for name, error in errors.items() if error <= max(2 * best, self._tolerance / 10)]
         try:

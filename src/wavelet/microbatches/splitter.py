@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -12,7 +13,7 @@ from torch import nn
 from wavelet.devices import Device
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches import cost
-from wavelet.microbatches.check import Check, Inconclusive, Mismatch, Room, elements_of, make_microbatch
+from wavelet.microbatches.check import Check, Coupled, Inconclusive, Mismatch, Room, elements_of, make_microbatch
 from wavelet.microbatches.microbatch import Microbatch, Unchecked
 from wavelet.microbatches.padding import find_sides, sample_lengths
 from wavelet.microbatches.rows import Rows, fields_of
@@ -175,7 +176,9 @@ class Splitter:
             if wish.room and is_allocation_failure(error):
                 raise
             found = replace(verdict, refusal=_reason(error), weightings=[])
-            if not verdict.refusal and (isinstance(error, Inconclusive) or not isinstance(error, Unchecked)):
+            if isinstance(error, Coupled):
+                due = sys.maxsize
+            elif not verdict.refusal and (isinstance(error, Inconclusive) or not isinstance(error, Unchecked)):
                 due = verdict.seen + 1  # this batch may be the odd one
         finally:
             self.checking = False
@@ -213,7 +216,7 @@ def _first_match(check: Check, rows: Rows, verdict: Verdict, wish: Wish) -> Verd
                 )
                 return check.compare_losses(rows, check.compare_gradients(rows, tried), wish.groups)
             except Mismatch as error:
-                failure: Unchecked = Mismatch(str(error))
+                failure: Unchecked = type(error)(str(error))  # without the traceback, which holds activations
                 break
             except Unchecked:
                 raise
