@@ -135,9 +135,10 @@ class Chooser:
         waves = min(self._waves, threads) if self._is_cpu else self._waves
         widens = self._options.tuning.all_threads
         if waves > 1 and count > 1 and split.verdict is not None:
-            tail: Tail = (
-                "alone" if self._model.is_mostly_frozen() and widens else "shared" if shares_work else "unchanged"
-            )
+            tail: Tail = "shared" if shares_work else "unchanged"
+            if self._model.is_mostly_frozen():  # there are hardly any weight gradients to share
+                before, last = (elements_of(each.batch) for each in split.microbatches[-2:])
+                tail = "alone" if widens and last >= 0.8 * before else "unchanged"  # a smaller one would wait too long
             chosen = schedules.tick_tock(count, threads, waves, tail)
         elif (
             waves > 1

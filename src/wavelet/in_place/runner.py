@@ -142,7 +142,7 @@ class Runner:
             return released or plain
         self._model.refresh()
         if self._model.device.type == "cpu":
-            self._reuse.start()
+            self._reuse.start(self._model.parameters)
         if self.keeper is None:
             return released or self.chooser.choose(batch, refusal)
         while True:
