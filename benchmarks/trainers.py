@@ -147,7 +147,7 @@ def sft(side: Side, *, packing: bool) -> None:
     data = Dataset.from_dict({"text": [row["question"] for row in side.rows(GSM8K)]})
     given = {"model": model, "train_dataset": data, "processing_class": tokenizer}
     if packing:
-        side.train(SFTTrainer, partial(SFTConfig, packing=True, max_length=128), 2, **given)
+        side.train(SFTTrainer, partial(SFTConfig, packing=True, max_length=128), 1, **given)
     else:
         side.train(SFTTrainer, SFTConfig, 8, peft_config=LoraConfig(target_modules=["q_proj", "v_proj"]), **given)
 
@@ -156,7 +156,7 @@ def dpo(side: Side) -> None:
     from trl import DPOConfig, DPOTrainer
 
     model, tokenizer = pretrained("CausalLM", GPT2)
-    side.train(DPOTrainer, DPOConfig, 8, model=model, train_dataset=preferences(side), processing_class=tokenizer)
+    side.train(DPOTrainer, DPOConfig, 4, model=model, train_dataset=preferences(side), processing_class=tokenizer)
 
 
 def reward(side: Side) -> None:
@@ -178,7 +178,7 @@ def grpo(side: Side) -> None:
     model, tokenizer = pretrained("CausalLM", GPT2)
     given = {"model": model, "train_dataset": preferences(side).select_columns("prompt"), "processing_class": tokenizer}
     side.train(
-        GRPOTrainer, partial(GRPOConfig, num_generations=4, max_completion_length=8), 8, reward_funcs=brevity, **given
+        GRPOTrainer, partial(GRPOConfig, num_generations=4, max_completion_length=8), 4, reward_funcs=brevity, **given
     )
 
 

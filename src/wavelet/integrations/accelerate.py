@@ -9,13 +9,17 @@ from typing import Any
 
 from accelerate import Accelerator
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
+from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine import Wavelet
 from wavelet.in_place import update
 from wavelet.integrations.asynchronous.accelerate import AsynchronousLoop
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
+from wavelet.microbatches.check import elements_of
+from wavelet.microbatches.cost import is_tiny
 from wavelet.training.arguments import LossFunction
 
 _OF_THE_FORWARD = ("budget", "plan", "blocks", "autocast", "compile")
@@ -117,15 +121,23 @@ class Waves:
         if model is not self._model:
             stack.enter_context(replaced(self._model, "forward", model.__call__))
         if self._loss is None:
-            # A lambda, since deepcopy(model) would copy a bound method's object too.
-            hook = model.register_forward_pre_hook(
-                lambda _, *inputs: setattr(self, "_inputs", inputs), with_kwargs=True
-            )
-            stack.enter_context(hook)
+            self._watch_forwards(model, stack)
         stack.enter_context(replaced(self._accelerator, "backward", self._backward))
         stack.enter_context(replaced(self._optimizer, "step", self._step))
         self.engine = self._gradient.engine
         return self.engine
+
+    def _watch_forwards(self, model: nn.Module, stack: ExitStack) -> None:
+        reuse, size = MemoryReuse(), sum(each.numel() for each in model.parameters() if not is_lazy(each))
+
+        def before(_: nn.Module, *inputs: Any) -> None:
+            self._inputs = inputs
+            # The engine would start its allocator only after the first forward, whose memory it then could not reuse.
+            if self._accelerator.device.type == "cpu" and not is_tiny(size, elements_of(inputs)):
+                reuse.start()
+
+        stack.callback(reuse.stop)
+        stack.enter_context(model.register_forward_pre_hook(before, with_kwargs=True))
 
     def _compute(self, batch: Any, compute: Any) -> Any:
         scale = scale_of(self._plain_backward, self._accelerator.device)
