@@ -138,7 +138,7 @@ _known_states: dict[bytes, Any] = {}
 
 def _numpy_state() -> Any:
     """Return NumPy's random state. Reading it takes 0.1 ms, so it is read again only if its memory has changed."""
-    generator = numpy.random.get_bit_generator()
+    generator = numpy.random.get_bit_generator()  # type: ignore[attr-defined,unused-ignore]
     if type(generator) is not numpy.random.MT19937:
         return numpy.random.get_state(legacy=True)
     memory = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
