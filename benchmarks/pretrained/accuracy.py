@@ -44,6 +44,7 @@ def train(system: str, seed: int, folder: Path, steps: int | None) -> dict[str, 
             seconds.append(time.perf_counter() - start)
         checks = loop.engine.runtime.check_seconds if system == "Wavelet" else 0.0
     run = {"system": system, "seed": seed, "peak_resident_bytes": peak_resident_bytes(), "check_seconds": checks}
+    run["threads"] = torch.get_num_threads()
     return {**run, "accuracy": job.evaluate().accuracy, "seconds": seconds, "losses": losses}
 
 
@@ -54,17 +55,18 @@ def describe(system: str, runs: list[dict[str, Any]]) -> str:
 
 
 def plot(runs: list[dict[str, Any]], path: Path) -> None:
-    """Loss against wall time, a line for each run."""
+    """Loss against wall time, a line for each run that had all threads."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7, 4), layout="constrained")
     axes = figure.subplots()
-    for run in runs:
+    threads = max(run["threads"] for run in runs)
+    for run in (each for each in runs if each["threads"] == threads):
         losses, system = run["losses"], run["system"]
         smooth = [fmean(losses[max(0, end - SMOOTHING) : end]) for end in range(1, len(losses) + 1)]
         label = describe(system, runs) if run["seed"] == 0 else None
         axes.plot(run["seconds"], smooth, color=COLORS[system], linewidth=1.2, label=label)
-    axes.set_title(f"MiniLM on Banking77: {len(losses)} steps, a line for each seed")
+    axes.set_title(f"MiniLM on Banking77: {len(losses)} steps, a line for each timed run")
     axes.set(xlabel="wall time (s)", ylabel=f"training loss, mean of {SMOOTHING} steps", xlim=(0, None), ylim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)

@@ -244,3 +244,13 @@ def test_one_wave_alone_is_the_plain_loop_bit_for_bit():
         for seed in range(3):
             engine.step(texts(seed))
     assert_same(trained_weights(model), trained_weights(plain))
+
+
+def test_a_pair_of_encodings_is_split_by_their_rows():
+    def loss(model, batch):
+        return F.cosine_similarity(*(pooled(model, each) for each in batch)).mean()
+
+    model = Text()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, (texts(0), texts(1, longest=20)))
+    assert engine.schedule.trimmed

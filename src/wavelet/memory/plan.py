@@ -319,6 +319,8 @@ def plan_text(plan: Plan) -> str:
 def plan_table(plan: Plan) -> Table:
     """What is promised and predicted."""
     table = Table(f"Plan: {plan.waves} wave{'s' * (plan.waves > 1)}, {plan.update}", ("", "value"), numbers=("value",))
+    if plan.waves > 1 and min(plan.interlock.entries[0]) > plan.interlock.num_blocks:
+        table.row("waves that run at a time", "1")
     table.row("budget, resting and step", _mib(plan.budget_bytes))
     if plan.baseline_bytes:
         table.row("resident baseline, on top of the budget", _mib(plan.baseline_bytes))

@@ -119,6 +119,8 @@ class Samples:
         if self._shares_numbers:
             batch = map_tensors(batch, lambda value: None if _is_number(value) else value)
         ways = _ways(batch, self._places.get(kind), outermost=True)
+        if self._shares_numbers and len(ways) > 1 and isinstance(batch, (tuple, list)) and len(batch) <= 3:
+            ways.pop(len(batch), None)  # two or three encodings, as of pairs or triplets, rather than so few samples
         samples, places = next(iter(ways.items()))
         if len(ways) > 1 or _is_in_doubt(places):
             raise ValueError("it has a list that may hold samples, or fields of all samples")

@@ -122,17 +122,7 @@ class Keeper:
                 fitting.settle(group, recomputed)
         profile = self._profile(split, fitting, recomputed, resting, held)
         if profile.peak > allowed:
-            needed = one_wave_bytes(profile)
-            how = (
-                f"The batch stays whole because {split.reason}"
-                if split.is_whole
-                else "The microbatches are as small as they may be"
-            )
-            raise BudgetError(
-                f"the budget leaves {at_least(max(0, int(allowed) + needed - profile.peak))} for step memory, and one "
-                f"wave alone needs {at_least(needed)}: allow at least {at_least(resting.total + needed)}. {how}, and "
-                f"{recomputed} blocks are recomputed."
-            )
+            raise _too_small(profile, resting, split, recomputed)
         schedule = self._chooser.schedule(split, verdict, shares_work=False)
         if recomputed or (room < _LEAST_FOR_OVERLAP * profile.peak and self._given is None):
             schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
@@ -347,3 +337,17 @@ class Keeper:
             raise
         finally:
             edges.remove()
+
+
+def _too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:
+    needed = one_wave_bytes(profile)
+    if resting.update >= profile.peak:
+        cause = "The optimizer step takes the most; an optimizer with fused=True needs no temporaries"
+    elif split.is_whole:
+        cause = f"The batch stays whole because {split.reason}, and {recomputed} blocks are recomputed"
+    else:
+        cause = f"The microbatches are as small as they may be, and {recomputed} blocks are recomputed"
+    return BudgetError(
+        f"the budget is too small. Weights, gradients and optimizer state take {at_least(resting.total)}, and one "
+        f"wave alone needs {at_least(needed)}: allow at least {at_least(resting.total + needed)}. {cause}."
+    )
