@@ -134,9 +134,9 @@ def test_a_plan_whose_table_was_changed_to_allow_more_is_refused():
     plan = make_plan(profile_of(), "1.25x", 2)
     fields = plan.to_json()
     free = [[0]] * plan.profile.num_blocks
-    with pytest.raises(ValueError, match="more than it promises"):
+    with pytest.raises(ValueError, match="more than its stated bound"):
         Plan.from_json({**fields, "interlock": free})
-    with pytest.raises(ValueError, match="more than it promises"):
+    with pytest.raises(ValueError, match="more than its stated bound"):
         Plan.from_json({**fields, "peak_step_bytes": plan.peak_step_bytes - 1})
 
 
@@ -182,4 +182,4 @@ def test_texts_name_what_matters():
     assert "left block" in text
     assert "as fast as one wave" in text
     assert max(map(len, text.splitlines())) <= 80
-    assert "8 blocks, one batch of 16, alone on 2 threads" in str(plan.profile)
+    assert "8 blocks, 16 samples, alone on 2 threads" in str(plan.profile)

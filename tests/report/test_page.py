@@ -11,7 +11,8 @@ from tests.report.plans import MIB, plan
 from wavelet.report.frontier import frontier_figure, gain_in_words
 from wavelet.report.page import Page, Point, render_page
 from wavelet.report.style import DARK, LIGHT
-from wavelet.report.timeline import opening_in_words, predicted_spans, timeline_figure, views
+from wavelet.report.timeline import measured_spans, opening_in_words, predicted_spans, timeline_figure, views
+from wavelet.waves.watcher import Event
 
 POINTS = [
     Point("one wave", "one wave", 9 * MIB, 100.0, True),
@@ -87,10 +88,10 @@ def test_each_section_is_there(text):
     assert {"timeline", "frontier", "interlock", "blocks", "about", "figures"} <= set(ids)
     assert len(ids) == len(set(ids))
     assert ("html", {"lang": "en"}) in reader.tags
-    for words in ("a job", "predicted", "promise", "block.3", "8 cores", "wavelet profile a-job", "2 waves are faster"):
+    for words in ("a job", "predicted", "bound", "block.3", "8 cores", "wavelet profile a-job", "2 waves are faster"):
         assert words in reader.text
     assert sum(tag == "table" for tag, _ in reader.tags) == 3
-    assert "not bytes that were read" in " ".join(reader.text.split())
+    assert "not a reading from the allocator" in " ".join(reader.text.split())
 
 
 def test_names_are_escaped_everywhere():
@@ -173,9 +174,23 @@ def test_without_predictions_nothing_is_said_about_budgets():
 def test_where_the_picture_opens_is_said():
     made = plan()
     spans = [span._replace(batch=span.batch + 6) for span in predicted_spans(made)]
-    assert "Batches 0 to 5 are not in the picture" in opening_in_words(spans, measured=True)
+    assert "Batches 0 to 5 are not in the picture" in opening_in_words(made, spans, measured=True)
     words = " ".join(Reader(render_page(page(spans=spans, measured=True))).text.split())
-    assert "opens at batch 8, when all waves are under way; the button “earlier” shows the batches from 6 on" in words
+    assert "opens at batch 8; the button “earlier” goes back to batch 6" in words
     begin = min(span.start for span in spans if span.batch == 8 and span.kind == "forward")
     assert views(spans)["wide"][0] == pytest.approx(1000 * begin, abs=1e-3), "and it does open there"
-    assert opening_in_words(predicted_spans(made, num_batches=4), measured=False) == ""
+    assert opening_in_words(made, predicted_spans(made, num_batches=4), measured=False) == ""
+
+
+def test_a_synchronous_run_shows_microbatches_that_hold_nothing_after_their_backward():
+    made = plan(saved=(4 * MIB,), rule="synchronous", budget="1x", turn=MIB)
+    stages = [("starts", 1), ("rose", 0), ("fell", 1), ("turned", 2)]
+    events = [Event(4 * number + at, number, *stage) for number in (6, 7, 8, 10) for at, stage in enumerate(stages)]
+    spans = measured_spans(events, num_waves=2, num_blocks=1)
+    reader = Reader(render_page(page(plan=made, spans=spans, measured=True)))
+    assert "dry runs that measure memory are not drawn" in reader.text
+    assert "communication and update" not in reader.text
+    figures = json.loads(next(script for script in reader.scripts if script.startswith("{")))["figures"]
+    _, tick, tock, *_, labels = figures["timeline"]["light"]["data"]
+    assert labels["text"] == [f"microbatch {number}" for number in range(4)]
+    assert {one + other for one, other in zip(tick["y"], tock["y"], strict=True)} == {0, 4}

@@ -102,7 +102,7 @@ class Passage(Watcher):
         self._wanted = position
         self._turns.wait(
             lambda: self.position >= position,
-            lambda: "a forward waits for memory that the part before it still holds",
+            lambda: "a forward waits for memory that the previous microbatch still holds",
             casting=casting,
         )
         self._wanted = _NOBODY

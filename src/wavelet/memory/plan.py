@@ -28,27 +28,27 @@ WORTH_A_WAVE = 1.02
 
 
 class BudgetError(ValueError):
-    """The budget is below what one wave needs."""
+    """The budget is too small even for one wave. The message states how much is needed."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What the engine runs by under a budget, and what it promises.
+    """The points at which waves wait under a budget, and the resulting memory bound.
 
     Args:
-        waves: K.
-        update: the rule.
-        accumulate: batches for one update.
-        interlock: where a rising batch waits.
-        budget_bytes: allowed, resting and step memory together.
-        resting_bytes: held when all waves are idle.
-        one_wave_step_bytes: the peak of step memory with one wave alone.
-        peak_step_bytes: never exceeded by step memory, whatever the timing.
-        samples_per_second: predicted.
-        one_wave_samples_per_second: predicted for one wave with all threads, where that was measured.
-        profile: what it was planned from.
-        baseline_bytes: on a CPU, resident memory stays below this plus the budget; 0 where that is not promised.
-        asked: the budget as it was given, if no rule was named with it. It is not stored.
+        waves: The number of waves.
+        update: The update rule.
+        accumulate: The number of batches per update.
+        interlock: The wait table: how far earlier backwards must be before a forward starts each block.
+        budget_bytes: The limit on resting and step memory together.
+        resting_bytes: The memory of weights, buffers, gradients, optimizer state and communication buffers.
+        one_wave_step_bytes: The peak step memory (activations and temporaries) of one wave running alone.
+        peak_step_bytes: The bound on step memory, which holds for every interleaving of the threads.
+        samples_per_second: The predicted throughput.
+        one_wave_samples_per_second: The predicted throughput of one wave with all threads, if that was profiled.
+        profile: The profile that the plan is based on.
+        baseline_bytes: On a CPU, resident memory stays below this plus the budget. It is 0 if there is no such bound.
+        asked: The original budget, if the plan was made without naming a rule. It is not stored.
     """
 
     waves: int
@@ -72,7 +72,7 @@ class Plan:
         return make_plan(self.profile, self.asked, self.waves, update=update, accumulate=self.accumulate)
 
     def check_exchange(self, resting_bytes: int) -> None:
-        """Raise a ValueError if the ranks' exchange holds more than the plan has counted."""
+        """Raise a ValueError if the communication buffers are larger than the plan assumes."""
         if resting_bytes > self.profile.exchange_bytes:
             raise ValueError(
                 "the plan does not count what the exchange of these ranks holds: give budget= instead, or the plan of "
@@ -80,10 +80,10 @@ class Plan:
             )
 
     def check(self, model: nn.Module, waves: int | str, update: str, accumulate: int) -> int:
-        """The number of waves, unless it is used for anything else than it was made for.
+        """Check that the plan was made for this model and these settings, and return its number of waves.
 
         Raises:
-            ValueError: naming what differs.
+            ValueError: The model or a setting differs.
         """
         if self.profile.model != model_print(model):
             raise ValueError("the plan was made for another model: make one from a profile of this model.")
@@ -97,16 +97,16 @@ class Plan:
         return self.waves
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values that `from_json` takes."""
+        """Return JSON-serializable values for `from_json`."""
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.compare}
         return versioned(fields) | {"interlock": self.interlock.entries, "profile": self.profile.to_json()}
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Plan:
-        """The plan that `to_json` gave.
+        """Restore a plan from the result of `to_json`.
 
         Raises:
-            ValueError: there are fields missing, or others.
+            ValueError: Fields are missing, unknown or invalid.
         """
         with reading(fields, "Plan") as values:
             values["interlock"] = Interlock(tuple(map(tuple, values["interlock"])))
@@ -126,10 +126,12 @@ class Plan:
         check_waves(self.waves)
         chain = chain_of(self.profile, self.waves)
         if self.interlock.num_waves != self.waves or self.interlock.num_blocks != self.profile.num_blocks:
-            raise ValueError("its interlock is not for its waves and blocks")
+            raise ValueError("its wait table ('interlock') does not match its waves and blocks")
         allowed = least_budget(chain, self.interlock) + _beside(self.profile)
         if allowed > self.peak_step_bytes:
-            raise ValueError(f"its interlock allows {allowed} bytes of step memory, more than it promises")
+            raise ValueError(
+                f"its wait table ('interlock') allows {allowed} bytes of step memory, more than its stated bound"
+            )
 
     def __str__(self) -> str:
         return plan_text(self)
@@ -143,19 +145,19 @@ def make_plan(
     update: str | None = None,
     accumulate: int = 1,
 ) -> Plan:
-    """The fastest schedule that provably stays within a budget.
+    """Return the plan with the highest predicted throughput that stays within a budget.
 
     Args:
-        profile: of the model with the largest batch.
-        budget: ``"1.25x"`` bounds step memory relative to one wave's; ``"2GiB"`` or a number of bytes bounds resting
+        profile: A profile of the model with the largest microbatch, or the largest batch if batches stay whole.
+        budget: ``"1.25x"`` bounds step memory relative to one wave's. ``"2GiB"`` or a number of bytes bounds resting
             and step memory together.
-        waves: K, or ``"auto"`` for the fastest of those that the profile measured.
-        update: the rule that will be used; None for the default, ``"synchronous"``.
-        accumulate: batches for one update.
+        waves: The number of waves, or ``"auto"`` for the fastest number that was profiled.
+        update: The update rule, or None for the default, ``"synchronous"``.
+        accumulate: The number of batches per update.
 
     Raises:
-        BudgetError: the budget is below what one wave needs; the message says how much that is.
-        ValueError: an argument makes no sense.
+        BudgetError: The budget is too small for one wave. The message states how much is needed.
+        ValueError: An argument is invalid.
     """
     if not isinstance(profile, Profile):
         raise ValueError(f"profile is a {type(profile).__name__}: it must come from wavelet.profile().")
@@ -334,9 +336,15 @@ def plan_table(plan: Plan) -> Table:
     return table
 
 
+def work_unit(plan: Plan) -> str:
+    """Return the word for what one wave processes at a time under the plan's rule."""
+    return "microbatch" if plan.update in ("synchronous", "predicted") else "batch"
+
+
 def schedule_table(plan: Plan) -> Table:
     """Before which block a batch waits for what; blocks that wait for nothing new are left out."""
-    table = Table("A batch going up waits", ("before", "of", *(f"until batch n−{k} has" for k in range(1, plan.waves))))
+    earlier = (f"until {work_unit(plan)} n−{k} has" for k in range(1, plan.waves))
+    table = Table(f"The forward of {work_unit(plan)} n waits", ("before", "starting at", *earlier))
     before: tuple[int, ...] = (0,) * (plan.waves - 1)
     for block, entry in enumerate(plan.interlock.entries, start=1):
         if entry != before:
@@ -365,11 +373,11 @@ def verdict(plan: Plan) -> str:
 def _position(plan: Plan, position: int) -> str:
     num_blocks = plan.interlock.num_blocks
     if position == num_blocks + 1:
-        return "had its turn"
+        return "released its memory"
     if position == num_blocks:
-        return "gone down"
+        return "finished its backward"
     if position == 0:
-        return "gone up"
+        return "finished its forward"
     return f"left block {num_blocks - position + 1}"
 
 

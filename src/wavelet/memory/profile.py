@@ -98,26 +98,26 @@ class Smaller(NamedTuple):
 
 @dataclass(frozen=True)
 class Profile:
-    """One step of a model with one batch.
+    """The memory and time of one forward and backward, block by block.
 
     Args:
-        model: a print of the model's outline, by which a plan for another model is refused.
+        model: A fingerprint of the model's structure, which is used to reject plans for other models.
         device: ``cpu`` or ``cuda``.
-        blocks: the name of the module whose call starts each block; None for the first, which starts with the forward.
-        paths: each way through the model that was measured: how often it calls each module.
-        bytes: of each block.
-        timings: for each number of waves that was measured.
-        samples: in the batch.
-        shapes: of the tensors in each batch that was measured; one that fits into none of them is measured anew.
-        batch_bytes: of the batch, where it lies on the device before the step; counted in ``bytes`` too.
-        parameter_bytes: of all parameters, as one replica has them.
-        gradient_bytes: of one gradient for each trainable parameter.
-        buffer_bytes: of all buffers.
-        optimizer_bytes: of the optimizer's state.
-        smaller: the bytes of a smaller batch, if it was measured.
-        library_bytes: that libraries keep for each thread that launches on a GPU.
-        exchange_bytes: that the exchange of several ranks holds between updates; 0 where a rank trained alone.
-        shared_bytes: of frozen parameters, which all replicas have together.
+        blocks: The name of the module whose call starts each block; None for the first, which starts with the forward.
+        paths: The number of calls to each module, for each measured path through the model.
+        bytes: The memory of each block.
+        timings: The timing for each number of waves that was measured.
+        samples: The number of samples in the profiled batch or microbatch.
+        shapes: The tensor shapes of each measured batch. A batch that fits none of them needs a new measurement.
+        batch_bytes: The size of the batch, if it is on the device before the step. ``bytes`` includes it.
+        parameter_bytes: The size of one copy of the parameters.
+        gradient_bytes: The size of one gradient for all trainable parameters.
+        buffer_bytes: The size of all buffers.
+        optimizer_bytes: The size of the optimizer's state.
+        smaller: The memory of a smaller batch, if one was measured.
+        library_bytes: The workspace that libraries keep for each thread that launches GPU kernels.
+        exchange_bytes: The size of the communication buffers between updates; 0 on a single rank.
+        shared_bytes: The size of the frozen parameters, which the replicas of an asynchronous rule share.
     """
 
     model: str
@@ -140,7 +140,7 @@ class Profile:
 
     @property
     def num_blocks(self) -> int:
-        """L."""
+        """The number of blocks."""
         return len(self.blocks)
 
     @property
@@ -150,15 +150,15 @@ class Profile:
 
     @property
     def peak(self) -> int:
-        """The most bytes that one batch holds while it runs alone."""
+        """The peak memory, in bytes, of the profiled batch running alone."""
         return max(*self.bytes.rising, *self.bytes.falling, self.bytes.turn)
 
     def timing(self, num_waves: int) -> Timing:
-        """The timing measured with this number of waves, or with the nearest."""
+        """Return the timing for this number of waves, or for the nearest number that was measured."""
         return self.timings[min(self.timings, key=lambda measured: (abs(measured - num_waves), measured))]
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values that `from_json` takes."""
+        """Return JSON-serializable values for `from_json`."""
         return versioned(dataclasses.asdict(self)) | {
             "calls": self.calls,
             "timings": [{"waves": waves, **dataclasses.asdict(timing)} for waves, timing in self.timings.items()],
@@ -166,10 +166,10 @@ class Profile:
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> Profile:
-        """The profile that `to_json` gave.
+        """Restore a profile from the result of `to_json`.
 
         Raises:
-            ValueError: there are fields missing, or others.
+            ValueError: Fields are missing, unknown or invalid.
         """
         with reading(fields, "Profile") as values:
             values["blocks"] = tuple(values["blocks"])
@@ -258,10 +258,10 @@ def block_table(profile: Profile) -> Table:
     timing = profile.timings[min(profile.timings)]
     blocks, threads = profile.num_blocks, timing.threads
     table = Table(
-        f"{blocks} block{'s' * (blocks > 1)}, one batch of {profile.samples}, alone on {threads} thread"
+        f"{blocks} block{'s' * (blocks > 1)}, {profile.samples} samples, alone on {threads} thread"
         + "s" * (threads > 1),
-        ("block", "starts at", "saved", "grads", "peak up", "peak down", "up", "down"),
-        numbers=("saved", "grads", "peak up", "peak down", "up", "down"),
+        ("block", "starts at", "saved", "grads", "peak fwd", "peak bwd", "fwd", "bwd"),
+        numbers=("saved", "grads", "peak fwd", "peak bwd", "fwd", "bwd"),
     )
     bytes_, seconds = profile.bytes, timing.seconds
     for index, name in enumerate(profile.blocks):
@@ -284,15 +284,15 @@ def block_table(profile: Profile) -> Table:
 def _about(profile: Profile) -> list[str]:
     update = min(profile.timings.items())[1].seconds.update
     lines = [
-        "MiB and ms; peaks are of all that a batch holds while the block runs, up and down.",
-        f"The turn (exchange and update) takes {_ms(update)} ms and holds up to {_mib(profile.bytes.turn)} MiB.",
-        f"A replica has {_mib(profile.parameter_bytes)} MiB of parameters, {_mib(profile.gradient_bytes)} of "
+        "MiB and ms. Peaks count all step memory during the block's forward or backward.",
+        f"The update, with communication, takes {_ms(update)} ms and holds up to {_mib(profile.bytes.turn)} MiB.",
+        f"The model has {_mib(profile.parameter_bytes)} MiB of parameters, {_mib(profile.gradient_bytes)} of "
         f"gradients, {_mib(profile.optimizer_bytes)} of optimizer state.",
     ]
     for waves, timing in profile.timings.items():
         if waves > 1:
             up, down = timing.contention
-            lines.append(f"With {waves} waves, work beside work takes {up:.2f} (up) and {down:.2f} (down) as long.")
+            lines.append(f"With {waves} waves, forwards take {up:.2f} and backwards {down:.2f} times as long.")
     return lines
 
 

@@ -23,11 +23,11 @@
   /* Batch numbers only where there is room for them. */
   function thin() {
     const begins = timeline.data.findIndex((trace) => trace.meta === "batches");
-    const { x, y } = timeline.data[begins];
+    const { x, y, text } = timeline.data[begins];
     const perUnit = timeline._fullLayout.xaxis._length / (shown[1] - shown[0]);
     const rows = new Set(y).size;
     const apart = x.length > rows ? ((x[x.length - 1] - x[0]) / (x.length - 1)) * rows * perUnit : Infinity;
-    Plotly.restyle(timeline, { visible: apart > 62 }, [begins]);
+    Plotly.restyle(timeline, { visible: apart > 8 * (text.at(-1) ?? "").length }, [begins]);
   }
 
   function show(start, end) {

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from wavelet.memory.plan import schedule_table
+from wavelet.memory.plan import schedule_table, work_unit
 from wavelet.memory.profile import block_table
 from wavelet.replicas.wave import wave_name
 from wavelet.report.frontier import Point, frontier_figure, gain_in_words
@@ -19,20 +19,8 @@ from wavelet.text.tables import significant
 if TYPE_CHECKING:
     from wavelet.memory.plan import Plan
 
-UNITS = {"saved": "MiB", "grads": "MiB", "peak up": "MiB", "peak down": "MiB", "up": "ms", "down": "ms"}
+UNITS = {"saved": "MiB", "grads": "MiB", "peak fwd": "MiB", "peak bwd": "MiB", "fwd": "ms", "bwd": "ms"}
 """Of the columns of the block table."""
-
-RISE_AND_FALL = (
-    "Each batch first rises, when its forward fills memory block by block, and then falls, when its backward gives "
-    "that memory back; "
-)
-ONE = RISE_AND_FALL + "with one wave, the next batch rises when the one before has had its turn. {last}"
-SEVERAL = RISE_AND_FALL + "the batches take turns between {waves}, so that one rises while another falls. {last}"
-PROMISE = (
-    "Before it starts a block that would need too much, a rising batch waits until the falling one has given back "
-    "enough: so together they stay below the promise, however the timing turns out."
-)
-NO_PROMISE_NEEDED = "So memory never holds more than one batch, and on average it is about half empty."
 
 
 @dataclass(frozen=True)
@@ -68,13 +56,17 @@ class Number(NamedTuple):
 
 def render_page(page: Page) -> str:
     """One HTML document that loads nothing."""
+    if page.plan.update == "synchronous":
+        page = dataclasses.replace(page, spans=_renumbered(page.spans))
     return render(
         "plan",
         {"wave": lambda colours: [colours.wave(wave) for wave in range(page.plan.waves)]},
         page=page,
         numbers=_numbers(page),
         explanation=_explanation(page.plan),
-        opening=opening_in_words(page.spans, measured=page.measured),
+        opening=opening_in_words(page.plan, page.spans, measured=page.measured),
+        unit=work_unit(page.plan),
+        shows_updates=any(span.kind == "turn" for span in page.spans),
         gain=gain_in_words(page.points),
         wave_names=[wave_name(wave) for wave in range(page.plan.waves)],
         figures=_figures(page),
@@ -94,10 +86,22 @@ def _figures(page: Page) -> dict[str, object]:
 
 
 def _explanation(plan: Plan) -> str:
+    unit = work_unit(plan)
+    cycle = f"The forward of a {unit} allocates memory block by block, and its backward frees that memory."
     if plan.waves == 1:
-        return ONE.format(last=NO_PROMISE_NEEDED)
+        return f"{cycle} With one wave, only one {unit} is in memory at a time."
     names = [f"the {wave_name(wave)}" if wave < 2 else wave_name(wave) for wave in range(plan.waves)]
-    return SEVERAL.format(waves=", ".join(names[:-1]) + " and " + names[-1], last=PROMISE)
+    return (
+        f"{cycle} The {unit}es alternate between {', '.join(names[:-1])} and {names[-1]}, so that a forward can "
+        "overlap an earlier backward. Before each block, the forward waits until enough memory is free, so the bound "
+        "holds however the threads are timed."
+    )
+
+
+def _renumbered(spans: Sequence[Span]) -> list[Span]:
+    """Number microbatches consecutively. The engine skips numbers so that each batch starts on the first wave."""
+    numbers = {old: new for new, old in enumerate(sorted({span.batch for span in spans}))}
+    return [span._replace(batch=numbers[span.batch]) for span in spans]
 
 
 def _numbers(page: Page) -> list[Number]:
@@ -108,7 +112,7 @@ def _numbers(page: Page) -> list[Number]:
         Number(significant(plan.samples_per_second), "samples/s", "predicted")
         if rate is None
         else Number(significant(rate), "samples/s", f"measured in this timeline, {predicted}"),
-        Number(f"{plan.peak_step_bytes / 2**20:,.1f}", "MiB", "step memory promised: never more"),
+        Number(f"{plan.peak_step_bytes / 2**20:,.1f}", "MiB", "bound on step memory"),
         Number(
             f"{plan.peak_step_bytes / plan.one_wave_step_bytes:.2f}",
             "×",

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from wavelet.memory.plan import chain_of, contention_under, waiting_round, work_unit
+from wavelet.memory.seconds import simulate
 from wavelet.replicas.wave import wave_name
 from wavelet.report.style import Colours, axis, layout, plain, rounded
 from wavelet.text.tables import significant
@@ -84,9 +86,6 @@ def _after(event: Event, num_blocks: int) -> tuple[Kind, int]:
 
 def predicted_spans(plan: Plan, *, num_batches: int = 12) -> list[Span]:
     """The spans that a plan predicts, by the time at which they start."""
-    from wavelet.memory.plan import chain_of, contention_under, waiting_round
-    from wavelet.memory.seconds import simulate
-
     work = simulate(
         chain_of(plan.profile, plan.waves),
         plan.interlock,
@@ -125,10 +124,14 @@ def memory_curve(spans: Iterable[Span], profile: Profile, num_waves: int) -> lis
     A batch that waits in a gate holds what the block before it may hold.
     """
     curves: list[Curve] = [[(0.0, 0)] for _ in range(num_waves)]
-    for span in _by_start(spans):
+    spans = _by_start(spans)
+    updated = {span.batch for span in spans if span.kind == "turn"}
+    for span in spans:
         curve = curves[span.wave]
         before, level = curve[-1]
-        if span.kind != "wait" or span.block == 0:
+        if span.block == 0 and span.batch not in updated:
+            level = 0  # a synchronous microbatch holds nothing after its backward
+        elif span.kind != "wait" or span.block == 0:
             level = _held(span, profile)
         if before == span.start:
             curve[-1] = (before, level)
@@ -183,7 +186,7 @@ def timeline_figure(plan: Plan, spans: Sequence[Span], colours: Colours) -> dict
     figure.add_hline(plan.one_wave_step_bytes / MIB, row=1, col=1, line=one_wave)
     promise = plan.peak_step_bytes / MIB
     figure.add_annotation(
-        text=f"promise: never above {promise:,.1f} MiB",
+        text=f"bound: {promise:,.1f} MiB",
         **{"x": 0, "xref": "x domain", "xanchor": "left", "y": promise, "yref": "y", "yanchor": "bottom", "yshift": 2},
         **{"showarrow": False, "bgcolor": colours.paper},
     )
@@ -261,7 +264,7 @@ def _bars(plan: Plan, spans: Sequence[Span], colours: Colours, scale: float, uni
     labels = go.Scatter(
         x=[rounded(span.start * scale) for span in begins],
         y=[span.wave - 0.4 for span in begins],
-        text=[f"batch {span.batch}" for span in begins],
+        text=[f"{work_unit(plan)} {span.batch}" for span in begins],
         **{"mode": "text", "textposition": "middle right", "hoverinfo": "skip", "textfont": {"color": colours.soft}},
         meta="batches",
     )
@@ -283,11 +286,11 @@ def _words(span: Span, plan: Plan, scale: float, unit: str) -> str:
     doing = {
         "forward": f"forward of {block}",
         "backward": f"backward of {block}",
-        "turn": "turn: exchange and update",
-        "wait": f"waits before {block}" if span.block else "waits for its turn",
+        "turn": "communication and update",
+        "wait": f"waits before {block}" if span.block else "waits for the update",
     }[span.kind]
     took = significant((span.end - span.start) * scale, 3)
-    return f"batch {span.batch}, {wave_name(span.wave)}<br>{doing}<br>{took} {unit}"
+    return f"{work_unit(plan)} {span.batch}, {wave_name(span.wave)}<br>{doing}<br>{took} {unit}"
 
 
 def views(spans: Sequence[Span]) -> dict[str, list[float]]:
@@ -303,23 +306,25 @@ def views(spans: Sequence[Span]) -> dict[str, list[float]]:
     return found
 
 
-def opening_in_words(spans: Sequence[Span], *, measured: bool) -> str:
-    """Why the timeline opens at the batch where it does."""
+def opening_in_words(plan: Plan, spans: Sequence[Span], *, measured: bool) -> str:
+    """Say what the timeline leaves out, and where it opens."""
     batches = [span.batch for span in _begins(spans)]
     if not batches:
         return ""
-    shown = batches[_opens_at(batches)]
+    shown, unit = batches[_opens_at(batches)], work_unit(plan)
     words = []
-    if measured and batches[0]:
+    if measured and plan.update == "synchronous":
         words.append(
-            f"Batches 0 to {batches[0] - 1} are not in the picture: they ran one at a time, so that the engine could "
-            "measure a batch and make its plan."
+            "The recording starts after the warm-up, and a batch that is not split counts as one microbatch. The "
+            "update and the dry runs that measure memory are not drawn; they fall into the gaps between batches."
+        )
+    elif measured and batches[0]:
+        words.append(
+            f"{unit.capitalize()}es 0 to {batches[0] - 1} are not in the picture: they belong to the warm-up, in which "
+            "the engine measures memory and makes its plan."
         )
     if shown != batches[0]:
-        words.append(
-            f"The picture opens at batch {shown}, when all waves are under way; the button “earlier” shows the batches "
-            f"from {batches[0]} on."
-        )
+        words.append(f"The picture opens at {unit} {shown}; the button “earlier” goes back to {unit} {batches[0]}.")
     return " ".join(words)
 
 
