@@ -138,8 +138,8 @@ def test_another_thread_is_told_what_to_do():
         thread.start()
         thread.join()
     assert errors == [
-        "the model is used in another thread while it is trained: call engine.drain() first, in the thread that hands "
-        "in batches."
+        "the model is used in another thread while it is trained: call engine.drain() first, in the thread that calls "
+        "engine.step()."
     ]
 
 

@@ -134,7 +134,7 @@ def test_a_loss_that_calls_its_engine_is_told(method):
     first, *others = batches(5)
     with engine_with(calling) as engine:
         engine.step(first)
-        with pytest.raises(ValueError, match="a loss function or a hook calls the engine that it is part of"):
+        with pytest.raises(ValueError, match="a loss function or a hook calls the engine that is running it"):
             engine.step([tensor[:6] for tensor in first])
         for batch in others:
             engine.step(batch)

@@ -107,7 +107,7 @@ def test_kinds_of_batches_that_take_turns_are_read_apart():
 def test_what_cannot_be_divided_is_told_what_to_do(batch, reason):
     model = small(norm=False)
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss) as engine:
-        with pytest.raises(ValueError, match=f"cannot be divided .*{reason}.* give divide=False and accumulate=2"):
+        with pytest.raises(ValueError, match=f"cannot be split .*{reason}.* give divide=False and accumulate=2"):
             engine.step(batch)
 
 
@@ -275,7 +275,7 @@ def test_a_weight_that_makes_no_sense(weight):
 
 
 def test_a_weight_where_all_batches_count_alike():
-    with pytest.raises(ValueError, match="the loss gave a weight"):
+    with pytest.raises(ValueError, match="the loss returned a weight"):
         first_update(masked, batches(1)[0], update="neighbour")
 
 

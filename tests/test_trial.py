@@ -125,7 +125,7 @@ def test_a_loss_that_writes_into_its_batch_does_so_in_a_copy():
 @pytest.mark.parametrize("loss_function", [and_more(by_class), contrastive, augmented])
 def test_a_loss_that_is_no_mean_over_samples_is_told(loss_function):
     x, _ = batches(1, size=16)[0]
-    with pytest.warns(UserWarning, match="its loss is not the mean of the losses of its parts") as told:
+    with pytest.warns(UserWarning, match="its loss is not the mean of the losses of its microbatches") as told:
         first_update(loss_function, (x, torch.arange(16) // 4))
     assert "engine.step(batch)" in linecache.getline(told[0].filename, told[0].lineno)
 
@@ -139,7 +139,7 @@ def of_pairs(model, batch):
 
 @pytest.mark.parametrize("labels", [torch.arange(64) // 2, torch.arange(64) % 32], ids=["neighbours", "two views"])
 def test_samples_that_meet_in_pairs_are_found_in_large_batches(labels):
-    with pytest.warns(UserWarning, match="if samples meet in it"):
+    with pytest.warns(UserWarning, match="if samples interact"):
         first_update(of_pairs, (batches(1, size=64)[0][0], labels))
 
 
@@ -157,7 +157,7 @@ def test_a_part_that_grows_to_be_no_mean_is_told_later_and_once():
             seen.append(0.0 if number < 10 else 1e-3)
             engine.step(batch)
             assert len(told) == (number >= 10)
-    assert "If a part of it is a sum over samples" in str(told[0].message)
+    assert "If a term is a sum over samples" in str(told[0].message)
 
 
 class Recurrent(nn.Module):
@@ -187,7 +187,7 @@ def test_an_error_of_the_forward_says_that_it_had_a_part():
 
     with pytest.raises(ValueError, match="Expected input batch_size") as raised:
         first_update(of_whole_batches, batches(1, size=16)[0])
-    assert "this was a part with 8 samples" in raised.value.__notes__[0]
+    assert "this was a microbatch with 8 samples" in raised.value.__notes__[0]
 
 
 def test_a_mean_over_what_only_some_samples_have_is_told_from_the_first_batch():
@@ -243,8 +243,7 @@ def test_batch_norm_over_few_samples_is_told(recwarn, size, trains, places):
     with wavelet.Wavelet(model, optimizer, lambda model, x: model(x).square().mean()) as engine:
         engine.step(torch.randn(size, 8 * places))
     told = [
-        "BatchNorm takes its statistics from parts of a batch of 16 samples" in str(warning.message)
-        for warning in recwarn
+        "BatchNorm takes its statistics from microbatches of 16 samples" in str(warning.message) for warning in recwarn
     ]
     assert told == [True] * (size < 24 and trains and places == 1)
 
@@ -300,7 +299,7 @@ def test_a_run_that_goes_on_is_not_refused_for_what_it_was_warned_of():
     weight[0] = 1e3
     with wavelet.Wavelet(second, torch.optim.SGD(second.parameters(), lr=1e-4), growing) as engine:
         engine.load_state_dict(state)
-        with pytest.warns(UserWarning, match="If a part of it is a sum"):
+        with pytest.warns(UserWarning, match="If a term is a sum"):
             engine.step(data[1])
 
 

@@ -233,7 +233,7 @@ def test_what_makes_no_sense_is_refused():
     with pytest.raises(ValueError, match="0 hosts are not possible: give 1 to 250"):
         Hosts(0)
     for rate in ("500", "fast", "-1mbit", "0mbit"):
-        with pytest.raises(ValueError, match=f"the rate '{rate}' makes no sense"):
+        with pytest.raises(ValueError, match=f"the bandwidth '{rate}' makes no sense"):
             Hosts(2, rate=rate)
     assert [bits_per_second(rate) for rate in ("8kbit", "1.5mbit", "10gbit")] == [8000, 1_500_000, 10**10]
     done = subprocess.run(

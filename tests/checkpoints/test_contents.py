@@ -132,14 +132,14 @@ def test_refusals(tmp_path):
     with pytest.raises(ValueError, match="no checkpoint of step 3: there are 1"):
         checkpoints.load(3)
     model = mlp()
-    with pytest.raises(ValueError, match="holds no part 'model' that loads itself: it has number, tensor"):
+    with pytest.raises(ValueError, match="holds no entry 'model' with a state_dict: it has number, tensor"):
         checkpoints.load(model=model)
     with pytest.raises(ValueError, match="number has no load_state_dict"):
         checkpoints.load(number=3)
     checkpoints.load()
-    with pytest.raises(ValueError, match=r"the part 'thing' holds objects of .*Numbered"):
+    with pytest.raises(ValueError, match=r"the entry 'thing' holds objects of .*Numbered"):
         checkpoints.save(2, thing=[Numbered()])
-    with pytest.raises(ValueError, match="the part 'thing' holds something that cannot be saved"):
+    with pytest.raises(ValueError, match="the entry 'thing' holds something that cannot be saved"):
         checkpoints.save(2, thing=lambda: 0)
     for step in (-1, 1.5, True):
         with pytest.raises(ValueError, match=r"step=.* is not possible"):

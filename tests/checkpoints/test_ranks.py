@@ -106,7 +106,7 @@ def test_one_rank_takes_what_two_have_saved(rule, saved):
     folder, before = saved
     state = before[0][rule][1]
     _, engine, position = build(rule, 0, seed=55)
-    with pytest.warns(UserWarning, match="was saved by 2 ranks in an open round: its gradients are dropped"):
+    with pytest.warns(UserWarning, match="was saved by 2 ranks during an accumulation: its gradients are dropped"):
         loaded = wavelet.Checkpoints(folder / rule).load(engine=engine, position=position)
     assert (loaded.step, loaded.num_ranks) == (AT, 2)
     assert torch.equal(torch.get_rng_state(), state["random"]["torch"])
@@ -339,7 +339,7 @@ def test_what_goes_wrong_on_one_rank_is_known_to_all(tmp_path):
     for seen in (first, second):
         for name in ("steps differ", "parts differ"):
             assert seen[name][0] == "ValueError"
-            assert "other steps, parts or models" in seen[name][1]
+            assert "different steps, entries or models" in seen[name][1]
         assert seen["a full disk"][0] == "CheckpointError"
         assert "step 3 was not saved" in seen["a full disk"][1]
         assert "No space left on device" in seen["a full disk"][1]

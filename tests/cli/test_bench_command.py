@@ -92,12 +92,12 @@ def test_refusals(tiny, tmp_path, monkeypatch, capsys, arguments, sentence):
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["--rate", "500mbit"], "--rate is of the links between ranks: give --ranks too"),
+        (["--rate", "500mbit"], "--rate limits the bandwidth between ranks: give --ranks too"),
         (["--ranks", "1"], "--ranks"),
         (["--ranks", "2", "--waves", "2", "--demo"], "--waves, --demo cannot be combined with --ranks"),
-        (["--ranks", "2", "--rate", "fast"], "the rate 'fast' makes no sense"),
-        (["--ranks", "2", "--rate", "1gbit"], "cannot be had here: it is Tuesday"),
-        (["--exchange", "LocalSGD(8)"], "--exchange is of ranks that train apart: give --ranks too"),
+        (["--ranks", "2", "--rate", "fast"], "the bandwidth 'fast' makes no sense"),
+        (["--ranks", "2", "--rate", "1gbit"], "not available here: it is Tuesday"),
+        (["--exchange", "LocalSGD(8)"], "--exchange compares distributed strategies: give --ranks too"),
         (["--ranks", "2", "--exchange", "LokalSGD(8)"], "LokalSGD(8) is not known: give one of AllReduce, Bias"),
         (["--ranks", "2", "--exchange", "AllReduce()"], "AllReduce() has no period: give one of updates"),
     ],

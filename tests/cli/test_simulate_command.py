@@ -133,7 +133,7 @@ def test_a_job_and_its_profile(wavelet, described, tiny, tmp_path):
         (["c.toml", "--ranks", "0"], "--ranks 0 makes no sense"),
         (
             ["c.toml", "--rates", "1gbit,5"],
-            "--rates 1gbit,5: the rate '5' makes no sense: give a number with kbit, mbit",
+            "--rates 1gbit,5: the bandwidth '5' makes no sense: give a number with kbit, mbit",
         ),
         (["c.toml", "--budget", "1x"], "--budget needs the memory of each layer"),
         (["c.toml", "--report", "nowhere/s.html"], "there is no folder nowhere"),

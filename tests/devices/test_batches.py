@@ -192,7 +192,7 @@ def test_a_single_tensor_and_none():
     with wavelet.Wavelet(model, momentum(model.parameters()), lambda m, b: m(b).mean()) as engine:
         engine.step(torch.ones(2, 4))
     with wavelet.Wavelet(model, momentum(model.parameters()), lambda m, b: m.weight.square().sum()) as engine:
-        with pytest.raises(ValueError, match=r"cannot be divided .* no samples .* divide=False and accumulate=2"):
+        with pytest.raises(ValueError, match=r"cannot be split .* no samples .* divide=False and accumulate=2"):
             engine.step(None)
 
 

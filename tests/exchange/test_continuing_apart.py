@@ -98,7 +98,7 @@ def continued_otherwise(rank, size, flush):
 def test_in_mid_period_nothing_else_can_go_on_and_after_a_flush_other_strategies():
     for period, dream, reduced, alone in run(continued_otherwise, 2, False):
         for name, text in (("LocalSGD(period=4)", period), ("DreamDDP(period=5)", dream), ("Alone()", alone)):
-            assert f"apart, with exchange=LocalSGD(period=5), and this engine has {name}" in text
+            assert f"synchronizations, with exchange=LocalSGD(period=5), and this engine has {name}" in text
         assert "each rank has an optimizer state of its own, and this engine has AllReduce()" in reduced
     first, second = run(continued_otherwise, 2, True)
     for mine, theirs in zip(first[:2], second[:2], strict=True):

@@ -94,8 +94,8 @@ def test_a_rank_that_is_gone_is_named(what, waves, tmp_path):
     kind, text = ended[0]
     assert kind == "ExchangeError", text
     assert "rank 1" in text
-    assert "no sign of life" in text if what != "slow" else "furthest behind" in text
-    assert "after handing in 6 batches" in text
+    assert "no heartbeat" in text if what != "slow" else "furthest behind" in text
+    assert "after submitting 6 batches" in text
     assert set(codes.values()) == {1}
 
 

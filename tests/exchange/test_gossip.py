@@ -132,5 +132,5 @@ def test_refusals():
         Gossip(1, "star")
     with pytest.raises(ValueError, match="so period=2 must be 1"):
         Gossip(2, stream=True)
-    with pytest.raises(ValueError, match="under Gossip they never are"):
+    with pytest.raises(ValueError, match="they never have under Gossip"):
         Gossip(2, compress="int8")

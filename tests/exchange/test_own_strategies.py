@@ -69,7 +69,10 @@ def trained(rank, size, kind):
     [
         (Returns, "Returns.merge must write the tensors of me.weights in place"),
         (Replaces, "Replaces.merge must write the tensors of me.weights in place"),
-        (StaysApart, "StaysApart must leave all ranks alike; if merge is to leave them apart, it needs unites = False"),
+        (
+            StaysApart,
+            "StaysApart must leave all ranks with equal weights. If merge is not meant to, set unites = False",
+        ),
         (Sums, "Sums.letters must give a tensor like each of me.weights"),
         (Misspells, "'momentum' is not kept: name it in the strategy's keeps, which has nothing"),
     ],
@@ -128,7 +131,7 @@ def test_classes_that_are_no_strategies_are_refused(tmp_path):
             type("Mute", (Strategy,), {"asynchronous": True}),
             type("Meets", (Strategy,), {"letters": Sums.letters}),
         ):
-            with pytest.raises(ValueError, match="needs both or neither: letters, and asynchronous = True"):
+            with pytest.raises(ValueError, match="and set asynchronous = True, or do neither"):
                 wrong(5)
         assert str(Decorated(5, share=0.2)) == "Decorated(period=5, share=0.2)"
         net = model()
@@ -153,7 +156,7 @@ def written(rank, size, kind):
             found = models.trained_weights(net)
         except ValueError as error:
             found = str(error)
-    return [each.filename for each in caught if "weights were written while" in str(each.message)], found
+    return [each.filename for each in caught if "weights were modified between" in str(each.message)], found
 
 
 def test_what_is_written_while_ranks_are_apart_is_warned_of_once_where_it_parts_them():

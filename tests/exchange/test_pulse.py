@@ -79,7 +79,7 @@ def test_the_rank_without_signs_is_named_with_what_it_did_last(store):
     other.stop(together=False)
     error = pulse.explain(RuntimeError("Connection closed by peer"))
     assert error.suspect == 1
-    assert "rank 1 gives no sign of life; it was last seen in the backward of batch 6" in str(error)
+    assert "rank 1 sends no heartbeat; it was last seen in the backward of batch 6" in str(error)
     pulse.stop(together=False)
 
 

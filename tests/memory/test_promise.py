@@ -163,7 +163,7 @@ class Skipping(nn.Module):
         return self.last(x)
 
 
-@pytest.mark.filterwarnings("ignore:a batch is divided")  # its way depends on the first sample
+@pytest.mark.filterwarnings("ignore:the batch is split")  # its way depends on the first sample
 def test_a_model_that_is_no_chain_stays_right():
     for budget in ("1x", "1.5x"):
         assert_same(run(Skipping, False, count=30)[1], run(Skipping, False, count=30, budget=budget)[1])

@@ -62,7 +62,7 @@ bucket_mb = 0.5
         (CLUSTER.replace("4", "4.5"), "hosts is 4.5: it must be a whole number"),
         (CLUSTER.replace("4", "true"), "hosts is True: it must be a whole number"),
         (CLUSTER.replace('"100mbit"', "100"), "bandwidth is 100: it must be text in quotes"),
-        (CLUSTER.replace("100mbit", "100MB"), "the rate '100MB' makes no sense: give a number with kbit"),
+        (CLUSTER.replace("100mbit", "100MB"), "the bandwidth '100MB' makes no sense: give a number with kbit"),
         (CLUSTER.replace("1ms", "1 m"), "the time '1 m' makes no sense: give a number with s, ms"),
         (CLUSTER + "ranks_per_host = 0", "ranks_per_host is 0: it must be at least 1"),
         (CLUSTER + 'allreduce = "star"', 'allreduce is \'star\': it must be "ring" or "tree"'),

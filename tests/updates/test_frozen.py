@@ -277,7 +277,7 @@ def test_predictions_from_a_part_of_what_trains_are_warned_of():
             for number, batch in enumerate(models.batches(8)):
                 model[0].requires_grad_(number not in (1, 2))
                 engine.step(batch)
-        with pytest.warns(UserWarning, match="go too far then, and may diverge; use update='synchronous'"):
+        with pytest.warns(UserWarning, match="overshoot and may diverge; use update='synchronous'"):
             for number, batch in enumerate(models.batches(6)):
                 models.train_half(model, number % 2)
                 engine.step(batch)

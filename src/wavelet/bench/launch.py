@@ -73,7 +73,7 @@ def run_side_by_side(
             try:
                 number, event = inbox.get(timeout=_SILENCE_LIMIT)
             except queue.Empty:
-                raise RunFailed(f"no sign of life for {_SILENCE_LIMIT:.0f} s", workers[0].printed()) from None
+                raise RunFailed(f"no heartbeat for {_SILENCE_LIMIT:.0f} s", workers[0].printed()) from None
             if event["event"] == "ready":
                 num_ready += 1
                 if num_ready == len(workers):
@@ -183,7 +183,7 @@ class Conversation(_Worker):
             _, event = self._inbox.get(timeout=_SILENCE_LIMIT)
         except queue.Empty:
             self._process.kill()
-            raise RunFailed(f"no sign of life for {_SILENCE_LIMIT:.0f} s", self.printed()) from None
+            raise RunFailed(f"no heartbeat for {_SILENCE_LIMIT:.0f} s", self.printed()) from None
         if event["event"] == "failed":
             raise RunFailed(event["reason"], event["traceback"])
         if event["event"] == "end":

@@ -38,21 +38,21 @@ class _NewerCheckpointError(NewerFormatError, CheckpointError):
 
 
 class Checkpoints:
-    """The last checkpoints of a run, in a folder; each is whole or not there.
+    """A folder with the latest checkpoints of a run. Each checkpoint is written atomically.
 
-    Where torch.distributed is initialised, all ranks make this object and call each of its methods at the same batch,
-    and ``folder`` is one that they share. What the ranks have in common is written once, evenly by all of them.
+    If torch.distributed is initialized, all ranks must create this object with a shared ``folder``, and call each
+    method at the same batch. Replicated state is written once, and the ranks share that work.
 
     Args:
-        folder: made at the first save.
-        keep: how many checkpoints stay.
-        asynchronous: copy to the CPU's memory and write beside the training; an error then rises in the next call.
-            A save that comes while the one before is still being written waits for it.
-        group: the ranks that save together, as a ProcessGroup or a DeviceMesh of one dimension; all by default. Saving
-            uses a gloo group of its own among them.
+        folder: The folder, which the first save creates.
+        keep: The number of checkpoints to keep.
+        asynchronous: Whether to copy the state to CPU memory and write it in the background. The next call then raises
+            any write error, and a save waits for the previous one.
+        group: The ranks that save together, as a ProcessGroup or a one-dimensional DeviceMesh; all by default. Saving
+            uses a separate gloo group of these ranks.
 
     Raises:
-        ValueError: ``keep`` is below 1, or there is a file in place of the folder.
+        ValueError: ``keep`` is below 1, or ``folder`` is a file.
     """
 
     def __init__(
@@ -71,17 +71,17 @@ class Checkpoints:
         quiet_before_fork(self)
 
     def save(self, step: int, **parts: Any) -> None:
-        """Save ``parts`` as the checkpoint of ``step``.
+        """Save the keyword arguments as the checkpoint of ``step``.
 
         Args:
-            step: of the whole run, such as the number of batches; grows from save to save.
-            parts: an engine; anything else with ``state_dict`` and ``load_state_dict``, saved once a rank; or tensors
-                and plain values, of which rank 0's are taken.
+            step: The position in the whole run, such as the number of batches. It must increase with each save.
+            parts: The entries to save: an engine; other objects with ``state_dict`` and ``load_state_dict``, which are
+                saved per rank; and tensors or plain values, which are taken from rank 0.
 
         Raises:
-            ValueError: the folder holds checkpoints of a run that was not loaded, ``step`` does not grow, a part holds
-                something that cannot be saved, or the ranks differ.
-            CheckpointError: the system refuses, now or in the save before.
+            ValueError: The folder holds a run that was not loaded, ``step`` did not increase, an entry cannot be saved,
+                or the ranks passed different arguments.
+            CheckpointError: This write or the previous one failed.
         """
         self._ranks.check()
         self.wait()
@@ -91,7 +91,7 @@ class Checkpoints:
         what = f"step {step} was not saved"
         contents = self._ranks.together(lambda: Contents(parts, self._ranks, copy=self._asynchronous), what)
         if len(set(self._ranks.gather((step, contents.fingerprint)))) > 1:
-            raise ValueError(f"{what}: the ranks came with other steps, parts or models; they must be the same.")
+            raise ValueError(f"{what}: the ranks passed different steps, entries or models; they must be the same.")
         done: Future[None] = Future()
         with interrupts_later():  # or what is written might be published, and waited for, by nobody
             upload = self._storage.write(self._folder.partial(step), contents.tensors, self._ranks)
@@ -105,10 +105,10 @@ class Checkpoints:
                 raise
 
     def latest(self) -> int | None:
-        """The step of the newest whole checkpoint; None if the folder has none. Warns of newer ones that are torn.
+        """Return the step of the newest intact checkpoint, or None if there is none. Warn about newer, damaged ones.
 
         Raises:
-            CheckpointError: there are checkpoints, and none can be read.
+            CheckpointError: The folder has checkpoints, but none can be read.
         """
         self._ranks.check()
         self.wait()
@@ -116,21 +116,22 @@ class Checkpoints:
         return whole[-1] if whole else None
 
     def load(self, step: int | None = None, **parts: Any) -> Loaded:
-        """Load ``parts`` from the checkpoint of ``step``, by default from the newest whole one.
+        """Restore the given objects from the checkpoint of ``step``, by default the newest intact one.
 
-        With as many ranks as had saved it, the run goes on bitwise as if it had not stopped. With more or fewer, all
-        ranks take what was shared, and the buffers of rank 0; a rank keeps its random state, or is given one that comes
-        from rank 0's; gradients of an open round are dropped, with a warning, and a new round begins.
+        With the same world size, the run resumes bit for bit. With another, all ranks get the replicated state and rank
+        0's buffers. Existing ranks keep their random state, and new ranks derive one from rank 0's. Accumulated
+        gradients are then dropped with a warning.
 
-        Saves that follow come after this step: later checkpoints are removed when the next one is complete.
+        Checkpoints later than ``step`` are removed when the next save completes.
 
         Args:
-            step: rank 0's choice counts.
-            parts: those that load themselves; the values that were saved are returned in any case.
+            step: The step to load. All ranks use rank 0's value.
+            parts: Objects with ``load_state_dict``, under the names they were saved with. Saved tensors and plain
+                values are always returned.
 
         Raises:
-            ValueError: there is no such checkpoint or part, or a part refuses what was saved.
-            CheckpointError: it cannot be read; or none can, if no step is given.
+            ValueError: The checkpoint or an entry does not exist, or an object rejects its saved state.
+            CheckpointError: The checkpoint cannot be read or, without ``step``, none can.
         """
         self._ranks.check()
         self.wait()
@@ -157,14 +158,14 @@ class Checkpoints:
         self._ranks.together(give, f"step {candidate} was not loaded")
         if dropped:
             self._warn(
-                f"{self._folder.of(candidate)} was saved by {loaded.num_ranks} ranks in an open round: its gradients "
-                "are dropped, and a new round begins."
+                f"{self._folder.of(candidate)} was saved by {loaded.num_ranks} ranks during an accumulation: its "
+                "gradients are dropped, and a new accumulation begins."
             )
         self._folder.go_on_from(candidate)
         return loaded
 
     def start_over(self) -> None:
-        """Begin a new run: the checkpoints that are there are removed when the first new one is complete."""
+        """Begin a new run. Existing checkpoints are removed when the first new one is complete."""
         self.wait()
         self._folder.go_on_from(None)
 
@@ -173,10 +174,10 @@ class Checkpoints:
         self._ranks.of_first(self._folder.claim)
 
     def wait(self) -> None:
-        """Return when nothing is being written any more.
+        """Wait for the background write to finish.
 
         Raises:
-            CheckpointError: the last save failed. What was whole before still is.
+            CheckpointError: The last save failed. Earlier checkpoints are intact.
         """
         if self._writing is not None:
             self._writing.exception()  # here Ctrl-C may come, and leave all as it is
@@ -184,7 +185,7 @@ class Checkpoints:
             done.result()
 
     def close(self) -> None:
-        """Wait, and give up the folder and the process group. Raises as `wait` does; closing twice is allowed."""
+        """Call `wait`, then release the folder and the process group. Closing twice is allowed."""
         try:
             self.wait()
         finally:
@@ -283,14 +284,14 @@ class Checkpoints:
         except Exception as error:  # damaged bytes raise whatever they like
             raise CheckpointError(f"{path} cannot be read ({reason(error)}).") from error
         there = ", ".join(sorted(found.names)) or "none"
-        raise ValueError(f"{path} holds no part {lacking[0]!r} that loads itself: it has {there}.")
+        raise ValueError(f"{path} holds no entry {lacking[0]!r} with a state_dict: it has {there}.")
 
     def _warn(self, sentence: str) -> None:
         if self._ranks.rank == 0:
             warn(sentence, CheckpointWarning)
 
     def wait_until_idle(self) -> None:
-        """Before a fork: a worker could inherit a lock of the thread that writes."""
+        """Wait for the writer thread before a fork, so that the child cannot inherit a lock that it holds."""
         if self._writing is not None:
             wait([self._writing])
 

@@ -73,7 +73,7 @@ class Contents:
             state = None
         shared = flatten(state, f"shared/{name}", self._shared if kind == "engine" else self._own)
         own = flatten(mine, f"rank{self._ranks.rank}/{name}", self._own)
-        check([shared, own], f"the part {name!r}")
+        check([shared, own], f"the entry {name!r}")
         self._kinds[name], self._outlines["shared"][name], self._outlines["own"][name] = kind, shared, own
 
 

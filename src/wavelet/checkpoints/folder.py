@@ -88,8 +88,8 @@ class Folder:
         others = [each for each in self.steps() if self._is_later(each) and each not in self._seen]
         if others:
             raise ValueError(
-                f"{self.path} holds checkpoints of another run (the newest of step {others[-1]}): load() one to go on, "
-                "start_over() to replace them, or give another folder."
+                f"{self.path} holds checkpoints of another run (the newest of step {others[-1]}): call load() to "
+                "resume, call start_over() to replace them, or use another folder."
             )
         if self._before is not None and step < self._before:
             raise ValueError(f"step={step} comes after step {self._before}: steps must grow.")

@@ -14,7 +14,7 @@ from wavelet.exchange.ranks import group_of
 
 
 class CheckpointError(RuntimeError):
-    """A checkpoint could not be written or read. Those that were whole before still are."""
+    """A checkpoint could not be written or read. Other checkpoints are unaffected."""
 
 
 def reason(error: BaseException) -> str:

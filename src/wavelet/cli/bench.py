@@ -140,7 +140,7 @@ def bench(
         raise Refusal("give --steps or --seconds, not both")
     _check_ranks(ranks, rate, given(context, *_NOT_OF_RANKS))
     if exchange and not ranks:
-        raise Refusal("--exchange is of ranks that train apart: give --ranks too")
+        raise Refusal("--exchange compares distributed strategies: give --ranks too")
     if not jobs and not demo:
         raise Refusal("give a JOB, or --demo")
     jobs = [job for name in jobs or () for job in (BENCHMARK if name == "pretrained" else [name])]
@@ -227,7 +227,7 @@ def _check_ranks(ranks: int | None, rate: str | None, others: Sequence[str]) -> 
     """
     if ranks is None:
         if rate is not None:
-            raise Refusal("--rate is of the links between ranks: give --ranks too")
+            raise Refusal("--rate limits the bandwidth between ranks: give --ranks too")
         return
     if others:
         raise Refusal(f"{', '.join(others)} cannot be combined with --ranks: leave it out")
@@ -237,7 +237,7 @@ def _check_ranks(ranks: int | None, rate: str | None, others: Sequence[str]) -> 
         bits_per_second(rate)
     reason = why_not()
     if reason is not None:
-        raise Refusal(f"--rate needs a network of its own for each rank, which cannot be had here: {reason}")
+        raise Refusal(f"--rate needs a network namespace for each rank, which is not available here: {reason}")
 
 
 def _systems(

@@ -143,8 +143,8 @@ class Saver:
             newest = self._checkpoints.latest()
             if resume == "never" and newest is not None:
                 raise Refusal(
-                    f"{self._folder} holds checkpoints (the newest of step {newest}): add --resume auto to go on from "
-                    "it, or --force to start afresh"
+                    f"{self._folder} holds checkpoints (the newest of step {newest}): add --resume auto to resume, or "
+                    "--force to start afresh"
                 )
             if newest is None and not isinstance(resume, int):
                 return

@@ -287,10 +287,10 @@ def _show(job: Job, options: dict[str, Any], outcome: Outcome, plan: Plan | None
     table.row("samples/s", significant(fields["samples_per_second"]))
     if plan is not None:
         table.row("samples/s, predicted", significant(plan.samples_per_second))
-        table.row("step memory, promised MiB", mebibytes(plan.peak_step_bytes))
+        table.row("step memory bound, MiB", mebibytes(plan.peak_step_bytes))
         table.row("step memory of one wave, MiB", mebibytes(plan.one_wave_step_bytes))
     if fields["resumed_from"]:
-        table.row("went on from step", str(fields["resumed_from"]))
+        table.row("resumed from step", str(fields["resumed_from"]))
     complete = fields["resumed_from"] and not fields["steps"]
     table.row("steps", "0: it had them all" if complete else str(fields["steps"]))
     table.row(f"training loss, last {min(NUM_FINAL_LOSSES, fields['steps'])}", significant(fields["training_loss"]))

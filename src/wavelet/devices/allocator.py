@@ -60,10 +60,10 @@ class PoolUnavailable(Exception):
 
 
 def install_from_environment() -> None:
-    """Install the pool if ``WAVELET_CPU_ALLOCATOR`` is ``pool``; warns once where that fails.
+    """Install the pool allocator if ``WAVELET_CPU_ALLOCATOR`` is ``pool``, and warn once if that fails.
 
     Raises:
-        ValueError: the variable is neither ``pool`` nor ``system``.
+        ValueError: The variable is set to something other than ``pool`` or ``system``.
     """
     wanted = os.environ.get(VARIABLE, "system")
     if wanted not in ("pool", "system"):

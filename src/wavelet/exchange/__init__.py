@@ -1,4 +1,4 @@
-"""How ranks agree: by the mean of their gradients, by the mean of their weights now and then, or not at all."""
+"""How ranks synchronize: by averaging gradients, by averaging weights periodically, or not at all."""
 
 from __future__ import annotations
 

@@ -174,8 +174,8 @@ class Apart(AmongRanks):
         if follow and self.apart and not self._warned:
             self._warned = True
             warn(
-                f"weights were written while ranks train apart, and {self._name} goes on from them as if all ranks had "
-                "them: write the same on all, or call engine.flush() before you write.",
+                f"weights were modified between synchronizations, and {self._name} assumes that all ranks made the "
+                "same change: do so on all ranks, or call engine.flush() first.",
                 ExchangeWarning,
             )
         for place, mine in enumerate(self._trajectories) if follow else ():
@@ -197,8 +197,8 @@ class Apart(AmongRanks):
         self._close_buffers()
         if (other := self._channel.ranks.first_that_differs(self._setting.weights[newest])) is not None:
             raise ValueError(
-                f"after a flush rank {other} has other weights than rank 0: merge and close of {self._name} must leave "
-                "all ranks alike; if merge is to leave them apart, it needs unites = False."
+                f"after a flush rank {other} has other weights than rank 0: merge and close of {self._name} must "
+                "leave all ranks with equal weights. If merge is not meant to, set unites = False."
             )
         latest = max(mine.period for mine in self._trajectories)  # or unlike periods would change their order
         for mine in self._trajectories:
@@ -224,7 +224,8 @@ class Apart(AmongRanks):
         if kept and kept != keeps:
             raise ValueError(
                 f"the state was saved with {sorted(kept)} kept for each weight, and this {self._name} keeps "
-                f"{sorted(keeps)}: go on with the strategy as it was, or give a new engine's model the weights."
+                f"{sorted(keeps)}: resume with the original strategy, or load only the weights into a new engine's "
+                "model."
             )
 
     def state_dict(self) -> dict[str, Any]:

@@ -15,18 +15,20 @@ _LONGEST = 10  # updates of those two periods, on every rank
 
 @dataclass(frozen=True, eq=False)
 class BiasedLocalSGD(LocalSGD):
-    """Local SGD in which each rank makes as many updates a period as it can while the fastest makes ``period``.
+    """Local SGD in which slower ranks take fewer steps, so that all ranks finish a period together.
 
-    Lim et al., "Biased Local SGD", 2025, whose slow ranks also train on what has the highest loss: give them a
-    `HighLossSampler`. Speeds are measured in the second period (the first two have at most 10 updates on every rank),
-    so two runs may differ; a checkpoint keeps what was measured. The other arguments are those of `LocalSGD`.
+    In Lim et al., "Biased Local SGD", 2025, slow ranks also train on the samples with the highest loss; give them a
+    `HighLossSampler` for that. Speeds are measured in the second period, so two runs may differ, and are saved in
+    checkpoints. The first three periods then have at most 10 updates. The other arguments are those of `LocalSGD`,
+    except ``weights``.
 
     Args:
-        period: H of the fastest rank, in updates of a wave's own.
-        periods: H of each rank, the largest ``period``: nothing is measured, and runs are reproducible.
+        period: The number of local updates per period on the fastest rank.
+        periods: That number for each rank, with ``period`` as the largest. It replaces the measurement and makes runs
+            reproducible.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     periods: Sequence[int] | None = None

@@ -14,22 +14,23 @@ from wavelet.exchange.strategy import LocalSGD, Trajectory
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class BMUF(LocalSGD):
-    """Blockwise model-update filtering: G = w̄ − s, Δ ← mΔ + ζG, W ← W + Δ, with s what the period started from.
+    """Blockwise model-update filtering, which applies momentum to the change of each period.
 
-    Chen, Huo, "Scalable Training of Deep Learning Machines by Incremental Block Training with Intra-Block Parallel
-    Optimization and Blockwise Model-Update Filtering", ICASSP 2016. With m = 0 and ζ = 1 it is local SGD. With a
-    constant rate it is SlowMo (Wang, Tantia, Ballas, Rabbat, ICLR 2020), where m is its slow momentum β and ζ its slow
-    rate α. A rank keeps W and Δ, twice the weights of each replica.
+    With s the weights at the start of a period and w̄ the ranks' mean at its end, G = w̄ − s, Δ ← mΔ + ζG and W ← W +
+    Δ. Each rank stores two more copies of the weights, or three with ``nesterov``.
 
-    The other arguments are those of `LocalSGD`.
+    See Chen, Huo, "Scalable Training of Deep Learning Machines by Incremental Block Training with Intra-Block Parallel
+    Optimization and Blockwise Model-Update Filtering", ICASSP 2016. With m = 0 and ζ = 1 this is local SGD. With a
+    constant learning rate it is SlowMo (Wang, Tantia, Ballas, Rabbat, ICLR 2020), with slow momentum m and slow
+    learning rate ζ. The other arguments are those of `LocalSGD`.
 
     Args:
-        block_momentum: m, from 0 to below 1; None for 1 − 1/N with N ranks.
-        block_scale: ζ.
-        nesterov: ranks go on from s = W + mΔ instead of W, except after a flush, which leaves W.
+        block_momentum: m, in [0, 1), or None for 1 − 1/N with N ranks.
+        block_scale: ζ, the block learning rate.
+        nesterov: Whether a period starts from s = W + mΔ instead of W. A flush always leaves W.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     block_momentum: float | None = None

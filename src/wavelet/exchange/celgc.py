@@ -10,19 +10,17 @@ from wavelet.exchange.strategy import LocalSGD
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class CELGC(LocalSGD):
-    """Local steps −min(η, γ/‖g‖)·g with the norm of the rank's own gradient; the mean of the weights every period.
+    """Local SGD with clipped steps −min(η, γ/‖g‖)·g, for the learning rate η and the rank's own gradient g.
 
     Liu, Zhuang, Lei, Liao, "A Communication-Efficient Distributed Gradient Clipping Algorithm for Training Deep Neural
-    Networks", NeurIPS 2022: 8 workers, period 2; γ = 1.0 with η = 0.1 for a ResNet-32, γ = 7.5 with η = 30 for an LSTM.
-
-    The other arguments are those of `LocalSGD`.
+    Networks", NeurIPS 2022, use 8 workers and period 2, with γ = 1.0 and η = 0.1 for a ResNet-32, and γ = 7.5 and η =
+    30 for an LSTM. The other arguments are those of `LocalSGD`.
 
     Args:
-        max_norm: γ, the largest norm of what a step changes, which is the rate times the gradient's norm; infinity
-            makes it local SGD.
+        max_norm: γ, the limit on the learning rate times the gradient norm. Infinity gives local SGD.
 
     Raises:
-        ValueError: an argument makes no sense, or the optimizer is not plain SGD.
+        ValueError: An argument is invalid, or the optimizer is not plain SGD.
     """
 
     max_norm: float
@@ -41,5 +39,6 @@ class CELGC(LocalSGD):
         training.check_plain_sgd("CELGC bounds steps of plain SGD")
         if training.clip_grad_norm is not None:
             raise ValueError(
-                "CELGC bounds steps itself, at max_norm / rate: leave clip_grad_norm out, or use LocalSGD with it."
+                "CELGC already clips gradients, at max_norm / learning rate: leave clip_grad_norm out, or use "
+                "LocalSGD with it."
             )

@@ -124,22 +124,26 @@ def implementation(choice: Choice, channel: Channel) -> Exchange:
 
 @dataclass(frozen=True, eq=False)
 class AllReduce(Choice):
-    """Every update uses the mean gradient of all ranks, each batch's sent once and in one order everywhere.
+    """Average the gradients of all ranks for every update. This is the default on several ranks.
 
-    Gradients leave in buckets while the backward still runs; the next batch computes meanwhile (Wavelet, MLSys 2021,
-    sends each twice; here the sum over predecessors is formed on each rank).
+    Gradients are sent in buckets, in the same order on every rank. By default this overlaps the last backward of an
+    update, or follows it under a budget, and finishes before the call returns.
+
+    Under an asynchronous rule the next batch also computes meanwhile. The Wavelet paper (MLSys 2021) sends each
+    gradient twice; ``neighbour`` sends it once and sums consecutive gradients locally.
 
     Args:
-        group: the ranks, as a ProcessGroup or a DeviceMesh of one dimension; None for all. The engine makes a process
-            group of its own among them.
-        bucket_mb: MB (2²⁰ bytes) of gradients after which a bucket is closed; a model of less than eight times that is
-            cut into about eight, of at least 256 KiB.
+        group: The ranks, as a ProcessGroup or a one-dimensional DeviceMesh; None for all. The engine creates a separate
+            process group of these ranks.
+        bucket_mb: The bucket size in MiB. A model smaller than eight buckets is split into about eight smaller ones of
+            at least 256 KiB.
         compress: ``"bf16"``, ``"fp16"`` or ``"powersgd"`` (rank 1, after 10 exchanges), each with error feedback.
-        check_every: exchanges after which the ranks compare their weights; None for never.
-        timeout: seconds after which a rank that does not take part is given up. Below the engine's ``timeout``.
+        check_every: The number of exchanges between comparisons of the ranks' weights, or None to never compare.
+        timeout: The seconds to wait for another rank before raising `ExchangeError`. Keep it below the engine's
+            ``timeout``.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     group: Any = None

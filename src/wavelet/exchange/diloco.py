@@ -17,24 +17,23 @@ from wavelet.exchange.streaming import Streaming, check_streams
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class DiLoCo(LocalSGD):
-    """Local steps from θ; then SGD with Nesterov momentum on Δ = θ − w̄: m ← βm + Δ, θ ← θ − α(Δ + βm).
+    """Local steps from θ, then an outer Nesterov step on Δ = θ − w̄: m ← βm + Δ, θ ← θ − α(Δ + βm).
 
-    Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models", 2023: AdamW as the ranks' own
-    optimizer, and periods of 30 to 500 updates. With α = 1 and β = 0 it is local SGD. A rank keeps θ and m, twice the
-    weights of each replica.
+    Here w̄ is the mean of the ranks' weights. Douillard et al., "DiLoCo: Distributed Low-Communication Training of
+    Language Models", 2023, use AdamW as the inner optimizer and periods of 30 to 500 updates. With α = 1 and β = 0 this
+    is local SGD. Each rank stores θ and m, two more copies of the weights.
 
-    With ``stream`` each update exchanges some of the layers while it computes, and each layer has its turn once a
-    period, as in Streaming DiLoCo (Douillard et al., 2025), so that nobody waits for the link. Weights leave before a
-    batch and their mean is there before its update, so nothing is learned meanwhile that would have to be mixed in. The
-    other arguments are those of `LocalSGD`.
+    With ``stream``, each update synchronizes some layers while it computes, and every layer once per period, as in
+    Streaming DiLoCo (Douillard et al., 2025). Weights are sent before a batch and their mean arrives before its update,
+    so no local progress has to be merged in. The other arguments are those of `LocalSGD`.
 
     Args:
-        outer_lr: α.
-        outer_momentum: β, from 0 to below 1.
-        stream: exchange layers in turn, beside the computing.
+        outer_lr: α, the outer learning rate.
+        outer_momentum: β, in [0, 1).
+        stream: Whether to spread the layers over the period and overlap their transfer with computation.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     outer_lr: float = 0.7

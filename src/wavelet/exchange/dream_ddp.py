@@ -13,27 +13,29 @@ from wavelet.exchange.streaming import Streaming, check_streams
 
 @dataclass(frozen=True, eq=False)
 class DreamDDP(Strategy):
-    """Local SGD in which each layer is averaged once in ``period`` updates, hidden behind the computing.
+    """Local SGD that averages some layers during each update, and every layer once per period.
 
-    Tang et al., "DreamDDP: Accelerating Data Parallel Distributed LLM Training with Layer-wise Scheduled Partial
-    Synchronization", MLSys 2026. For a layer whose turn has come the mean of its weights over the ranks is taken; the
-    update then is w ← w̄ − U(g) for it, and the local one for the others. The paper sends a layer when its gradient is
-    there. Here it leaves before the forward: its weights do not change until the update, so the result is the same, and
-    more of the sending is hidden. A layer is a stretch of weights, from the model's end, of at least 64 KiB and about a
-    64th of the model; weights that are larger are cut by rows. `wavelet.exchange.partial_sync` chooses which go when.
-    With period 1 it is averaging delayed by one update, not the mean of gradients.
+    See Tang et al., "DreamDDP: Accelerating Data Parallel Distributed LLM Training with Layer-wise Scheduled Partial
+    Synchronization", MLSys 2026. A layer that is due gets w ← w̄ − U(g), where w̄ is its mean over the ranks and U(g)
+    the local optimizer step. Other layers take only the local step. Period 1 therefore averages weights one update
+    late, which differs from averaging gradients.
+
+    The paper sends a layer once its gradient is ready. Here it is sent before the forward, which gives the same result
+    and hides more of the transfer. A layer is a range of weights, counted from the model's end, of about 1/64 of the
+    model and at least 64 KiB. Larger tensors are split by rows. `wavelet.exchange.partial_sync` assigns the layers to
+    updates.
 
     Args:
-        period: H, in updates of a wave's own.
-        measure: plan from rank 0's measured seconds, and again when they drift by a quarter, so two runs may differ; a
-            checkpoint keeps what was measured. False: plan from the sizes of layers alone, reproducibly.
-        fill: send layers more than once a period, where the link has time left: it keeps the ranks closer together. By
-            default on a GPU alone, for on a CPU sending takes the cores from computing.
-        group: the ranks, as in `AllReduce`.
-        timeout: in seconds, as in `AllReduce`.
+        period: The number of local updates per period.
+        measure: Whether to plan from rank 0's timings, and again when they drift by 25%. Two runs may then differ, and
+            checkpoints store the timings. False plans reproducibly from layer sizes.
+        fill: Whether to use idle network time to average layers more often. The default does so only on a GPU, because
+            on a CPU sending competes with computation for cores.
+        group: The ranks, as in `AllReduce`.
+        timeout: The timeout in seconds, as in `AllReduce`.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     measure: bool = True

@@ -15,20 +15,22 @@ from wavelet.exchange.strategy import Strategy, Trajectory
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class EASGD(Strategy):
-    """At the end of a period each rank moves towards the centre x̃, and the centre towards the mean of the ranks.
+    """Elastic averaging: after each period, ranks move toward a center x̃, which moves toward their mean x̄.
 
-    x ← x − α(x − x̃), x̃ ← x̃ + β(x̄ − x̃) with β = Nα for N ranks, by which the sum of all ranks and the centre stays as
-    it is. Zhang, Choromanska, LeCun, "Deep learning with Elastic Averaging SGD", NeurIPS 2015; here all ranks meet, and
-    each has the centre. Between two periods ranks stay apart; a flush leaves the centre. A rank keeps x̃, once the
-    weights of each replica. The other arguments are those of `Strategy`, without ``compress``.
+    The update is x ← x − α(x − x̃) and x̃ ← x̃ + β(x̄ − x̃), with β = Nα for N ranks, which preserves the sum of the
+    ranks' weights and the center. See Zhang, Choromanska, LeCun, "Deep learning with Elastic Averaging SGD", NeurIPS
+    2015.
+
+    By default the ranks update synchronously, and each stores the center, one more copy of the weights. Their weights
+    differ until a flush sets them to the center. The other arguments are those of `Strategy`, except ``compress``.
 
     Args:
-        moving_rate: β, above 0 and at most 1; a rank moves by α = β/N.
-        asynchronous: rank 0 has the centre, which each rank meets when it is ready: x ← x − d, x̃ ← x̃ + d with
-            d = α(x − x̃). Results then depend on timing.
+        moving_rate: β, in (0, 1]. Each rank moves by α = β/N.
+        asynchronous: Whether rank 0 holds the center and each rank updates it when ready: x ← x − d and x̃ ← x̃ + d,
+            with d = α(x − x̃). Results then depend on timing.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     moving_rate: float = 0.9

@@ -241,7 +241,7 @@ class Exchange:
 
 
 class Alone(Exchange):
-    """This rank trains for itself, whether there are others or not."""
+    """Train this rank independently, without synchronization, even if torch.distributed is initialized."""
 
 
 class Own(Count):

@@ -16,25 +16,25 @@ from wavelet.exchange.streaming import Streaming, check_streams
 
 @dataclass(frozen=True, eq=False)
 class Gossip(Strategy):
-    """Every period each rank takes the mean of its own weights and those of one or two others.
+    """After each period, average each rank's weights with those of one or two peers.
 
-    In pairs it is gossiping SGD (Jin et al., "How to scale distributed deep learning?", 2016), over a ring AD-PSGD as
-    Cui et al. have it ("Asynchronous Decentralized Distributed Training of Acoustic Models", 2021). There ranks meet
-    whenever they are ready; here in one order, so that runs are reproducible. Ranks stay apart until a flush, which
-    takes the mean of all.
+    With pairs this is gossiping SGD (Jin et al., "How to scale distributed deep learning?", 2016), and on a ring it is
+    the AD-PSGD of Cui et al. ("Asynchronous Decentralized Distributed Training of Acoustic Models", 2021). Those
+    methods are asynchronous; here peers wait for each other, so runs are reproducible. The ranks' weights differ until
+    a flush averages all of them.
 
     Args:
-        period: H, in updates of a wave's own; or a function that gives H for period 0, 1, ….
-        neighbours: ``"pair"``: one other rank, drawn anew each time; ``"ring"``: the rank before and the rank behind;
-            ``"shuffled ring"``: as that, of a new order each time.
-        stream: weights leave before a batch and their mean is there before its update: w ← w̄ − U(g(w)). With
-            ``period=1`` alone.
-        seed: of the draws.
-        group: the ranks, as in `AllReduce`.
-        timeout: in seconds, as in `AllReduce`; longer than the slowest rank's period.
+        period: The number of local updates per period, or a function, as in `Strategy`.
+        neighbours: ``"pair"`` draws a random peer each period, ``"ring"`` uses the previous and the next rank, and
+            ``"shuffled ring"`` draws a new ring each period.
+        stream: Whether to send the weights during each batch, for the update w ← w̄ − U(g(w)), where U is the local
+            optimizer step. It requires ``period=1``.
+        seed: The seed for choosing peers.
+        group: The ranks, as in `AllReduce`.
+        timeout: The timeout in seconds, as in `AllReduce`. It must exceed the slowest rank's period.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     neighbours: Literal["pair", "ring", "shuffled ring"] = "pair"

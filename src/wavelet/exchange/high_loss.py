@@ -15,19 +15,19 @@ from wavelet.exchange.ranks import group_of
 
 
 class HighLossSampler(Sampler[int]):
-    """Each pass draws ``candidates`` × ``quota`` samples and gives the ``quota`` of them with the highest loss known.
+    """A sampler that draws ``candidates`` × ``quota`` samples per epoch, and yields those with the highest loss.
 
-    Lim et al., "Biased Local SGD", 2025, for the slow ranks of `BiasedLocalSGD`. A sample that no rank has scored
-    counts as infinite, so it comes first.
+    It is meant for the slow ranks of `BiasedLocalSGD` (Lim et al., "Biased Local SGD", 2025). Samples without a
+    recorded loss are preferred over all others.
 
     Args:
-        num_samples: in the data set.
-        quota: samples of one pass.
-        candidates: how many times as many are drawn, without replacement.
-        seed: of the draws; the same seed gives the same candidates.
+        num_samples: The size of the dataset.
+        quota: The number of samples to yield per epoch.
+        candidates: The oversampling factor. Candidates are drawn without replacement.
+        seed: The seed for drawing candidates.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     def __init__(self, num_samples: int, quota: int, *, candidates: int = 4, seed: int = 0) -> None:
@@ -41,14 +41,14 @@ class HighLossSampler(Sampler[int]):
         self._generator = torch.Generator().manual_seed(seed)
 
     def record(self, indices: Tensor, losses: Tensor) -> None:
-        """Remember the losses of samples.
+        """Record per-sample losses.
 
         Args:
-            indices: of the samples, shape (n,).
-            losses: of each of them, shape (n,).
+            indices: The samples' dataset indices, of shape (n,).
+            losses: Their losses, of shape (n,).
 
         Raises:
-            ValueError: there is not one loss a sample.
+            ValueError: The arguments are not vectors of equal length.
         """
         if indices.shape != losses.shape or indices.dim() != 1:
             raise ValueError(
@@ -58,10 +58,10 @@ class HighLossSampler(Sampler[int]):
         self._scores[indices.cpu()] = losses.detach().to("cpu", torch.float32)
 
     def share(self, group: Any = None) -> None:
-        """Take the smallest score that a rank has for each sample.
+        """Set each sample's loss to the lowest that any rank has recorded.
 
-        All ranks of ``group`` call this together, after `wavelet.Wavelet.flush`: before it a rank may still wait for a
-        mean that another one has not come to.
+        All ranks of ``group`` must call this together, after `wavelet.Wavelet.flush`. Before the flush, a rank may
+        still be waiting for an average that another has not reached.
         """
         ranks = group_of(group)
         if "cpu:" in dist.get_backend_config(ranks):
@@ -83,10 +83,10 @@ class HighLossSampler(Sampler[int]):
         return self._quota
 
     def state_dict(self) -> dict[str, Any]:
-        """What the next pass depends on, as clones."""
+        """Return copies of the recorded losses and the random state."""
         return {"scores": self._scores.clone(), "generator": self._generator.get_state()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` gave."""
+        """Restore a state from `state_dict`."""
         self._scores = state["scores"].clone()
         self._generator.set_state(state["generator"])

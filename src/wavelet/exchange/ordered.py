@@ -200,8 +200,8 @@ class OrderedAllReduce(AmongRanks):
         number, _ = flight.parcel.layout.places[index]
         if number in flight.gone:
             raise ValueError(
-                f"parameter {index} of the model got a second part of its gradient after the first had been sent: "
-                "use activation checkpointing with use_reentrant=False."
+                f"parameter {index} of the model received a second gradient after the first had been sent: use "
+                "activation checkpointing with use_reentrant=False."
             )
         flight.here[number].add(index)
         if len(flight.here[number]) < len(flight.parcel.layout.buckets[number].slots):

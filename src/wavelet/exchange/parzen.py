@@ -16,20 +16,22 @@ from wavelet.exchange.strategy import Strategy, Trajectory
 
 @dataclass(frozen=True, eq=False)
 class ParzenSGD(Strategy):
-    """Every period a rank sends its weights v to a random other one, whose are x: x ← x − ½η(x − v), with the rate η.
+    """Asynchronous SGD in which each rank sends its weights v to a random peer after each period.
 
-    It does so only if x has come closer to v since it sent its own: Keuper, Pfreundt, "Asynchronous Parallel Stochastic
-    Gradient Descent", MLHPC 2015. No rank waits, so the result depends on timing, and two runs differ. A flush takes
-    the mean of all. A rank keeps x as it was when it sent, once more the weights.
+    The peer updates its weights by x ← x − ½η(x − v), with the learning rate η, but only if x has moved closer to v
+    since the peer last sent it. See Keuper, Pfreundt, "Asynchronous Parallel Stochastic Gradient Descent", MLHPC 2015.
+
+    No rank waits, so results depend on timing. A flush averages all ranks. Each rank stores one more copy of the
+    weights.
 
     Args:
-        period: H, in updates of a rank's own; or a function that gives H for period 0, 1, ….
-        seed: of the draws.
-        group: the ranks, as in `AllReduce`.
-        timeout: in seconds, as in `AllReduce`.
+        period: The number of local updates per period, or a function, as in `Strategy`.
+        seed: The seed for choosing peers.
+        group: The ranks, as in `AllReduce`.
+        timeout: The timeout in seconds, as in `AllReduce`.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     seed: int = 0

@@ -16,17 +16,18 @@ from wavelet.text.warnings import ExchangeWarning, warn
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class PrivateGossip(Gossip):
-    """Gossip whose ranks step with g·min(1, C/‖g‖) + N(0, σ²C²): A(DP)²SGD (Xu, Zhang, Wang, 2020).
+    """Differentially private gossip, in which ranks step with g·min(1, C/‖g‖) + N(0, σ²C²).
 
-    Clipped is the gradient of a whole batch, and every weight has noise of its own, so this is for models of some
-    hundred weights. Two runs differ. The other arguments are those of `Gossip`, without ``compress``.
+    This follows A(DP)²SGD (Xu, Zhang, Wang, 2020). It clips the gradient of a whole batch and adds independent noise to
+    every element, so it suits models with a few hundred weights. The noise cannot be seeded. The other arguments are
+    those of `Gossip`, except ``compress``.
 
     Args:
-        max_norm: C; infinity for no bound, which protects nothing.
-        noise: σ, a multiple of C; 0 for none.
+        max_norm: C, the clipping norm. Infinity disables clipping and gives no privacy.
+        noise: σ, the noise multiplier, or 0 for no noise.
 
     Raises:
-        ValueError: an argument makes no sense, or something would leave the rank without noise.
+        ValueError: An argument is invalid, or the setup would send information without noise.
     """
 
     max_norm: float
@@ -44,7 +45,10 @@ class PrivateGossip(Gossip):
         if any(buffer.is_floating_point() for buffer in training.model.buffers()):
             raise ValueError("buffers, such as BatchNorm's statistics, would leave the rank without noise: use none.")
         if training.update == "predicted" and training.waves != 1:
-            raise ValueError("waves would go on with gradients without noise: use update='synchronous', or waves=1.")
+            raise ValueError(
+                "update='predicted' would predict weights from gradients without noise: use update='synchronous', or "
+                "waves=1."
+            )
         if training.loss_scaling and self.max_norm != float("inf"):
             warn(
                 "PrivateGossip treats a gradient that overflows as zero, so the GradScaler never lowers its scale and "
@@ -64,16 +68,17 @@ class PrivateGossip(Gossip):
             real.add_(_normal(real), alpha=self.noise * self.max_norm)
 
     def epsilon(self, passes: int, delta: float) -> float:
-        """ε, by which (ε, δ)-differential privacy hides that one of this rank's samples was not another one.
+        """Return the ε of (ε, δ)-differential privacy for replacing one of this rank's samples.
 
-        For data of which each sample is in one batch a pass; by the Rényi accountant of Google's ``dp-accounting``.
+        It assumes that each sample appears in one batch per epoch, and uses the Rényi accountant of Google's
+        ``dp-accounting``.
 
         Args:
-            passes: over the data.
-            delta: δ, the chance that the bound does not hold; above 0.
+            passes: The number of epochs.
+            delta: δ, which must be positive.
 
         Raises:
-            ValueError: without a bound or noise there is no privacy.
+            ValueError: Clipping or noise is disabled, so there is no privacy.
         """
         check_whole("passes", passes)
         if self.max_norm == float("inf") or not self.noise:

@@ -24,11 +24,11 @@ _PATIENCE = 2.5
 
 
 class ExchangeError(RuntimeError):
-    """The ranks could not agree; the message names the rank that is the likely cause, and what it last did.
+    """The ranks could not synchronize. The message names the rank that probably caused it, and its last activity.
 
     Args:
-        message: for the user.
-        suspect: that rank; None where nobody can be named.
+        message: The error message.
+        suspect: That rank, or None if it is unknown.
     """
 
     def __init__(self, message: str, suspect: int | None = None) -> None:
@@ -89,7 +89,7 @@ class Pulse:
         silent = [rank for rank in now if rank != self._rank and now[rank] == before[rank]]
         if silent:
             suspect = silent[0]
-            text = f"rank {suspect} gives no sign of life; {_last(now[suspect])}"
+            text = f"rank {suspect} sends no heartbeat; {_last(now[suspect])}"
         else:
             suspect = min((rank for rank in now if rank != self._rank), key=lambda rank: now[rank].get("batches", 0))
             text = f"all ranks are alive, and rank {suspect} is furthest behind or cut off; {_last(now[suspect])}"

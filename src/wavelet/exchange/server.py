@@ -15,20 +15,22 @@ from wavelet.exchange.strategy import Strategy, Trajectory
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class ParameterServer(Strategy):
-    """Every period a rank sends what it has changed, x̃ ← x̃ + α·(x − s), and goes on from the answer, x̃.
+    """Asynchronous training with a parameter server on rank 0, which holds the weights x̃.
 
-    Downpour SGD (Dean et al., "Large Scale Distributed Deep Networks", NeurIPS 2012), or ASGD, with any optimizer. No
-    rank waits: what it learns until the answer is there stays. So the result depends on timing, and two runs differ.
-    Rank 0 trains too, and answers between its updates. A flush leaves x̃. A rank keeps s, from where it went on, and x̃:
-    twice the weights.
+    After each period a rank sends the change from its starting weights s to its current weights x. The server applies
+    x̃ ← x̃ + α·(x − s) and replies with x̃. The rank keeps training meanwhile and adds that progress to the reply, so
+    results depend on timing. This is Downpour SGD (Dean et al., "Large Scale Distributed Deep Networks", NeurIPS 2012),
+    or ASGD, with any optimizer.
 
-    The other arguments are those of `Strategy`, without ``compress``.
+    Rank 0 also trains, and replies between its updates. A flush sets all ranks to x̃. Each rank stores two more copies
+    of the weights. The other arguments are those of `Strategy`, except ``compress``.
 
     Args:
-        moving_rate: α; None for 1/N with N ranks. With 1, as in Downpour SGD, changes add up: N times the rate.
+        moving_rate: α, or None for 1/N with N ranks. With 1, as in Downpour SGD, the changes add up, which acts like N
+            times the learning rate.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     moving_rate: float | None = None

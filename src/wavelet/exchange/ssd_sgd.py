@@ -15,19 +15,22 @@ from wavelet.exchange.strategy import Strategy, Trajectory
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class SSDSGD(Strategy):
-    """All ranks have m ← βm + ηḡ, W ← W − m. They take W every ``period`` updates, and step from it by 4η(2g + ½ĝ).
+    """Send every gradient, but pull the global weights W only every ``period`` updates.
 
-    Xu et al., "SSD-SGD: Communication Sparsification for Distributed Deep Learning Training", 2020, where a server has
-    W. ĝ = (W₀ − W₁)/(4ηH), with W as the period before began and as it ended. Here each rank gets the mean gradient ḡ
-    after every update, so as much is sent as under `AllReduce`: this is for comparing. A rank keeps five times the
-    weights. The optimizer is plain SGD with the rate η. The other arguments are those of `Strategy`, but ``compress``.
+    The global update is m ← βm + ηḡ and W ← W − m, with the mean gradient ḡ and the learning rate η. Between pulls a
+    rank steps by 4η(2g + ½ĝ). Here ĝ = (W₀ − W₁)/(4ηH), where W₀ and W₁ are W before and after the previous period of H
+    updates.
+
+    In Xu et al., "SSD-SGD: Communication Sparsification for Distributed Deep Learning Training", 2020, a server holds
+    W. Here every rank receives ḡ and computes W, so this sends as much as `AllReduce` and is meant for comparisons.
+    Each rank stores five more copies of the weights. The other arguments are those of `Strategy`, except ``compress``.
 
     Args:
-        alike: updates at the beginning after each of which W is taken: this is SGD with momentum until then.
-        momentum: β, from 0 to below 1.
+        alike: The number of warm-up updates. Each of them pulls W, which equals SGD with momentum.
+        momentum: β, in [0, 1).
 
     Raises:
-        ValueError: an argument makes no sense, or the optimizer is another one.
+        ValueError: An argument is invalid, or the optimizer is not plain SGD.
     """
 
     period: int = 5
@@ -47,7 +50,10 @@ class SSDSGD(Strategy):
         training.check_plain_sgd("SSDSGD makes steps of plain SGD")
         rates = {group["lr"] for group in training.optimizer.param_groups}
         if training.clip_grad_norm is not None or training.update == "delayed" or len(rates) > 1:
-            raise ValueError("SSDSGD knows one rate, no clip_grad_norm and no update='delayed': leave them out.")
+            raise ValueError(
+                "SSDSGD needs one learning rate for all parameter groups, and supports neither clip_grad_norm nor "
+                "update='delayed'."
+            )
 
     @property
     def keeps(self) -> Mapping[str, bool]:

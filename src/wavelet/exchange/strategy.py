@@ -16,44 +16,44 @@ from wavelet.exchange.exchange import Gradients
 
 @dataclass(eq=False)
 class Trajectory:
-    """What a strategy sees of this rank. Under ``neighbour`` each wave has a trajectory, else there is one.
+    """The per-rank state that a strategy works on. Under ``update="neighbour"`` each wave has its own.
 
-    To try a strategy's arithmetic without ranks, make one for each, and `enter` its weights.
+    To test a strategy's arithmetic in one process, create one for each rank and pass its weights to `enter`.
 
     Args:
-        rank: this one.
-        size: how many ranks there are.
-        notes: plain values by name, for a strategy to keep; saved with the engine, and the same for all trajectories.
+        rank: This rank's index.
+        size: The world size.
+        notes: Plain values that the strategy keeps. They are saved with the engine and shared by the rank's waves.
     """
 
     rank: int
     size: int
     notes: dict[str, Any] = field(default_factory=dict)
     weights: list[Tensor] = field(default_factory=list)
-    """What `Strategy.merge` and `Strategy.close` write: all weights that were ever trained."""
+    """All weights that were ever trained, which `Strategy.merge` and `Strategy.close` modify in place."""
     period: int = 0
-    """The number of the open period, from 0; in `Strategy.merge` under ``update="delayed"`` maybe one further."""
+    """The index of the current period. In `Strategy.merge` under ``update="delayed"`` it may be one higher."""
     updates: int = 0
-    """That this rank has made in it, with the coming one."""
+    """The number of this rank's updates in the period, including the upcoming one."""
     samples: int = 0
-    """That this rank has seen since it mixed last."""
+    """The number of samples that this rank has seen since its last average."""
     rate: float = 0.0
     """The largest learning rate of the last update's parameter groups."""
     clock: float = 0.0
-    """For a strategy that measures seconds; not saved."""
+    """A timestamp for strategies that measure time. It is not saved."""
     warmed: int = 0  # updates made by all ranks together
     fresh: int = 0  # mixings to come that this rank has something new for
     kept: dict[str, Gradients] = field(default_factory=dict)
     indexes: Sequence[int] = ()  # of ``weights`` among the model's
 
     def enter(self, keeps: Mapping[str, bool], weights: Sequence[Tensor], indexes: Sequence[int] | None = None) -> None:
-        """Show some of the model's ``weights``, by default all, and what ``keeps`` has for them; it may begin now."""
+        """Select the ``weights`` at ``indexes``, by default all, and create any missing state that ``keeps`` names."""
         self.indexes = range(len(weights)) if indexes is None else indexes
         self.weights = [weights[index].detach() for index in self.indexes]
         self.begin_to_keep(keeps, weights, self.indexes)
 
     def begin_to_keep(self, keeps: Mapping[str, bool], weights: Sequence[Tensor], indexes: Sequence[int]) -> None:
-        """Have something under each name for these weights, if there is nothing yet."""
+        """Create the state that ``keeps`` names for the weights at ``indexes``, unless it exists."""
         for name, is_weight in keeps.items():
             kept = self.kept.setdefault(name, [None] * len(weights))
             for index in indexes:
@@ -62,10 +62,10 @@ class Trajectory:
                     kept[index] = weight.clone() if is_weight else torch.zeros_like(weight)
 
     def keep(self, name: str) -> list[Tensor]:
-        """What `Strategy.keeps` has under ``name``: a tensor for each of ``weights``, to be written in place.
+        """Return the state ``name`` of `Strategy.keeps`: one tensor for each of ``weights``, to modify in place.
 
         Raises:
-            ValueError: there is nothing of this name.
+            ValueError: The strategy does not declare this name.
         """
         if name not in self.kept:
             there = ", ".join(map(repr, self.kept)) or "nothing"
@@ -75,21 +75,22 @@ class Trajectory:
 
 @dataclass(frozen=True, eq=False)
 class Strategy(Choice):
-    """Ranks step with their own gradients, and mix their weights at the end of each period.
+    """The base class of strategies in which ranks take local steps and combine their weights after each period.
 
-    This is the base of all strategies, and of your own: override what your method does otherwise, above all `merge`.
-    Sending, waiting, ranks that run out of data, saving, budgets and failures are not its business.
+    Override the methods in which your algorithm differs from local SGD, usually `merge`. The engine handles
+    communication, uneven data, checkpoints, budgets and failures.
 
     Args:
-        period: H, in updates of a wave's own; or a function that gives H for period 0, 1, ….
-        compress: how to send what has changed since the ranks were alike: ``"bf16"``, ``"int8"``, ``"int4"``,
-            ``"sparse"`` (a hundredth of the bytes), or a share of it to drop, such as 0.5. What is left out goes with
-            the next change. A rank keeps twice the weights of each replica for it.
-        group: the ranks, as in `AllReduce`.
-        timeout: in seconds, as in `AllReduce`; longer than the slowest rank's period.
+        period: H, the number of local updates per period (per wave under ``update="neighbour"``), or a function that
+            returns H for period 0, 1, ….
+        compress: How to compress the change since the last synchronization: ``"bf16"``, ``"int8"``, ``"int4"``,
+            ``"sparse"`` (a hundredth of the bytes), or a fraction to drop, such as 0.5. It uses error feedback and two
+            more copies of the weights.
+        group: The ranks, as in `AllReduce`.
+        timeout: The timeout in seconds, as in `AllReduce`. It must exceed the slowest rank's period.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     period: int | Callable[[int], int]
@@ -99,11 +100,11 @@ class Strategy(Choice):
     unites: ClassVar[bool] = True
     """Whether all ranks have the same weights after `merge`."""
     mixes: ClassVar[str | None] = None
-    """The name under which is kept what is sent in the place of the weights; at a flush the weights are."""
+    """The name of the state in `keeps` to average instead of the weights. A flush still averages the weights."""
     asynchronous: ClassVar[bool] = False
-    """Whether ranks write `letters` at the end of a period, in place of a mean for which they wait for each other."""
+    """Whether ranks send the messages from `letters` after a period, instead of waiting for an average."""
     centre: ClassVar[str | None] = None
-    """With letters: the name under which rank 0 keeps what all have after a flush; None for the mean of the ranks."""
+    """If asynchronous, the name of rank 0's state that all ranks adopt at a flush; None for the ranks' mean."""
 
     def __post_init__(self) -> None:
         if not callable(self.period):
@@ -112,34 +113,39 @@ class Strategy(Choice):
             raise ValueError(f"{type(self).__name__}.keeps must be a mapping, or a property that gives one.")
         if codec_of(self.compress) is not None and not self.unites:
             raise ValueError(
-                f"compress={self.compress!r} sends what has changed since the ranks were alike, and under "
-                f"{type(self).__name__} they never are: leave it out."
+                f"compress={self.compress!r} sends the change since all ranks had equal weights, which they never "
+                f"have under {type(self).__name__}: leave it out."
             )
         writes = type(self).letters is not Strategy.letters
         if writes != self.asynchronous and "asynchronous" not in {field.name for field in fields(self)}:
-            raise ValueError(f"{type(self).__name__} needs both or neither: letters, and asynchronous = True.")
+            raise ValueError(
+                f"{type(self).__name__} must override letters() and set asynchronous = True, or do neither."
+            )
         super().__post_init__()
 
     @property
     def keeps(self) -> Mapping[str, bool]:
-        """The names of tensors that are kept for each weight, saved with the engine and counted by budgets.
+        """The names of per-weight state tensors, which are saved with the engine and counted by budgets.
 
-        True: it begins as the weight, which is then the same on all ranks, and follows what the user writes there.
-        False: it begins as zeros.
+        A name that maps to True starts as a copy of the weight while all ranks are equal, and follows the user's edits
+        to that weight. A name that maps to False starts as zeros.
         """
         return {}
 
     @property
     def max_step_norm(self) -> float | None:
-        """The largest norm of what a step of plain SGD changes; None for no bound."""
+        """The limit on the norm of one plain SGD step, or None for no limit."""
         return None
 
     def gradient(self, me: Trajectory, gradients: list[Tensor]) -> None:
-        """Write this rank's mean gradient, with which it is about to step at ``me.rate``: for each of ``me.weights``,
-        which are those that are trained now; zeros where there is none."""
+        """Modify this rank's gradient in place, before a step with the learning rate ``me.rate``.
+
+        Here ``me.weights`` holds only the weights that are being trained. ``gradients`` has one tensor for each, with
+        zeros for unused weights.
+        """
 
     def due(self, me: Trajectory) -> bool:
-        """Whether the period ends on this rank with the coming update."""
+        """Return whether the upcoming update ends this rank's period."""
         return me.updates >= self._length(me.period)
 
     def _length(self, number: int) -> int:
@@ -156,48 +162,48 @@ class Strategy(Choice):
         return updates
 
     def counts(self, me: Trajectory) -> float:
-        """How much this rank's weights count in the mean."""
+        """Return this rank's coefficient in the weighted average."""
         return 1.0
 
     def peers(self, me: Trajectory, period: int) -> Sequence[int] | None:
-        """Whose weights are in the mean that this rank gets for ``period``, itself among them; None for all ranks.
+        """Return the ranks that this rank averages with in ``period``, including itself, or None for all ranks.
 
-        Whoever is in this rank's mean must have it in its own. The ranks then stay apart, so ``unites`` is False.
+        The relation must be symmetric. Ranks still differ after averaging with a subset, so set ``unites = False``.
         """
         return None
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:
-        """Write ``me.weights``, given their mean over the ranks, whose tensors may be written too. No gradients."""
+        """Update ``me.weights`` in place from the ranks' ``mean``, which you may overwrite. Autograd is off."""
         _take(me, mean)
 
     def close(self, me: Trajectory, mean: list[Tensor] | None) -> None:
-        """Write ``me.weights`` at a flush, after which all ranks must be alike.
+        """Update ``me.weights`` at a flush, which must leave all ranks with equal weights.
 
-        ``mean`` is as in `merge`; None where no rank has anything new since then.
+        ``mean`` is as in `merge`, or None if no rank has trained since the last merge.
         """
         if mean is not None:
             (self.merge if self.unites else _take)(me, mean)
 
     def letters(self, me: Trajectory) -> Iterable[tuple[int, Sequence[Tensor]]]:
-        """What leaves at the end of a period, and to which rank: a tensor like each of ``me.weights``."""
+        """Return the asynchronous messages to send after a period, as (rank, tensors shaped like ``me.weights``)."""
         return ()
 
     def arrived(self, me: Trajectory, sender: int | None, letter: list[Tensor]) -> Sequence[Tensor] | None:
-        """Read a letter between two updates, and give the answer, if there is one; no gradients.
+        """Handle an asynchronous message between two updates, and return a reply or None. Autograd is off.
 
         Args:
-            me: this rank.
-            sender: the rank that wrote it; None for the answer to a letter of this rank's own.
-            letter: to be read only.
+            me: This rank's state.
+            sender: The sending rank, or None if the message is a reply to one from this rank.
+            letter: The message, which must not be modified.
         """
         return None
 
     def tell(self, me: Trajectory, period: int) -> Sequence[float]:
-        """Numbers of which all ranks are to know the sum, at the end of ``period``; as many on each rank."""
+        """Return numbers to sum over the ranks at the end of ``period``. All ranks must return equally many."""
         return ()
 
     def learn(self, me: Trajectory, told: list[float]) -> None:
-        """Those sums, where there are any."""
+        """Receive the sums of the numbers from `tell`, if there were any."""
         return
 
 
@@ -207,23 +213,25 @@ def _take(me: Trajectory, mean: list[Tensor]) -> None:
 
 @dataclass(frozen=True, eq=False)
 class LocalSGD(Strategy):
-    """Ranks step with their own gradients, and take the mean of their weights every ``period`` updates.
+    """Take local steps on each rank, and average the weights every ``period`` updates.
 
-    Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019; with ``warmup`` it is post-local SGD (Lin,
-    Stich, Patel, Jaggi, ICLR 2020), with ``weights="samples"`` the BSP of Li et al. 2017. Replica k is mixed with
-    replica k of the other ranks; optimizer states stay with their rank; buffers of floating-point numbers are mixed
-    with trajectory 0, integers stay. A flush takes the mean too, so all ranks then have the same model.
+    See Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019. With ``warmup`` this is post-local SGD
+    (Lin, Stich, Patel, Jaggi, ICLR 2020), and with ``weights="samples"`` the BSP of Li et al. 2017.
+
+    Floating-point buffers are averaged too, while integer buffers and optimizer states stay local. A flush also
+    averages, so all ranks then have the same model. Under ``update="neighbour"``, each wave is averaged with the same
+    wave of the other ranks, and buffers are averaged with the first wave.
 
     Args:
-        period: H, in updates of a wave's own; or a function that gives H for period 0, 1, ….
-        warmup: updates that all ranks first make together, with the mean of their gradients.
-        weights: None for the plain mean; ``"samples"``: each rank counts by the samples that it has seen since the last
-            mean (the length of a batch's first tensor); or one number a rank.
-        group: the ranks, as in `AllReduce`.
-        timeout: in seconds, as in `AllReduce`; longer than the slowest rank's period.
+        period: The number of local updates per period, or a function, as in `Strategy`.
+        warmup: The number of initial updates that all-reduce the gradients instead.
+        weights: None for an unweighted mean, one number per rank, or ``"samples"`` to weight each rank by the samples
+            that it has seen since the last average.
+        group: The ranks, as in `AllReduce`.
+        timeout: The timeout in seconds, as in `AllReduce`. It must exceed the slowest rank's period.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     warmup: int = 0  # type: ignore[misc]
@@ -253,16 +261,16 @@ class LocalSGD(Strategy):
 
 
 def pr_sgd_period(num_updates: int, num_ranks: int) -> int:
-    """The longest period that keeps the rate O(1/√(NT)): T^¼ / N^¾, rounded down, at least 1.
+    """Return the longest period that keeps the convergence rate O(1/√(NT)): T^¼ / N^¾, rounded down, at least 1.
 
-    Yu, Yang, Zhu, "Parallel Restarted SGD with Faster Convergence and Less Communication", AAAI 2019.
+    See Yu, Yang, Zhu, "Parallel Restarted SGD with Faster Convergence and Less Communication", AAAI 2019.
 
     Args:
-        num_updates: T, that each rank makes in all.
-        num_ranks: N.
+        num_updates: T, the total number of updates per rank.
+        num_ranks: N, the world size.
 
     Raises:
-        ValueError: one of them is below 1.
+        ValueError: An argument is below 1.
     """
     check_whole("num_updates", num_updates)
     check_whole("num_ranks", num_ranks)

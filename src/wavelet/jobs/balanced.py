@@ -15,27 +15,27 @@ from wavelet.microbatches.samples import shared_out
 
 
 class BalancedBatches(Sampler[list[int]]):
-    """The batches of a rank, chosen so that all ranks are done at the same time: a ``DataLoader``'s ``batch_sampler``.
+    """A ``batch_sampler`` for ``DataLoader`` that gives all ranks about the same amount of work.
 
-    The samples of an update are those that all ranks would take in a random order, each once a pass. Only who takes
-    which is chosen: one batch may have three long texts, another ten short ones. By the default rule an update is the
-    mean over all of its samples, wherever they are, so it stays the same. What is left at the end of a pass, and is not
-    enough for one sample a batch, is left out.
+    Each update draws its samples in random order, without replacement within an epoch. Only their assignment to batches
+    changes: one batch may hold three long texts and another ten short ones. By default ``engine.step`` averages over
+    all samples of an update, so the gradient is unchanged. The remainder of an epoch is dropped if it has fewer samples
+    than an update has batches.
 
-    After Graham, "Bounds on Multiprocessing Timing Anomalies", 1969; DFLOP (An et al., SIGMOD 2026) balances
-    micro-batches so.
+    The method follows Graham, "Bounds on Multiprocessing Timing Anomalies", 1969. DFLOP (An et al., SIGMOD 2026)
+    balances microbatches in the same way.
 
     Args:
-        costs: of each sample in the data set, in any unit: tokens, patches, measured seconds.
-        batch_size: samples in a batch, in the mean.
-        accumulate: batches of a rank in an update, as the engine has it. The more, the less is padded.
-        padded: whether samples are padded to the longest of their batch, which then costs that one as many times as it
-            has samples. Ranks get samples of like costs, by the best division there is. If not, a batch costs the sum
-            of its samples, and the most costly one at most 4/3 of what it has in the best division.
-        seed: of the order; the same on all ranks.
+        costs: The cost of each sample of the dataset, in any unit, such as tokens, patches or seconds.
+        batch_size: The average number of samples per batch.
+        accumulate: The engine's ``accumulate``. Higher values leave less padding.
+        padded: Whether samples are padded to the longest of their batch. If so, a batch costs its size times its
+            largest cost, and similar samples are grouped optimally. Otherwise a batch costs the sum of its samples, and
+            the most expensive batch is within 4/3 of the optimum.
+        seed: The shuffling seed, which must be the same on all ranks.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: An argument is invalid.
     """
 
     def __init__(
@@ -53,14 +53,14 @@ class BalancedBatches(Sampler[list[int]]):
         self.epoch = 0
 
     def set_epoch(self, epoch: int) -> None:
-        """Let the next pass have the order that belongs to ``epoch``, as for a ``DistributedSampler``."""
+        """Select the order of the next epoch, as ``DistributedSampler.set_epoch`` does."""
         self.epoch = epoch
 
     def __len__(self) -> int:
-        """Batches of a rank in a pass.
+        """Return the number of batches per rank and epoch.
 
         Raises:
-            ValueError: there are not enough samples for one update.
+            ValueError: There are not enough samples for one update.
         """
         return self._num_updates() * self._accumulate
 

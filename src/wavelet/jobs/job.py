@@ -25,27 +25,27 @@ class _Scheduler(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class Job:
-    """What to train, with what, on what.
+    """A model with its optimizer, loss and data, as the command line trains it.
 
     Args:
-        model: the model; it may already have been trained.
-        optimizer: any torch optimizer over the model's parameters.
-        loss: ``loss(model, batch)`` returns a scalar tensor, or a mapping whose entry ``"loss"`` is one.
-        loader: yields batches, one pass after the other; a length is not needed. With several ranks it must
-            hand each rank samples of its own, as with a `torch.utils.data.DistributedSampler`.
+        model: The model, which may be pretrained.
+        optimizer: Any torch optimizer over the model's parameters.
+        loss: ``loss(model, batch)`` returns a scalar tensor, or a mapping with one under ``"loss"``.
+        loader: An iterable of batches that is iterated once per epoch and needs no length. It must give each rank
+            different samples, for example through a `torch.utils.data.DistributedSampler`.
 
     Keyword Args:
-        samples_per_batch: samples in one batch of one rank; ``loader.batch_size`` if not given.
-        validation: batches kept apart from training, the same in every pass and on every rank.
-        metric: ``metric(model, batch)`` returns a scalar tensor, as the share of right answers; shown as "accuracy".
-        seed: what the random generators were set to before the job was made.
-        name: how tables and files call the job; `wavelet.jobs.load` fills in an empty one.
-        scheduler: stepped once an update.
-        clip_grad_norm: the largest L2 norm of a gradient that the optimizer may use.
-        autocast: run forward and loss in ``torch.bfloat16`` or ``torch.float16``.
+        samples_per_batch: The batch size per rank; ``loader.batch_size`` by default.
+        validation: Held-out batches, which must be the same in every evaluation and on every rank.
+        metric: ``metric(model, batch)`` returns a scalar tensor, which is reported as "accuracy".
+        seed: The seed that was set before the job was built.
+        name: The job's name in tables and files. `wavelet.jobs.load` fills in an empty one.
+        scheduler: A learning-rate scheduler, which steps once per update.
+        clip_grad_norm: The L2 norm to which gradients are clipped.
+        autocast: ``torch.bfloat16`` or ``torch.float16``, to run the forward and the loss under autocast.
 
     Raises:
-        ValueError: an argument makes no sense; the message says which, and what is allowed.
+        ValueError: An argument is invalid.
     """
 
     model: nn.Module
@@ -68,16 +68,16 @@ class Job:
         object.__setattr__(self, "samples_per_batch", _count_samples(self.samples_per_batch, self.loader))
 
     def evaluate(self) -> Evaluation:
-        """Mean loss and accuracy of the model as it is now, over one pass of the validation data.
+        """Return the model's mean loss and accuracy on the validation data.
 
-        Batches weigh by the length of their first tensor. The model runs in eval mode and without gradients; its modes
-        and all random states are afterwards as they were before.
+        Each batch is weighted by the length of its first tensor. The model runs in eval mode without gradients, and its
+        modes and all random states are restored afterwards.
 
         Raises:
-            ValueError: the job has no validation data, or they yield no batch.
+            ValueError: The validation data is missing or empty.
         """
         if self.validation is None:
-            raise ValueError("This job has no validation data: pass validation=, batches kept apart from training.")
+            raise ValueError("This job has no validation data: pass held-out batches as validation=.")
         return evaluate(self.model, self.loss, self.validation, metric=self.metric, autocast=self.autocast)
 
 

@@ -25,24 +25,25 @@ _OTHERS = (
 
 
 class LoaderPosition(Iterator[Batch], Generic[Batch]):
-    """The batches of ``epochs`` passes over ``loader``; `state_dict` says which have been handed out.
+    """Iterate over ``loader`` for ``epochs`` epochs, with a position that can be saved and restored.
 
     A loader with ``state_dict`` and ``load_state_dict``, such as torchdata's ``StatefulDataLoader``, keeps its own
-    position. Any other is gone through again: the random generators are set to what they were when the pass began, the
-    batches that were handed out are read and thrown away, and the generators become what they were. That gives the same
-    batches for a ``DataLoader`` with or without workers, for a list, and for whatever draws its order when a pass
-    begins, from the global generators or, as torch's own loaders and samplers do, from its ``generator``. A loader that
-    draws its order on the way, between batches of the training, needs a state of its own; and so does a data set that
-    shuffles itself in place. A warning says so where the first batch of the pass has become another.
+    position. Any other loader is replayed: the random generators are reset to the start of the epoch, the consumed
+    batches are read and discarded, and the generators are restored.
 
-    Before each pass ``set_epoch`` of the loader or its samplers is called, where there is one.
+    Replay is exact for a list, for a ``DataLoader`` (unless persistent workers draw random numbers), and for any loader
+    that draws its order at the start of an epoch from the global generators or from its ``generator``. A loader that
+    shuffles between batches, or a dataset that shuffles in place, needs its own state. Replay warns if the epoch's
+    first batch has changed.
+
+    Before each epoch, ``set_epoch`` is called on the loader or its samplers if they have it.
 
     Args:
-        loader: gives batches, one pass after the other; a length is not needed.
-        epochs: the number of passes; None for no end.
+        loader: An iterable of batches that is iterated once per epoch and needs no length.
+        epochs: The number of epochs, or None to repeat forever.
 
     Raises:
-        ValueError: the loader can be gone through only once, or ``epochs`` is below 1.
+        ValueError: The loader can be iterated only once, or ``epochs`` is below 1.
     """
 
     def __init__(self, loader: Iterable[Batch], epochs: int | None = None) -> None:
@@ -86,7 +87,7 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         raise StopIteration
 
     def num_left(self) -> int | None:
-        """Batches that have not been handed out; None where there is no end, or the loader does not know its length."""
+        """The number of remaining batches, or None if ``epochs`` is None or the loader has no length."""
         if self.epochs is None:
             return None
         try:
@@ -98,7 +99,7 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         return max(0, (self.epochs - self.epoch) * length - min(self.num_batches, length))
 
     def state_dict(self) -> dict[str, Any]:
-        """The position behind the batch that was handed out last."""
+        """Return the position after the last batch that was yielded."""
         if self._loaded is not None:
             return self._loaded
         has_begun = self._pass is not None
@@ -114,10 +115,10 @@ class LoaderPosition(Iterator[Batch], Generic[Batch]):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go to a position that was saved, when the next batch is asked for.
+        """Restore a saved position, which takes effect when the next batch is requested.
 
-        With another number of ranks than had saved it, as many batches are passed over in this pass as hold the samples
-        that all ranks together had seen, rounded down. Exact positions of single ranks mean nothing then.
+        If the world size has changed, exact positions no longer apply. The ranks then skip as many samples of the epoch
+        as they had seen together, rounded down to whole batches.
         """
         self._loaded = state
         self.epoch, self.num_batches = state["epoch"], state["num_batches"]

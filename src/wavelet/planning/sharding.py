@@ -59,14 +59,14 @@ class Shard(NamedTuple):
 
 @dataclass(frozen=True)
 class ShardingPlan:
-    """What each rank gathers when.
+    """An FSDP2 configuration that says which weights each rank gathers, and for how long.
 
     Args:
-        ranks: N.
-        shards: the blocks; all other weights are gathered before the forward, and stay.
-        peak_bytes: the most that a rank holds, about.
-        seconds: that the exchanges of a step take.
-        most_seconds: that they would take if nothing stayed.
+        ranks: The world size.
+        shards: The sharded blocks. All other weights are gathered before the forward and stay gathered.
+        peak_bytes: The estimated peak memory per rank.
+        seconds: The predicted communication time per step.
+        most_seconds: The same if no block stayed gathered between forward and backward.
     """
 
     ranks: int
@@ -76,15 +76,15 @@ class ShardingPlan:
     most_seconds: float
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values that `from_json` takes."""
+        """Return JSON-serializable values for `from_json`."""
         return versioned(asdict(self)) | {"shards": [shard._asdict() for shard in self.shards]}
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> ShardingPlan:
-        """The plan that `to_json` gave.
+        """Restore a plan from the result of `to_json`.
 
         Raises:
-            ValueError: there are fields missing, or others.
+            ValueError: Fields are missing, unknown or invalid.
         """
         with reading(fields, "ShardingPlan") as values:
             return cls(**{**values, "shards": tuple(Shard(**shard) for shard in values["shards"])})
@@ -105,20 +105,20 @@ class ShardingPlan:
 def plan_sharding(
     model: nn.Module, profile: Profile, *, ranks: int, budget: str | int | Budget, link: Link
 ) -> ShardingPlan:
-    """The fastest exchanges within a budget: which weights stay gathered, and which layers come in slices.
+    """Choose which weights stay gathered and which layers are sliced, to minimize communication within a budget.
 
-    For a loop without waves. What is hidden behind computing is not counted.
+    The plan assumes one wave, and ignores overlap between communication and computation.
 
     Args:
-        model: not sharded yet.
-        profile: of it, with the batch of one rank.
-        ranks: N, at least 2.
-        budget: bytes of a rank, such as ``"2GiB"``.
-        link: between ranks.
+        model: The model before sharding.
+        profile: A profile of the model with one rank's batch.
+        ranks: The world size, at least 2.
+        budget: The memory per rank, such as ``"2GiB"``.
+        link: The network link between ranks.
 
     Raises:
-        BudgetError: the model needs more; says how much.
-        ValueError: an argument makes no sense.
+        BudgetError: The budget is too small. The message states how much is needed.
+        ValueError: An argument is invalid.
     """
     allowed = Budget.of(budget).bytes
     if allowed is None:
@@ -233,20 +233,20 @@ class SlicedLinear(nn.ModuleList):
 
 
 def shard(model: nn.Module, plan: ShardingPlan, **options: Any) -> nn.Module:
-    """Shard a model in place by ``fully_shard``, and give it back; make its optimizer afterwards.
+    """Shard a model in place with ``fully_shard`` and return it. Create its optimizer afterwards.
 
-    On CPUs weights and gradients then travel both ways at once, which gloo's own collectives do not manage.
+    On CPUs the model then uses collectives that send and receive at the same time, which gloo's own do not.
 
-    A layer that comes in slices is a list of them from then on, ``head.0``, ``head.1`` and so on. All ranks must use
-    the same blocks for each batch.
+    A sliced layer becomes a list of slices, named ``head.0``, ``head.1`` and so on. All ranks must run the same blocks
+    for each batch.
 
     Args:
-        model: that the plan was made for.
-        plan: of `plan_sharding`.
-        options: of ``fully_shard``, such as ``mesh`` and ``mp_policy``.
+        model: The model that the plan was made for.
+        plan: The result of `plan_sharding`.
+        options: Arguments for ``fully_shard``, such as ``mesh`` and ``mp_policy``.
 
     Raises:
-        ValueError: the plan was made for another model.
+        ValueError: The plan was made for another model.
     """
     from torch.distributed.fsdp import fully_shard
 

@@ -50,9 +50,8 @@ class Division:
             return self.samples.share_out(batch, count, least=self._least)
         except ValueError as error:
             raise ValueError(
-                f"the batch cannot be divided among the waves, as {error}: leave out what does not belong to samples, "
-                f"or give {self._whole}, by which each wave takes a whole batch and {self._num_waves} make one update, "
-                "or waves=1."
+                f"the batch cannot be split into microbatches, as {error}: remove entries that are not per sample, "
+                f"use waves=1, or give {self._whole} to update once per {self._num_waves} whole batches."
             ) from None
 
     def to_try(self, batch: Any, parts: Sequence[Part]) -> Part | None:

@@ -162,7 +162,7 @@ class Forward:
                         loss, weight, outputs = split_result(self._loss(replica.model, moved))
                 if weight is not None and not self._weighs:
                     raise ValueError(
-                        "the loss gave a weight, but under this rule all batches count alike: leave it out."
+                        "the loss returned a weight, but this rule weights all batches equally: leave it out."
                     )
                 samples = None
                 if weight is None and self._weighs:
@@ -181,8 +181,8 @@ class Forward:
             may_be_size = self._is_divided and isinstance(error, (RuntimeError, ValueError, IndexError))
             if may_be_size and hasattr(error, "add_note"):  # from Python 3.11 on
                 error.add_note(
-                    f"The batch is divided among the waves, and this was a part with {part.samples} samples: if a size "
-                    "is meant for the whole batch, such as the length to which texts are padded, it does not fit here."
+                    f"The batch was split, and this was a microbatch with {part.samples} samples. Check for sizes "
+                    "that only hold for the whole batch, such as a padded length."
                 )
             raise
         if outputs:

@@ -84,7 +84,9 @@ class Life:
         """Refuse an engine that has ended, too."""
         self.check()
         if self.closed:
-            raise RuntimeError("this engine is closed: make a new one, or use drain() where training goes on later.")
+            raise RuntimeError(
+                "this engine is closed: make a new one. To pause training, use drain() instead of close()."
+            )
 
     def run(self) -> None:
         """Let the waves run, from what the user has written meanwhile."""
@@ -123,7 +125,7 @@ class Life:
         if not self._waves.take_over():
             raise RuntimeError(
                 "the model is used in another thread while it is trained: call engine.drain() first, in the thread "
-                "that hands in batches."
+                "that calls engine.step()."
             )
         with self.call():
             self.settle()

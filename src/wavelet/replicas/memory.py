@@ -171,7 +171,7 @@ def _warn_of_glibc() -> None:
 
 def _one_block(plan: Plan) -> str:
     return (
-        f"the model is one block to wavelet, so under this budget a batch waits for the one before it as a whole: "
+        "the model is one block to wavelet, so under this budget each forward waits for the whole previous backward: "
         f"{plan.samples_per_second:.4g} samples/s are predicted. Blocks are found in a model that is not compiled and "
-        "calls its parts once each."
+        "calls its submodules once each."
     )

@@ -106,8 +106,8 @@ def _refuse_draws(others: tuple[Any, Any], drawn: torch.Tensor | None) -> None:
     now: Any = numpy.random.get_state(legacy=True)
     if random.getstate() != python or now[2:] != numpys[2:] or (now[1] != numpys[1]).any():
         raise RuntimeError(
-            "a checkpointed part of the model draws from Python's or NumPy's random numbers, which a checkpoint does "
-            "not replay in backward: draw them from torch, or outside the checkpoint."
+            "a checkpointed block of the model draws from Python's or NumPy's random numbers, which a checkpoint "
+            "does not replay in backward: draw them from torch, or outside the checkpoint."
         )
     if drawn is not None and not torch.equal(drawn, torch.get_rng_state()):
         raise RuntimeError(

@@ -137,8 +137,8 @@ def _check_apart(model: nn.Module) -> None:
                 "aliasing. Call detach() on the parameter in forward() instead."
             )
         raise ValueError(
-            f"{name!r} and {other!r} are different parameters in the same memory, which come apart in a copy: tie "
-            "them by assigning one Parameter to both."
+            f"{name!r} and {other!r} are different parameters in the same memory, which a replica would not preserve: "
+            "tie them by assigning one Parameter to both."
         )
 
 

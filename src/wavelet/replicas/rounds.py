@@ -13,8 +13,8 @@ from wavelet.updates.hyper_parameters import HyperParameters
 
 _OFTEN = 3
 _IN_TURNS = (
-    "the batches of an update train different parts of the model, time and again: predictions, which are made from "
-    "some of these batches, go too far then, and may diverge; use update='synchronous'."
+    "the microbatches of an update repeatedly train different parameters. Predictions use only some of the "
+    "microbatches, so they overshoot and may diverge; use update='synchronous'."
 )
 
 

@@ -362,7 +362,7 @@ class ReplicaRuntime(Runtime):
         def settle() -> None:
             self._rule.newest = self.exchange.settle()
 
-        self._alone("agreeing with the other ranks", settle)
+        self._alone("synchronizing with the other ranks", settle)
 
     def _read_at_flush(self, index: int) -> HyperParameters:
         if self._face.trains_shared():

@@ -79,13 +79,13 @@ def try_parts(
     unlike = found.unlike
     if found.normalizes and part.samples < LEAST_TO_NORMALIZE:
         unlike = unlike or (
-            f"BatchNorm takes its statistics from parts of a batch of {part.samples} samples, and learns worse from so "
-            f"few; hand over whole batches, with {options.words.whole.format('K')}"
+            f"BatchNorm takes its statistics from microbatches of {part.samples} samples, and learns worse from so "
+            f"few; keep batches whole with {options.words.whole.format('K')}"
         )
     told = known is not None and known.told
     if unlike and not told:
         warn(
-            f"a batch is divided among the waves, and its loss is not the mean of the losses of its parts: {unlike}.",
+            f"the batch is split, but its loss is not the mean of the losses of its microbatches: {unlike}.",
             ScheduleWarning,
         )
     return Learnt(found.single, told or bool(unlike))
@@ -113,9 +113,9 @@ def try_counting(
         counts, shaped = find_counts(replica, begun, runs)
     if shaped:
         warn(
-            f"a batch is divided among the waves, and the forward keeps {shaped[0]!r}, a buffer with an entry for each "
-            "sample, where the next part finds other samples: if it is a state and no mere table, hand over whole "
-            f"batches, with {options.words.whole.format('K')}, or use waves=1.",
+            f"the batch is split, but the forward keeps {shaped[0]!r}, a buffer with an entry for each sample, which "
+            "the next microbatch would use for other samples. If it carries state, keep batches whole with "
+            f"{options.words.whole.format('K')}, or use waves=1.",
             ScheduleWarning,
         )
     return counts
@@ -328,9 +328,9 @@ def _weighs_unlike(tried: Sequence[_Tried], words: Words) -> str:
 
 def _differs(few: Part, difference: float, words: Words) -> str:
     return (
-        f"with {few.samples} samples the gradient differs by {difference:.1%}. If a part of it is a sum over "
-        f"samples, take their mean; if it is a mean over tokens, {words.weight.format('their number')}; if samples "
-        f"meet in it, or time comes before them, hand over whole batches, with {words.whole.format('K')}"
+        f"with {few.samples} samples the gradient differs by {difference:.1%}. If a term is a sum over samples, take "
+        f"their mean; if it is a mean over tokens, {words.weight.format('their number')}; if samples interact, or "
+        f"time is the first dimension, keep batches whole with {words.whole.format('K')}"
     )
 
 

@@ -117,7 +117,7 @@ class Wave:
 
     def close_round(self, hyper_parameters: HyperParameters) -> None:
         """All waves idle: update with what the wave has of an open round."""
-        self.alone("closing the round", lambda: self._rule.update(self.index, hyper_parameters))
+        self.alone("finishing the accumulation", lambda: self._rule.update(self.index, hyper_parameters))
 
     def alone(self, doing: str, work: Callable[[], None]) -> None:
         """In the caller's thread, all waves idle: ``work`` as in a turn of this wave."""
@@ -169,7 +169,7 @@ class Wave:
             self._device.keep(self.index, task.held)
             task.held = None
             task.watcher.fell()
-            self.doing = f"waiting for the turn of batch {task.batch}"
+            self.doing = f"waiting for the update of batch {task.batch}"
             with self._turns.turn(task.number):
                 self.doing = f"in the update of batch {task.batch}"
                 task.watcher.updates()
@@ -288,7 +288,7 @@ class WaveGroup:
         """What is going on, for other ranks."""
         doing = "; ".join(f"the {wave.name} {wave.doing}" for wave in self.waves)
         num_steps = max(wave.num_steps for wave in self.waves)
-        return {"batches": num_steps, "doing": f"after handing in {num_steps} batches ({doing})"}
+        return {"batches": num_steps, "doing": f"after submitting {num_steps} batches ({doing})"}
 
     def start(self) -> None:
         """Start the threads that do not run yet."""

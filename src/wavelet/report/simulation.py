@@ -100,13 +100,13 @@ def verdict(outcomes: Sequence[Outcome]) -> list[str]:
     every, seldom = (min(chosen, key=lambda outcome: outcome.seconds) for chosen in _divided(kept_up))
     sentences = [
         f"Of those that exchange every gradient, {every.strategy} is the fastest: {_speed(every)}.",
-        f"Of those that exchange weights less often, {seldom.strategy} is: {_speed(seldom)}. Its ranks train apart "
-        "in between, so compare the losses too.",
+        f"Of those that exchange weights less often, {seldom.strategy} is: {_speed(seldom)}. Its ranks take local "
+        "steps in between, so compare the losses too.",
     ]
     if seldom.seconds >= every.seconds:
         sentences[1] = f"Exchanging weights less often gains nothing here: {seldom.strategy} has {_speed(seldom)}."
     return sentences + [
-        f"{outcome.strategy}: its ranks go on, and the link makes each period {outcome.late:.3g} times as long."
+        f"{outcome.strategy}: its ranks keep training, and the link makes each period {outcome.late:.3g} times as long."
         for outcome in outcomes
         if outcome.late > 1
     ]

@@ -15,18 +15,18 @@ Algorithm = Literal["ring", "tree"]
 
 @dataclass(frozen=True)
 class Link:
-    """What joins two ranks.
+    """The network link between two ranks.
 
     Args:
-        bytes_per_second: in each direction, both at once; may be infinite.
-        latency: seconds of a message of no bytes.
+        bytes_per_second: The full-duplex bandwidth in each direction, which may be infinite.
+        latency: The time in seconds that an empty message takes.
     """
 
     bytes_per_second: float
     latency: float
 
     def seconds(self, size: float) -> float:
-        """Of one message of so many bytes: α + S/B."""
+        """Return the transfer time of one message: the latency plus its size divided by the bandwidth."""
         return self.latency + size / self.bytes_per_second
 
 

@@ -44,12 +44,12 @@ def bits_per_second(rate: str) -> int:
     """
     number, unit = quantity(rate) or (0.0, "")
     if unit.endswith(("Bps", "B/s", "B/S")):
-        raise ValueError(f"the rate {rate!r} could mean bytes or bits: give it in bits, as 500 Mbit/s")
+        raise ValueError(f"the bandwidth {rate!r} could mean bytes or bits: give it in bits, as 500 Mbit/s")
     bits = number * _RATES.get(unit.lower(), 0)
     if not bits > 0.5:
-        raise ValueError(f"the rate {rate!r} makes no sense: give a number with kbit, mbit or gbit, as 500mbit")
+        raise ValueError(f"the bandwidth {rate!r} makes no sense: give a number with kbit, mbit or gbit, as 500mbit")
     if bits > MAX_BITS_PER_SECOND:
-        raise ValueError(f"the rate {rate!r} is too high: the limit is {MAX_BITS_PER_SECOND:.0e} bit/s")
+        raise ValueError(f"the bandwidth {rate!r} is too high: the limit is {MAX_BITS_PER_SECOND:.0e} bit/s")
     return round(bits)
 
 

@@ -270,8 +270,8 @@ def check_scheduler(scheduler: Any, num_steps: int | None) -> None:
     """Warn if the user has stepped the engine's scheduler too, since it had made so many steps."""
     if num_steps is not None and getattr(scheduler, "_step_count", None) == num_steps + 1:
         warn(
-            "scheduler.step() was called, and the engine steps its scheduler itself, so the rate moves twice: delete "
-            "your call, or leave out scheduler=.",
+            "scheduler.step() was called, and the engine steps its scheduler itself, so the learning rate advances "
+            "twice: delete your call, or leave out scheduler=.",
             TrainingWarning,
         )
 
@@ -305,7 +305,7 @@ def check_sharded(
                 "wait for each other for good: use waves=1."
             )
     if exchange is not None:
-        raise ValueError("the ranks of a sharded model agree by fully_shard itself: leave exchange out.")
+        raise ValueError("fully_shard already synchronizes the ranks of a sharded model: leave exchange out.")
     for name, value in unknown.items():
         if value:
             raise ValueError(f"{name}={value!r} is not there yet for sharded models: leave it out.")

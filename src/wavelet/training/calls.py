@@ -27,7 +27,8 @@ class OneCall:
         with self._lock:
             if self._thread == threading.get_ident():
                 raise ValueError(
-                    "a loss function or a hook calls the engine that it is part of: do so between the batches."
+                    "a loss function or a hook calls the engine that is running it: call the engine only between "
+                    "batches."
                 )
             if self._thread is not None:
                 raise RuntimeError("another thread is in a call of this engine: use it from one thread at a time.")

@@ -97,13 +97,13 @@ def _check_ranks(runtime: Runtime, state: dict[str, Any]) -> None:
         )
     if state["apart"] and state["strategy"] != strategy:
         raise ValueError(
-            f"the state was saved while ranks trained apart, with exchange={state['strategy']}, and this engine has "
-            f"{strategy}: go on with the same one, or save after flush() and load that."
+            f"the state was saved between synchronizations, with exchange={state['strategy']}, and this engine has "
+            f"{strategy}: resume with the same one, or save after flush() and load that."
         )
     if state["apart"] and state["ranks"] != exchange.num_ranks:
         raise ValueError(
-            f"the state was saved while {state['ranks']} ranks trained apart, and there are {exchange.num_ranks}: go "
-            "on with as many, or save after flush() and load that."
+            f"the state was saved between synchronizations of {state['ranks']} ranks, and there are "
+            f"{exchange.num_ranks}: resume with as many, or save after flush() and load that."
         )
     if state["exchange"] and state["strategy"] == strategy:
         exchange.check_state(state["exchange"])

@@ -10,7 +10,7 @@ from wavelet.devices import HostValue
 
 
 class LostBatchError(RuntimeError):
-    """The batch was in flight when the engine failed or was left by an exception; its update never happened."""
+    """Under an asynchronous rule, an error ended the engine while this batch was in flight, so its update was lost."""
 
 
 class Step(ABC):
