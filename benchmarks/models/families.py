@@ -378,7 +378,7 @@ def families() -> Iterator[Family]:
         gan,
         rows,
         optimizers=lambda model: [torch.optim.Adam(part.parameters(), lr=2e-4) for part in model.children()],
-        note="[both in one step](#two-models-that-train-each-other)",
+        note="both models in one step",
     )
     yield Family("weight and spectral norm", normalised, rows)
     yield Family("activation checkpointing", _module(Recomputed), rows)

@@ -156,15 +156,15 @@ def test_the_page_shows_what_the_example_gives(wavelet):
     done = wavelet("simulate", ROOT / "examples" / "cluster.toml")
     assert (done.returncode, done.stderr) == (0, "")
     printed = [line.rstrip() for line in done.stdout.splitlines()]
-    page = (ROOT / "docs" / "simulate.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "strategies.md").read_text(encoding="utf-8")
     table = page[page.index("resnet-50 on 16") :].partition("\n```")[0]
     assert table == "\n".join(printed).partition("\n\nOf those")[0]
 
 
 def test_the_page_says_where_the_example_takes_what(wavelet, tmp_path, monkeypatch):
-    """The picture of "Which strategy for my network?" is described as its command, which the page gives, finds it."""
-    page = (ROOT / "docs" / "which-strategy.md").read_text(encoding="utf-8")
-    command = page.partition("wavelet simulate ")[2].partition("\npython")[0].replace("\\\n", "")
+    """The picture of the simulated strategies is described as its command, which the page gives, finds it."""
+    page = (ROOT / "docs" / "strategies.md").read_text(encoding="utf-8")
+    command = page.partition("![")[2].partition("wavelet simulate ")[2].partition("\npython")[0].replace("\\\n", "")
     arguments = command.replace("examples/", f"{ROOT}/examples/").split()
     done = wavelet("simulate", *arguments)
     assert (done.returncode, done.stderr) == (0, "")
@@ -187,6 +187,6 @@ def test_fields_and_entries_are_documented():
     from wavelet.simulation import cluster_file
     from wavelet.simulation.comparison import Outcome
 
-    jobs, page = ((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("jobs.md", "simulate.md"))
+    jobs, page = ((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("jobs.md", "strategies.md"))
     assert not [field.name for field in fields(Outcome) if f"`{field.name}`" not in jobs]
     assert not [name for name in (*cluster_file._CLUSTER, *cluster_file._MODEL) if f"`{name}`" not in page]
