@@ -69,7 +69,7 @@ class Ranks:
         self.remember_weights()
         exchange.attach(setting)
         exchange.watch(
-            lambda: {"batches": self.num_batches, "doing": f"after handing in {self.num_batches} batches"},
+            lambda: {"batches": self.num_batches, "doing": f"after submitting {self.num_batches} batches"},
             self._turns.fail,
         )
 
