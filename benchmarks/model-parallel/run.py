@@ -33,7 +33,7 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 
 import wavelet
 from wavelet.bench.hosts import Hosts
-from wavelet.exchange.fsdp import send_both_ways
+from wavelet.exchange.transport.fsdp import send_both_ways
 from wavelet.report.machine import machine, versions
 from wavelet.report.progress import Bar
 from wavelet.text.tables import Table, as_text, significant

@@ -6,7 +6,8 @@ import torch.distributed as dist
 from torch import nn
 
 import wavelet
-from wavelet.exchange import BMUF, AllReduce, ranks
+from wavelet.exchange import BMUF, AllReduce
+from wavelet.exchange.transport import ranks
 
 from .. import models
 from .ranks import failures, run

@@ -7,7 +7,8 @@ import torch
 import torch.distributed as dist
 
 import wavelet
-from wavelet.exchange import BiasedLocalSGD, HighLossSampler, LocalSGD, biased
+from wavelet.exchange import BiasedLocalSGD, HighLossSampler, LocalSGD
+from wavelet.exchange.algorithms import biased
 
 from .. import models
 from .ranks import run

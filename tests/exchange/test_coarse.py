@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from wavelet.exchange.compression import Coarse
+from wavelet.exchange.compression.gradients import Coarse
 
 
 def exchanged(flats):

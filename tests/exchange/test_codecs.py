@@ -5,7 +5,7 @@ import torch
 
 import wavelet
 from wavelet.exchange import DiLoCo, DreamDDP, LocalSGD
-from wavelet.exchange.codecs import codec_of
+from wavelet.exchange.compression.codecs import codec_of
 
 from .. import models
 from . import local_oracle

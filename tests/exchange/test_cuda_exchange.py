@@ -107,12 +107,12 @@ class Distributed:
 @contextlib.contextmanager
 def gpu():
     """Inside, this process has a GPU that is none, and NCCL."""
-    import wavelet.exchange.channel
+    import wavelet.exchange.transport.channel
 
     with pytest.MonkeyPatch.context() as patch:
         machine = cuda_stand_in.install(patch)
         communicator = Communicator(machine)
-        patch.setattr(wavelet.exchange.channel, "dist", Distributed(communicator))
+        patch.setattr(wavelet.exchange.transport.channel, "dist", Distributed(communicator))
         patch.setattr(torch.Tensor, "is_cpu", property(on_host))
         with machine.on(machine.default):
             yield machine, communicator
@@ -246,7 +246,7 @@ def test_strategies_are_ordered_too():
 def train_without_waiting(rank, size):
     """With nothing that lets an update's stream wait for the sums."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("wavelet.exchange.channel.Flight.order", lambda self: None)
+        patch.setattr("wavelet.exchange.transport.channel.Flight.order", lambda self: None)
         return _train(rank, True, update="neighbour", waves=2).faults
 
 

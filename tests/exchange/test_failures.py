@@ -14,7 +14,7 @@ import torch
 
 import wavelet
 from wavelet.exchange import AllReduce, ExchangeError
-from wavelet.exchange.pulse import Pulse
+from wavelet.exchange.transport.pulse import Pulse
 
 from .. import models
 from ..processes import until

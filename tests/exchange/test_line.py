@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from wavelet.exchange.channel import Line
+from wavelet.exchange.transport.channel import Line
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -9,7 +9,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 import wavelet
 from wavelet.exchange.buckets import Layout
-from wavelet.exchange.power_sgd import START, PowerSGD
+from wavelet.exchange.compression.power_sgd import START, PowerSGD
 
 from . import ranks
 

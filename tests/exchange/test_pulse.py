@@ -6,8 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from wavelet.exchange import pulse as module
-from wavelet.exchange.pulse import ExchangeError, Pulse
+from wavelet.exchange.errors import ExchangeError
+from wavelet.exchange.transport import pulse as module
+from wavelet.exchange.transport.pulse import Pulse
 
 from ..processes import until
 

@@ -8,9 +8,8 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from wavelet.exchange.groups import private_group
-from wavelet.exchange.pulse import transport_line
-from wavelet.exchange.ranks import group_of
+from wavelet.exchange.groups import group_of, private_group
+from wavelet.exchange.transport.pulse import transport_line
 
 
 class CheckpointError(RuntimeError):

@@ -303,7 +303,7 @@ def _show(job: Job, options: dict[str, Any], outcome: Outcome, plan: Plan | None
 
 def _show_sending(engine: Wavelet) -> None:
     """Which layer goes when, where layers go at different times."""
-    from wavelet.exchange.streaming import Streaming
+    from wavelet.exchange.sync.streaming import Streaming
 
     exchange = engine.runtime.exchange
     if isinstance(exchange, Streaming) and exchange.plan is not None:

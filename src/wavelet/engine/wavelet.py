@@ -12,7 +12,7 @@ from torch import nn
 from wavelet.devices import check_streams
 from wavelet.engine.autotune import choose_waves
 from wavelet.exchange import Alone, Choice, check_exchange
-from wavelet.exchange.fsdp import is_sharded
+from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.formats.engine_state import VERSION, upgrade_engine_state
 from wavelet.in_place.model import is_covered_by_ddp
 from wavelet.in_place.runtime import InPlaceRuntime

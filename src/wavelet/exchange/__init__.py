@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from wavelet.exchange.biased import BiasedLocalSGD
-from wavelet.exchange.bmuf import BMUF
-from wavelet.exchange.celgc import CELGC
-from wavelet.exchange.choice import AllReduce, Choice
-from wavelet.exchange.diloco import DiLoCo
-from wavelet.exchange.dream_ddp import DreamDDP
-from wavelet.exchange.easgd import EASGD
+from wavelet.exchange.algorithms.all_reduce import AllReduce
+from wavelet.exchange.algorithms.biased import BiasedLocalSGD
+from wavelet.exchange.algorithms.bmuf import BMUF
+from wavelet.exchange.algorithms.celgc import CELGC
+from wavelet.exchange.algorithms.diloco import DiLoCo
+from wavelet.exchange.algorithms.dream_ddp import DreamDDP
+from wavelet.exchange.algorithms.easgd import EASGD
+from wavelet.exchange.algorithms.gossip import Gossip
+from wavelet.exchange.algorithms.high_loss import HighLossSampler
+from wavelet.exchange.algorithms.parzen import ParzenSGD
+from wavelet.exchange.algorithms.private import PrivateGossip
+from wavelet.exchange.algorithms.server import ParameterServer
+from wavelet.exchange.algorithms.ssd_sgd import SSDSGD
+from wavelet.exchange.algorithms.strategy import LocalSGD, Strategy, Trajectory, pr_sgd_period
+from wavelet.exchange.choice import Choice
+from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Alone, Count, Exchange, Gradients, Setting, Share
 from wavelet.exchange.factory import check_exchange, connect
-from wavelet.exchange.gossip import Gossip
-from wavelet.exchange.high_loss import HighLossSampler
 from wavelet.exchange.parsing import choice_of
-from wavelet.exchange.parzen import ParzenSGD
-from wavelet.exchange.private import PrivateGossip
-from wavelet.exchange.pulse import ExchangeError
-from wavelet.exchange.server import ParameterServer
-from wavelet.exchange.ssd_sgd import SSDSGD
-from wavelet.exchange.strategy import LocalSGD, Strategy, Trajectory, pr_sgd_period
 
 __all__ = [
     "BMUF",

@@ -7,16 +7,15 @@ import functools
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from wavelet.exchange.channel import Channel
 from wavelet.exchange.exchange import Exchange
-from wavelet.exchange.ranks import group_of
+from wavelet.exchange.groups import group_of
 
 
 @dataclass(frozen=True)
@@ -111,54 +110,15 @@ class Choice:
         """
         return
 
-    def make(self, channel: Channel) -> Exchange:
-        """The exchange of one engine."""
+    def make(self, channel: Any) -> Exchange:
+        """Build one engine's exchange over ``channel``, which is opaque to the algorithm."""
         return implementation(self, channel)
 
 
 @functools.singledispatch
-def implementation(choice: Choice, channel: Channel) -> Exchange:
+def implementation(choice: Choice, channel: Any) -> Exchange:
     """Build the exchange that runs ``choice``. `wavelet.exchange.factory` registers the built-in ones."""
     raise TypeError(f"{type(choice).__name__} cannot run: derive it from Strategy, or override make().")
-
-
-@dataclass(frozen=True, eq=False)
-class AllReduce(Choice):
-    """Average the gradients of all ranks for every update. This is the default on several ranks.
-
-    Gradients are sent in buckets, in the same order on every rank. By default this overlaps the last backward of an
-    update, or follows it under a budget, and finishes before the call returns.
-
-    Under an asynchronous rule the next batch also computes meanwhile. The Wavelet paper (MLSys 2021) sends each
-    gradient twice; ``neighbour`` sends it once and sums consecutive gradients locally.
-
-    Args:
-        group: The ranks, as a ProcessGroup or a one-dimensional DeviceMesh; None for all. The engine creates a separate
-            process group of these ranks.
-        bucket_mb: The bucket size in MiB. A model smaller than eight buckets is split into about eight smaller ones of
-            at least 256 KiB.
-        compress: ``"bf16"``, ``"fp16"`` or ``"powersgd"`` (rank 1, after 10 exchanges), each with error feedback.
-        check_every: The number of exchanges between comparisons of the ranks' weights, or None to never compare.
-        timeout: The seconds to wait for another rank before raising `ExchangeError`. Keep it below the engine's
-            ``timeout``.
-
-    Raises:
-        ValueError: An argument is invalid.
-    """
-
-    group: Any = None
-    bucket_mb: float = 25
-    compress: Literal["bf16", "fp16", "powersgd"] | None = None
-    check_every: int | None = None
-    timeout: float = 60
-
-    def __post_init__(self) -> None:
-        check_number("bucket_mb", self.bucket_mb, "a number of MB above 0")
-        if self.compress not in (None, "bf16", "fp16", "powersgd"):
-            raise ValueError(f"compress={self.compress!r} is not known: use None, 'bf16', 'fp16' or 'powersgd'.")
-        if self.check_every is not None:
-            check_whole("check_every", self.check_every)
-        super().__post_init__()
 
 
 def check_number(name: str, value: object, allowed: str, *, least: float = 0, most: float = float("inf")) -> None:

@@ -12,15 +12,21 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from wavelet.exchange.apart import Apart
-from wavelet.exchange.channel import Channel
-from wavelet.exchange.choice import AllReduce, Choice, Training, implementation
+from wavelet.exchange.algorithms.all_reduce import AllReduce
+from wavelet.exchange.algorithms.diloco import DiLoCo
+from wavelet.exchange.algorithms.dream_ddp import DreamDDP
+from wavelet.exchange.algorithms.gossip import Gossip
+from wavelet.exchange.algorithms.strategy import Strategy
+from wavelet.exchange.choice import Choice, Training, implementation
 from wavelet.exchange.exchange import Alone, Exchange
-from wavelet.exchange.letters import ByLetter
-from wavelet.exchange.ordered import OrderedAllReduce
+from wavelet.exchange.groups import group_of
 from wavelet.exchange.parsing import complete_choice_of
-from wavelet.exchange.ranks import Ranks, group_of
-from wavelet.exchange.strategy import Strategy
+from wavelet.exchange.sync.apart import Apart
+from wavelet.exchange.sync.letters import ByLetter
+from wavelet.exchange.sync.ordered import OrderedAllReduce
+from wavelet.exchange.sync.streaming import Streaming
+from wavelet.exchange.transport.channel import Channel
+from wavelet.exchange.transport.ranks import Ranks
 
 implementation.register(AllReduce, OrderedAllReduce)
 
@@ -28,6 +34,19 @@ implementation.register(AllReduce, OrderedAllReduce)
 @implementation.register(Strategy)
 def _run_strategy(strategy: Strategy, channel: Channel) -> Exchange:
     return (ByLetter if strategy.asynchronous else Apart)(channel, strategy)
+
+
+@implementation.register(DreamDDP)
+def _run_dream_ddp(strategy: DreamDDP, channel: Channel) -> Exchange:
+    return Streaming(channel, strategy, measures=strategy.measure, fills=strategy.fill)
+
+
+@implementation.register(DiLoCo)
+@implementation.register(Gossip)
+def _run_streamable(strategy: DiLoCo | Gossip, channel: Channel) -> Exchange:
+    if strategy.stream:
+        return Streaming(channel, strategy, measures=False, fills=False)
+    return _run_strategy(strategy, channel)
 
 
 def check_exchange(

@@ -6,6 +6,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Sequence
 from datetime import timedelta
+from typing import Any
 
 import torch.distributed as dist
 
@@ -30,3 +31,25 @@ def private_group(
         return group
     members = dist.get_process_group_ranks(like)
     return named_group(next_name("group", members), members, backend, timeout)
+
+
+def group_of(group: Any) -> dist.ProcessGroup | None:
+    """The process group that a user gave, as one or as a DeviceMesh of one dimension; None for all ranks.
+
+    Raises:
+        ValueError: it is something else, or this rank is not in it.
+    """
+    from torch.distributed.device_mesh import DeviceMesh
+
+    if isinstance(group, DeviceMesh):
+        if group.ndim != 1:
+            raise ValueError(
+                f"the DeviceMesh given as group has {group.ndim} dimensions: give the one of data parallelism, such as "
+                "mesh['dp']."
+            )
+        return group.get_group()
+    if group is None or isinstance(group, dist.ProcessGroup):
+        return group
+    if group is dist.GroupMember.NON_GROUP_MEMBER:
+        raise ValueError("this rank is not in the group that was given: make the engine on its members only.")
+    raise ValueError(f"group is a {type(group).__name__}: give a ProcessGroup, a DeviceMesh, or None for all ranks.")

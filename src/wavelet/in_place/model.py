@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from wavelet._torch.autograd import has_gradient_hooks
 from wavelet._torch.modules import BatchNorm, has_backward_hooks
-from wavelet.exchange.fsdp import is_sharded, reshard
+from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import compiled_forward, is_compiled
 from wavelet.waves.model_state import BufferSlots
 

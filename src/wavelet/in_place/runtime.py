@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from wavelet.devices import make_own_device
 from wavelet.exchange import ExchangeError, Share
-from wavelet.exchange.fsdp import mean_over_shards
+from wavelet.exchange.transport.fsdp import mean_over_shards
 from wavelet.in_place import saving, update
 from wavelet.in_place.accumulated import Accumulated
 from wavelet.in_place.chooser import Choice

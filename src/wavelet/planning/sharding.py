@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from wavelet._torch.modules import has_forward_hooks
-from wavelet.exchange.fsdp import send_both_ways
+from wavelet.exchange.transport.fsdp import send_both_ways
 from wavelet.formats.documents import versioned
 from wavelet.memory.budget import Budget
 from wavelet.memory.plan import BudgetError

@@ -15,7 +15,7 @@ from torch.utils.hooks import RemovableHandle
 from wavelet._torch.tensors import version_of, without_subclass_overrides
 from wavelet.devices import local
 from wavelet.devices.fingerprint import fingerprints
-from wavelet.exchange.fsdp import is_sharded, reshard
+from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.replicas.guarded import Guard
 from wavelet.replicas.replica import Replica
 from wavelet.replicas.rules.rule import UpdateRule

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from wavelet.devices import Device, make_device
 from wavelet.exchange import Exchange
-from wavelet.exchange.fsdp import is_sharded
+from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.replicas.face import Face
 from wavelet.replicas.forward import Forward
 from wavelet.replicas.memory import Memory

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from wavelet.devices.shards import local
 from wavelet.exchange.exchange import Gradients
-from wavelet.exchange.fsdp import send_both_ways
 from wavelet.exchange.groups import private_group
+from wavelet.exchange.transport.fsdp import send_both_ways
 from wavelet.replicas.replica import Replica
 
 

@@ -20,7 +20,7 @@ from wavelet._torch.modules import BatchNorm
 from wavelet._torch.tensors import TorchDispatchMode, schema_of
 from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
-from wavelet.exchange.fsdp import is_sharded
+from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.microbatches.outputs import joined
 from wavelet.microbatches.samples import Part, Samples
 from wavelet.replicas.counts import Counts, find_counts

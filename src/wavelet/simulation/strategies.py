@@ -16,7 +16,7 @@ from itertools import pairwise
 import torch
 
 from wavelet import exchange
-from wavelet.exchange.codecs import codec_of
+from wavelet.exchange.compression.codecs import codec_of
 from wavelet.exchange.partial_sync import MARGIN, least_bytes, partial_sync
 from wavelet.memory.interlock import Interlock
 from wavelet.simulation.cluster import Cluster

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from wavelet.exchange.algorithms.strategy import LocalSGD, Trajectory
 from wavelet.exchange.choice import check_number
-from wavelet.exchange.strategy import LocalSGD, Trajectory
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -15,16 +15,36 @@ import torch
 from torch import Tensor, nn
 
 from wavelet.devices.fingerprint import fingerprints
+from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import Bucket, Layout, Parcel
-from wavelet.exchange.channel import AmongRanks, Channel, Flight
-from wavelet.exchange.choice import AllReduce
-from wavelet.exchange.compression import Coarse, Compression, Lower
+from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
+from wavelet.exchange.compression.power_sgd import PowerSGD
+from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Count, Gradients, Setting, Share
-from wavelet.exchange.power_sgd import PowerSGD
-from wavelet.exchange.pulse import ExchangeError
+from wavelet.exchange.transport.channel import AmongRanks, Channel, Flight
 
 _NUM_FACTS = 5
 _MODULUS = 2**20  # sums of squares of numbers below it are exact in 64 bits, for up to 4,096 ranks
+
+
+class Reduction(Flight):
+    """One all-reduce of gradients in flight."""
+
+    parcel: Parcel
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.made: list[int] = []  # parameters whose gradients, or parts of them, the backward has made, in that order
+        self.gone: set[int] = set()  # buckets that have left
+        self.here: defaultdict[int, set[int]] = defaultdict(set)  # for each other one, parameters that have a gradient
+        self.full: list[int] = []  # buckets that have all of theirs
+        self.unit: float | None = None  # of this rank's share, once it has been told
+        self.weight: float | None = None  # of all ranks' parts, once it is known
+        self.complete = False
+
+    def empty(self) -> None:
+        super().empty()
+        self.parcel.flats = []
 
 
 class OrderedAllReduce(AmongRanks):
@@ -64,8 +84,8 @@ class OrderedAllReduce(AmongRanks):
         # Dividing by a power of two is exact, so it may come first, on the way into the bucket, where it costs nothing.
         self._factor = 1 / usual if self._compression.scales and usual & (usual - 1) == 0 else 1.0
         self._first = 1 if setting.early else 2  # the number of the first bucket's collective
-        self._flights: list[Flight | None] = [None] * len(setting.weights)
-        self._leaving: list[Flight | None] = [None] * len(setting.weights)
+        self._flights: list[Reduction | None] = [None] * len(setting.weights)
+        self._leaving: list[Reduction | None] = [None] * len(setting.weights)
         self._numbers: list[list[float]] = [[] for _ in setting.weights]
         for wave in {*range(len(setting.weights))} - {*setting.predicting}:
             setting.listen(wave, functools.partial(self._accumulated, wave))
@@ -81,7 +101,7 @@ class OrderedAllReduce(AmongRanks):
         factor = (1.0 if is_coarse else self._factor) * self._setting.inverse_scale(wave)
         first = _nothing if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
-        flight = self._channel.open(number, self._first - 1 + size, self._check)
+        flight = self._channel.open(Reduction, number, self._first - 1 + size, self._check)
         flight.parcel = parcel
         flight.must_be_known = self._pattern not in (None, pattern)
         self._pattern = pattern
@@ -195,7 +215,7 @@ class OrderedAllReduce(AmongRanks):
             if index in self._at_once:
                 self._gather(flight, wave, index)
 
-    def _gather(self, flight: Flight, wave: int, index: int) -> None:
+    def _gather(self, flight: Reduction, wave: int, index: int) -> None:
         """The gradient of parameter ``index`` is here: send the buckets that have all of theirs, if they may leave."""
         number, _ = flight.parcel.layout.places[index]
         if number in flight.gone:
@@ -215,7 +235,7 @@ class OrderedAllReduce(AmongRanks):
             self._send(flight, wave, full, self._setting.fold(wave, indexes))
         flight.full.clear()
 
-    def _may_leave(self, flight: Flight, wave: int) -> bool:
+    def _may_leave(self, flight: Reduction, wave: int) -> bool:
         """Whether the parts before the last are folded, and all ranks have said what theirs weigh."""
         if flight.unit is None:
             share = self._setting.share(wave, flight.number)
@@ -227,14 +247,14 @@ class OrderedAllReduce(AmongRanks):
         self._weigh(flight)
         return True
 
-    def _tell(self, flight: Flight, wave: int, share: Share) -> None:
+    def _tell(self, flight: Reduction, wave: int, share: Share) -> None:
         """Say once what this rank's parts weigh."""
         if flight.unit is None:
             flight.unit = share.unit
             told = torch.tensor([share.size * share.unit, share.unit, 1], dtype=torch.float64, device="cpu")
             self._channel.put(flight, wave, 1, told * (share.size > 0))
 
-    def _weigh(self, flight: Flight) -> None:
+    def _weigh(self, flight: Reduction) -> None:
         """Learn what all ranks' parts weigh, in the mean of their units, and bring this rank's sum to that unit."""
         if flight.weight is not None:
             return
@@ -244,14 +264,14 @@ class OrderedAllReduce(AmongRanks):
         flight.parcel.factor *= flight.unit / unit
         flight.weight = weight / unit
 
-    def _complete(self, flight: Flight, wave: int, gradients: Sequence[Tensor | None]) -> None:
+    def _complete(self, flight: Reduction, wave: int, gradients: Sequence[Tensor | None]) -> None:
         """Send what has not left yet."""
         for number, bucket in enumerate(flight.parcel.layout.buckets):
             if number not in flight.gone:
                 self._send(flight, wave, number, [gradients[slot.index] for slot in bucket.slots])
         flight.complete = True
 
-    def _send(self, flight: Flight, wave: int, number: int, gradients: Sequence[Tensor | None]) -> None:
+    def _send(self, flight: Reduction, wave: int, number: int, gradients: Sequence[Tensor | None]) -> None:
         slots = flight.parcel.layout.buckets[number].slots
         for slot, gradient in zip(slots, gradients, strict=True):
             if gradient is not None and gradient.layout != torch.strided:
@@ -265,7 +285,7 @@ class OrderedAllReduce(AmongRanks):
             packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
             self._channel.put(flight, wave, number + self._first, packed)
 
-    def _exchange_factors(self, flight: Flight, wave: int, compression: PowerSGD) -> None:
+    def _exchange_factors(self, flight: Reduction, wave: int, compression: PowerSGD) -> None:
         """Run PowerSGD in update order, because it starts from the previous exchange's factors and error."""
         numbers = itertools.count(self._first)
 
@@ -278,7 +298,7 @@ class OrderedAllReduce(AmongRanks):
         flats = [flat for flat in flight.parcel.flats if flat is not None]
         compression.reduce(flight.parcel.layout, flats, self._setting.weights[wave], summed)
 
-    def _exchange_coarsely(self, flight: Flight, wave: int, weight: float) -> None:
+    def _exchange_coarsely(self, flight: Reduction, wave: int, weight: float) -> None:
         """Let the buckets become the mean over all parts, which together weigh ``weight``."""
         flats = [flat for flat in flight.parcel.flats if flat is not None]
         ends = [bucket.num_elements for bucket in flight.parcel.layout.buckets]

@@ -13,14 +13,14 @@ import torch
 from torch import Tensor
 
 from wavelet.devices import num_samples
+from wavelet.exchange.algorithms.all_reduce import AllReduce
+from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.buckets import BUCKET_BYTES, Layout
-from wavelet.exchange.channel import AmongRanks, Channel, Flight
-from wavelet.exchange.choice import AllReduce
-from wavelet.exchange.codecs import codec_of
+from wavelet.exchange.compression.codecs import codec_of
 from wavelet.exchange.exchange import Count, Gradients, Own, Setting, Share
-from wavelet.exchange.ordered import OrderedAllReduce
-from wavelet.exchange.strategy import Strategy, Trajectory
-from wavelet.exchange.weights import MixedBuffers, Weights
+from wavelet.exchange.sync.ordered import OrderedAllReduce
+from wavelet.exchange.sync.weights import Averaging, MixedBuffers, Weights
+from wavelet.exchange.transport.channel import AmongRanks, Channel
 from wavelet.text.warnings import ExchangeWarning, warn
 
 _ALIKE, _LEFT_OUT = "weights when all ranks were alike", "changes that were left out"
@@ -288,17 +288,17 @@ class Apart(AmongRanks):
                 self._know(flight, coming.pattern)
             self._mix(wave, mine, flight)
 
-    def _open_next(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...]) -> Flight:
+    def _open_next(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
         """Begin the next mixing of a trajectory, and count it, on a rank that has no update for it."""
         mine.period += 1
         return self._mixing(wave, mine, mine.period - 1, pattern, live=False)
 
-    def _mixing(self, wave: int, mine: Trajectory, period: int, pattern: tuple[bool, ...], *, live: bool) -> Flight:
+    def _mixing(self, wave: int, mine: Trajectory, period: int, pattern: tuple[bool, ...], *, live: bool) -> Averaging:
         told = self._strategy.tell(mine, period) if mine is self._trajectories[0] else ()
         more = told if live else [0.0] * len(told)
         return self._open(wave, mine, period, self._layout(pattern), live=live, more=more)
 
-    def _learn(self, flight: Flight, told: Tensor) -> None:
+    def _learn(self, flight: Averaging, told: Tensor) -> None:
         """What the headers of a mixing carried, summed over the ranks."""
         if len(told):
             self._strategy.learn(self._trajectories[0], told.tolist())
@@ -329,7 +329,7 @@ class Apart(AmongRanks):
         live: bool,
         more: Sequence[float],
         buffers: bool = True,
-    ) -> Flight:
+    ) -> Averaging:
         assert mine is self._trajectories[self._next]
         self._next = (self._next + 1) % len(self._trajectories)
         number = self._coming[wave].number if live else self._last_number
@@ -370,12 +370,12 @@ class Apart(AmongRanks):
         where several waves share a trajectory, their mixings may follow each other at once."""
         return mine is self._trajectories[0] and period % (len(self._coming) // len(self._trajectories)) == 0
 
-    def _know(self, flight: Flight, pattern: tuple[bool, ...]) -> None:
+    def _know(self, flight: Averaging, pattern: tuple[bool, ...]) -> None:
         """Ask first: two collectives of different sizes that meet end the process in gloo."""
         self._weights.know(flight)
         self._last_pattern = pattern
 
-    def _mix(self, wave: int, mine: Trajectory, flight: Flight) -> None:
+    def _mix(self, wave: int, mine: Trajectory, flight: Averaging) -> None:
         """Send what has not left, wait, and write the means."""
         self._complete(wave, flight)
         means = self._weights.means(flight)
@@ -406,7 +406,7 @@ class Apart(AmongRanks):
             indexes = [number for number, mean in enumerate(means) if mean is not None]
         mine.enter(self._keeps, weights, indexes)
 
-    def _complete(self, wave: int, flight: Flight) -> None:
+    def _complete(self, wave: int, flight: Averaging) -> None:
         """Send what has not left yet."""
         if not flight.complete:
             rows = flight.size > 1 + len(flight.parcel.layout.buckets)

@@ -11,13 +11,35 @@ import torch
 from torch import Tensor
 
 from wavelet.exchange.buckets import Layout, Parcel, Piece, Pieces
-from wavelet.exchange.channel import Channel, Flight
-from wavelet.exchange.codecs import Codec
+from wavelet.exchange.compression.codecs import Codec
+from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Gradients
-from wavelet.exchange.pulse import ExchangeError
+from wavelet.exchange.transport.channel import Channel, Flight
 
 _MODULUS = 2**20  # sums of squares of numbers below it are exact in 64 bits, for up to 4,096 ranks
 _NUM_OWN = 3  # numbers of the header that come before the ranks' shares
+
+
+class Averaging(Flight):
+    """One averaging of weights in flight."""
+
+    parcel: Parcel
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.period = 0  # whose weights are mixed
+        self.own: Gradients | None = None  # what is sent in their place
+        self.share = 0.0  # of this rank in that mean
+        self.peers: Sequence[int] | None = None  # of whom it is taken; None for all
+        self.lane = 0  # the wave on whose stream it is launched
+        self.others: Tensor | None = None  # beside the buckets
+        self.since: tuple[Gradients, Gradients] | None = None  # weights when all were alike, and what was left out
+        self.gone: set[int] = set()  # buckets that have been sent
+        self.complete = False
+
+    def empty(self) -> None:
+        super().empty()
+        self.parcel.flats = []
 
 
 class Weights:
@@ -59,7 +81,7 @@ class Weights:
         peers: Sequence[int] | None = None,
         more: Sequence[float] = (),
         others: bool = False,
-    ) -> Flight:
+    ) -> Averaging:
         """The next exchange; its header leaves now.
 
         Args:
@@ -72,7 +94,7 @@ class Weights:
             more: numbers that the header carries, of which all ranks learn the sum: as many on every rank.
             others: whether more than weights is to be mixed; on all ranks or on none.
         """
-        flight = self._channel.open(number, len(layout.buckets) + others, self._check)
+        flight = self._channel.open(Averaging, number, len(layout.buckets) + others, self._check)
         flight.parcel = Parcel(layout, self.of(wave), share, lambda number, bucket: None)
         flight.share, flight.peers = share, peers
         # At the end all is launched in the turn of the first wave, whose stream follows all others.
@@ -83,7 +105,7 @@ class Weights:
         self._channel.put(flight, flight.lane, 0, header)
         return flight
 
-    def send(self, flight: Flight, wave: int) -> None:
+    def send(self, flight: Averaging, wave: int) -> None:
         """Send the weights or pieces of ``wave`` as they are now, once; zeros where this rank has no share."""
         own: Sequence[Any] = self.of(wave) if flight.own is None else flight.own
         for number, bucket in enumerate(flight.parcel.layout.buckets):
@@ -95,7 +117,7 @@ class Weights:
                 self._channel.put(flight, flight.lane, number + 1, packed(number, weights), peers)
 
     @torch.no_grad()
-    def _changes(self, flight: Flight, number: int, weights: Gradients) -> Tensor:
+    def _changes(self, flight: Averaging, number: int, weights: Gradients) -> Tensor:
         """What has changed, with what was left out of it before; what is left out now is kept."""
         assert self._codec is not None
         assert flight.since is not None
@@ -115,7 +137,7 @@ class Weights:
         flat.copy_(given)  # as the other ranks have it
         return sent
 
-    def complete(self, flight: Flight, wave: int, others: Tensor | None) -> None:
+    def complete(self, flight: Averaging, wave: int, others: Tensor | None) -> None:
         """Send all that has not left yet; ``others`` are float64 numbers, already times the share."""
         self.send(flight, wave)
         flight.others = others
@@ -123,7 +145,7 @@ class Weights:
             self._channel.put(flight, flight.lane, len(flight.parcel.layout.buckets) + 1, others)
         flight.complete = True
 
-    def know(self, flight: Flight) -> Tensor:
+    def know(self, flight: Averaging) -> Tensor:
         """Wait for the header; gives the sums of what it carried beside its own.
 
         Raises:
@@ -132,21 +154,21 @@ class Weights:
         self._channel.wait(flight, lambda: flight.known)
         return flight.sent[0][_NUM_OWN + self._num_ranks :]
 
-    def num_live(self, flight: Flight) -> int:
+    def num_live(self, flight: Averaging) -> int:
         """How many ranks came with an update; once the header is known."""
         return int(flight.sent[0][0])
 
-    def shares(self, flight: Flight) -> float:
+    def shares(self, flight: Averaging) -> float:
         """The sum of all ranks' shares; once the header is known."""
         return float(self._shares_of_ranks(flight).sum())
 
-    def skip(self, flight: Flight) -> None:
+    def skip(self, flight: Averaging) -> None:
         """Nothing follows the header, which is known, on any rank."""
         if flight.size > 1:
             self._channel.end(flight)
 
     @torch.no_grad()
-    def means(self, flight: Flight) -> Gradients:
+    def means(self, flight: Averaging) -> Gradients:
         """Wait for all of it, and give the mean of each weight or piece; None for those that are not in it.
 
         Raises:
@@ -183,7 +205,7 @@ class Weights:
         own = self._channel.ranks.rank if flat.dtype == torch.float32 else None  # a narrower one has lost some bits
         return [flat[:count] if rank == own else self._codec.unpack(part, count) for rank, part in enumerate(parts)]
 
-    def _shares_of_ranks(self, flight: Flight) -> Tensor:
+    def _shares_of_ranks(self, flight: Averaging) -> Tensor:
         return flight.sent[0][_NUM_OWN : _NUM_OWN + self._num_ranks]
 
     def _check(self, flight: Flight) -> None:

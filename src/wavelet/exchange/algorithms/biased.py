@@ -6,8 +6,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from wavelet.exchange.algorithms.strategy import LocalSGD, Trajectory
 from wavelet.exchange.choice import Training, check_each, check_whole
-from wavelet.exchange.strategy import LocalSGD, Trajectory
 
 _MEASURED = 1  # the period in which speeds are measured: in the one before, everything is set up
 _LONGEST = 10  # updates of those two periods, on every rank

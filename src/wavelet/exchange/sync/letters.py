@@ -15,11 +15,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from wavelet.exchange.apart import Apart
-from wavelet.exchange.channel import Channel
+from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.exchange import Count, Gradients, Setting
-from wavelet.exchange.ranks import Ranks, group_of
-from wavelet.exchange.strategy import Strategy, Trajectory
+from wavelet.exchange.groups import group_of
+from wavelet.exchange.sync.apart import Apart
+from wavelet.exchange.transport.channel import Channel
+from wavelet.exchange.transport.ranks import Ranks
 
 _FOREVER = 10 * 24 * 3600.0
 """Seconds after which gloo gives up waiting, and then the connection too: the next letter may take long."""

@@ -8,18 +8,19 @@ import sys
 import threading
 import time
 import uuid
-from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from wavelet.exchange.buckets import Parcel
-from wavelet.exchange.exchange import Count, Exchange, Gradients, Setting
-from wavelet.exchange.pulse import ExchangeError, Pulse
-from wavelet.exchange.ranks import Ranks
+from wavelet.exchange.errors import ExchangeError
+from wavelet.exchange.exchange import Count, Exchange, Setting
+from wavelet.exchange.transport.pulse import Pulse
+from wavelet.exchange.transport.ranks import Ranks
+
+Kind = TypeVar("Kind", bound="Flight")
 
 
 class Channel:
@@ -48,10 +49,11 @@ class Channel:
         """Give signs of life from now on, and hear of other ranks' failures."""
         self._pulse = Pulse(self.ranks.group, self.ranks.of_first(uuid.uuid4().hex), describe, on_failure)
 
-    def open(self, number: int, size: int, check: Callable[[Flight], None] | None = None) -> Flight:
+    def open(self, kind: type[Kind], number: int, size: int, check: Callable[[Flight], None] | None = None) -> Kind:
         """The next exchange, for batch ``number``: a header and ``size`` more collectives.
 
         Args:
+            kind: `Flight`, or a subclass that holds the caller's state.
             number: the batch that waits for it.
             size: how many follow the header.
             check: raises where the header shows that the ranks differ.
@@ -63,7 +65,7 @@ class Channel:
             if check is not None:
                 check(flight)
 
-        flight = Flight(self.num_opened, number, size, self._arrived, checked)
+        flight = kind(self.num_opened, number, size, self._arrived, checked)
         self.num_opened += 1
         self._line.open(flight.exchange, 1 + size)
         return flight
@@ -266,22 +268,7 @@ class Flight(Count):
         check: Callable[[Flight], None],
     ) -> None:
         self.exchange, self.number = exchange, number
-        self.parcel: Parcel  # given by whoever packs it, as are these:
-        self.period = 0  # whose weights are mixed
-        self.own: Gradients | None = None  # what is sent in their place
-        self.share = 0.0  # of this rank in that mean
-        self.peers: Sequence[int] | None = None  # of whom it is taken; None for all
-        self.lane = 0  # the wave on whose stream it is launched
-        self.others: Tensor | None = None  # beside the buckets
-        self.since: tuple[Gradients, Gradients] | None = None  # weights when all were alike, and what was left out
         self._check = check
-        self.made: list[int] = []  # parameters whose gradients, or parts of them, the backward has made, in that order
-        self.gone: set[int] = set()  # buckets that have left
-        self.here: defaultdict[int, set[int]] = defaultdict(set)  # for each other one, parameters that have a gradient
-        self.full: list[int] = []  # buckets that have all of theirs
-        self.unit: float | None = None  # of this rank's share, once it has been told
-        self.weight: float | None = None  # of all ranks' parts, once it is known
-        self.complete = False
         self.sent: dict[int, Tensor] = {}
         self.parts: dict[int, list[Tensor]] = {}  # of collectives that sum nothing: what each peer has sent
         self.failure: BaseException | None = None
@@ -339,7 +326,6 @@ class Flight(Count):
 
         Threads that start a collective, or call back from it, may hold this object for longer than memory is planned.
         """
-        self.parcel.flats = []
         self.sent, self.parts = {0: self.sent[0]}, {}
         self._works = []
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from wavelet.exchange.algorithms.strategy import LocalSGD
 from wavelet.exchange.choice import Training, check_number
-from wavelet.exchange.strategy import LocalSGD
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from wavelet.exchange.channel import Channel
+from wavelet.exchange.algorithms.strategy import Strategy, check_streams
 from wavelet.exchange.choice import Training, check_whole
-from wavelet.exchange.exchange import Exchange
-from wavelet.exchange.strategy import Strategy
-from wavelet.exchange.streaming import Streaming, check_streams
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,6 +48,3 @@ class DreamDDP(Strategy):
 
     def check(self, training: Training) -> None:
         check_streams("DreamDDP", self.period, training)
-
-    def make(self, channel: Channel) -> Exchange:
-        return Streaming(channel, self, measures=self.measure, fills=self.fill)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from wavelet.exchange.buckets import Bucket, Layout
-from wavelet.exchange.compression import Compression
+from wavelet.exchange.compression.gradients import Compression
 
 START = 10
 """The number of exchanges before compression starts."""

@@ -11,31 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.exchange.apart import Apart
+from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.buckets import Layout
-from wavelet.exchange.channel import Channel, Flight
-from wavelet.exchange.choice import Training
 from wavelet.exchange.exchange import Count, Setting
 from wavelet.exchange.partial_sync import PartialSyncPlan, Schedule, Times, pieces_of
-from wavelet.exchange.strategy import Strategy, Trajectory
-
-MAX_PERIOD = 10_000
-"""The schedule has an entry for each update of a period."""
-
-
-def check_streams(name: str, period: object, training: Training) -> None:
-    """Refuse to send weights while a batch is computed where those are not the newest.
-
-    Raises:
-        ValueError: they are not under this rule, or the period is too long to plan.
-    """
-    if isinstance(period, int) and period > MAX_PERIOD:
-        raise ValueError(f"{name} plans each update of a period: use a period of at most {MAX_PERIOD:,}.")
-    if training.update == "delayed" and training.waves != 1:
-        raise ValueError(
-            f"{name} sends weights while a batch is computed, and under update='delayed' those are not the newest: use "
-            "another update, or LocalSGD."
-        )
+from wavelet.exchange.sync.apart import Apart
+from wavelet.exchange.sync.weights import Averaging
+from wavelet.exchange.transport.channel import Channel
 
 
 class Streaming(Apart):
@@ -61,7 +43,7 @@ class Streaming(Apart):
         self._link = self._channel.ranks.link() if self._measures else (0.0, 0.0)
         self._times = {0: Times.by_size(setting.weights[0], self._updates)}  # from which period on they count
         self._weights.pieces = pieces_of(setting.weights[0])
-        self._flights: list[Flight | None] = [None] * len(setting.weights)
+        self._flights: list[Averaging | None] = [None] * len(setting.weights)
         self._started = [0.0] * len(setting.weights)
         self._fallen: set[int] = set()  # waves that have had a backward
 
@@ -122,10 +104,10 @@ class Streaming(Apart):
     def _updated(self, wave: int, mine: Trajectory) -> None:
         mine.fresh = self._updates
 
-    def _open_next(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...]) -> Flight:
+    def _open_next(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
         return self._next_flight(wave, mine, pattern, live=False)
 
-    def _next_flight(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...], *, live: bool) -> Flight:
+    def _next_flight(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...], *, live: bool) -> Averaging:
         period, phase = mine.period, mine.updates
         ends = phase == self._updates - 1
         mine.period, mine.updates = period + ends, 0 if ends else phase + 1
@@ -142,7 +124,7 @@ class Streaming(Apart):
 
     # Measured times.
 
-    def _mix(self, wave: int, mine: Trajectory, flight: Flight) -> None:
+    def _mix(self, wave: int, mine: Trajectory, flight: Averaging) -> None:
         super()._mix(wave, mine, flight)
         buckets = flight.parcel.layout.buckets
         seconds = [flight.seconds[number] for number in range(1, len(buckets) + 1) if number in flight.seconds]
@@ -162,7 +144,7 @@ class Streaming(Apart):
             return nothing
         return [1.0, *astuple(times)]
 
-    def _learn(self, flight: Flight, told: Tensor) -> None:
+    def _learn(self, flight: Averaging, told: Tensor) -> None:
         if len(told) and told[0]:
             # Other waves may still be in this period: what is learned counts in the next one.
             self._times[flight.period + 1] = Times(*told[1:].tolist())

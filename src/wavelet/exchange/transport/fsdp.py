@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from wavelet._torch.distributed import pin_shards, set_shard_collectives
-from wavelet.exchange.pulse import ExchangeError
+from wavelet.exchange.errors import ExchangeError
 
 
 def is_sharded(model: nn.Module) -> bool:

@@ -12,34 +12,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from wavelet._torch.distributed import default_store
+from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.groups import next_name, private_group
-from wavelet.exchange.pulse import ExchangeError
 
 NUM_GLOO_THREADS = 2
 PATIENCE = 600.0
 """Seconds in which all ranks must make their engines: far longer than an exchange may take."""
-
-
-def group_of(group: Any) -> dist.ProcessGroup | None:
-    """The process group that a user gave, as one or as a DeviceMesh of one dimension; None for all ranks.
-
-    Raises:
-        ValueError: it is something else, or this rank is not in it.
-    """
-    from torch.distributed.device_mesh import DeviceMesh
-
-    if isinstance(group, DeviceMesh):
-        if group.ndim != 1:
-            raise ValueError(
-                f"the DeviceMesh given as group has {group.ndim} dimensions: give the one of data parallelism, such as "
-                "mesh['dp']."
-            )
-        return group.get_group()
-    if group is None or isinstance(group, dist.ProcessGroup):
-        return group
-    if group is dist.GroupMember.NON_GROUP_MEMBER:
-        raise ValueError("this rank is not in the group that was given: make the engine on its members only.")
-    raise ValueError(f"group is a {type(group).__name__}: give a ProcessGroup, a DeviceMesh, or None for all ranks.")
 
 
 def _meet(members: Sequence[int]) -> None:

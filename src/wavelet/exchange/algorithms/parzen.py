@@ -10,8 +10,8 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from wavelet.exchange.algorithms.strategy import Strategy, Trajectory
 from wavelet.exchange.choice import check_whole
-from wavelet.exchange.strategy import Strategy, Trajectory
 
 
 @dataclass(frozen=True, eq=False)

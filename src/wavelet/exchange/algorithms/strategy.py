@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from wavelet.exchange.choice import Choice, Training, check_each, check_number, check_whole
-from wavelet.exchange.codecs import codec_of
+from wavelet.exchange.compression.codecs import codec_of
 from wavelet.exchange.exchange import Gradients
 
 
@@ -275,3 +275,22 @@ def pr_sgd_period(num_updates: int, num_ranks: int) -> int:
     check_whole("num_updates", num_updates)
     check_whole("num_ranks", num_ranks)
     return max(1, int(num_updates**0.25 / num_ranks**0.75 + 1e-9))
+
+
+MAX_PERIOD = 10_000
+"""The schedule has an entry for each update of a period."""
+
+
+def check_streams(name: str, period: object, training: Training) -> None:
+    """Refuse to send weights while a batch is computed where those are not the newest.
+
+    Raises:
+        ValueError: they are not under this rule, or the period is too long to plan.
+    """
+    if isinstance(period, int) and period > MAX_PERIOD:
+        raise ValueError(f"{name} plans each update of a period: use a period of at most {MAX_PERIOD:,}.")
+    if training.update == "delayed" and training.waves != 1:
+        raise ValueError(
+            f"{name} sends weights while a batch is computed, and under update='delayed' those are not the newest: use "
+            "another update, or LocalSGD."
+        )

@@ -8,11 +8,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from wavelet.exchange.channel import Channel
+from wavelet.exchange.algorithms.strategy import LocalSGD, Trajectory, check_streams
 from wavelet.exchange.choice import Training, check_momentum, check_number, check_whole
-from wavelet.exchange.exchange import Exchange
-from wavelet.exchange.strategy import LocalSGD, Trajectory
-from wavelet.exchange.streaming import Streaming, check_streams
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -51,9 +48,6 @@ class DiLoCo(LocalSGD):
         super().check(training)
         if self.stream:
             check_streams("DiLoCo(stream=True)", self.period, training)
-
-    def make(self, channel: Channel) -> Exchange:
-        return Streaming(channel, self, measures=False, fills=False) if self.stream else super().make(channel)
 
     @property
     def keeps(self) -> Mapping[str, bool]:

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import Sampler
 
 from wavelet.exchange.choice import check_whole
-from wavelet.exchange.ranks import group_of
+from wavelet.exchange.groups import group_of
 
 
 class HighLossSampler(Sampler[int]):

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from wavelet.exchange.algorithms.gossip import Gossip
+from wavelet.exchange.algorithms.strategy import Trajectory
 from wavelet.exchange.choice import Training, check_number, check_whole
-from wavelet.exchange.gossip import Gossip
-from wavelet.exchange.strategy import Trajectory
 from wavelet.text.warnings import ExchangeWarning, warn
 
 

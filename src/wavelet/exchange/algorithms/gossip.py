@@ -7,11 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from wavelet.exchange.channel import Channel
+from wavelet.exchange.algorithms.strategy import Strategy, Trajectory, check_streams
 from wavelet.exchange.choice import Training, check_whole
-from wavelet.exchange.exchange import Exchange
-from wavelet.exchange.strategy import Strategy, Trajectory
-from wavelet.exchange.streaming import Streaming, check_streams
 
 
 @dataclass(frozen=True, eq=False)
@@ -54,9 +51,6 @@ class Gossip(Strategy):
     def check(self, training: Training) -> None:
         if self.stream:
             check_streams("Gossip(stream=True)", self.period, training)
-
-    def make(self, channel: Channel) -> Exchange:
-        return Streaming(channel, self, measures=False, fills=False) if self.stream else super().make(channel)
 
     def peers(self, me: Trajectory, period: int) -> Sequence[int]:
         order = list(range(me.size))

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from wavelet._torch.distributed import default_store
+from wavelet.exchange.errors import ExchangeError
 
 Result = TypeVar("Result")
 
@@ -21,19 +22,6 @@ SECONDS = 1.0
 """Between two signs."""
 _PATIENCE = 2.5
 """Seconds in which the store must answer."""
-
-
-class ExchangeError(RuntimeError):
-    """The ranks could not synchronize. The message names the rank that probably caused it, and its last activity.
-
-    Args:
-        message: The error message.
-        suspect: That rank, or None if it is unknown.
-    """
-
-    def __init__(self, message: str, suspect: int | None = None) -> None:
-        super().__init__(message)
-        self.suspect = suspect
 
 
 class Pulse:

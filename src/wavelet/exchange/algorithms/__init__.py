@@ -1,0 +1,1 @@
+"""The settings and arithmetic of each published method, independent of the transport."""

@@ -1,0 +1,1 @@
+"""Lossy encodings of gradients and weight changes. Nothing here communicates."""

@@ -1,0 +1,16 @@
+"""The error that is raised when ranks cannot synchronize."""
+
+from __future__ import annotations
+
+
+class ExchangeError(RuntimeError):
+    """The ranks could not synchronize. The message names the rank that probably caused it, and its last activity.
+
+    Args:
+        message: The error message.
+        suspect: That rank, or None if it is unknown.
+    """
+
+    def __init__(self, message: str, suspect: int | None = None) -> None:
+        super().__init__(message)
+        self.suspect = suspect

@@ -1,0 +1,1 @@
+"""The exchanges that run an algorithm over the transport."""

@@ -1,0 +1,1 @@
+"""Collectives, heartbeats and failure detection. Nothing here knows what the tensors mean."""
