@@ -27,6 +27,7 @@ class Layers:
         samples: in the batch.
         contention: how much longer a wave's work takes beside another wave's.
         activations: bytes that a layer hands on to the next.
+        variation: the times of some batches relative to these, of which each rank draws one in every iteration.
 
     Raises:
         ValueError: no layer, lists of different lengths, or a negative number.
@@ -41,6 +42,7 @@ class Layers:
     samples: int = 1
     contention: Contention = SHARED
     activations: float = 0.0
+    variation: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
         lengths = [len(self.forward), len(self.backward), len(self.bytes)]
@@ -77,6 +79,11 @@ class Layers:
     def alone(self) -> float:
         """Seconds of an iteration of one rank in the ordinary loop, the next batch being fetched meanwhile."""
         return max(self.input + self.copy, self.compute)
+
+    def scaled(self, factor: float, variation: tuple[float, ...] = ()) -> Layers:
+        """The same layers, whose computation takes ``factor`` times as long."""
+        forward, backward = (tuple(factor * each for each in seconds) for seconds in (self.forward, self.backward))
+        return replace(self, forward=forward, backward=backward, update=factor * self.update, variation=variation)
 
     def left(self) -> list[float]:
         """Seconds of backward until it has left the last i layers, for i from 1 to L."""
