@@ -128,7 +128,7 @@ def test_a_forward_runs_on_the_callers_thread_beside_the_backward_before_it(all_
         ({"trim": "yes"}, "trim='yes'"),
         ({"split": 2}, "split is a int"),
         ({"microbatches": 2, "divide": False}, "leave one out"),
-        ({"microbatches": 2, "update": "delayed"}, "need update='synchronous'"),
+        ({"split": len, "update": "delayed"}, "needs update='synchronous'"),
         ({"update": "predicted"}, "trains replicas"),
     ],
 )

@@ -144,7 +144,7 @@ def _outline_of(rank: int) -> str:
     return f"rank{rank}/outline"
 
 
-_OWN = ("num_steps", "num_batches", "position", "unit", "buffers", "random", "exchange", "in_place")
+_OWN = ("num_steps", "num_batches", "position", "unit", "buffers", "random", "exchange", "in_place", "verdicts")
 _OWN_KEPT = ("gradients", "total", "share", "num_folded")
 """Of what a rule keeps: the sums of gradients that have not been exchanged between the ranks yet."""
 

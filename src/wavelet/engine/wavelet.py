@@ -53,7 +53,8 @@ class Wavelet:
             ``"neighbour"`` (the paper's: each wave steps with the mean of the last K gradients) and ``"delayed"``.
         accumulate: batches per update in `step`, which takes the mean over all their samples.
         microbatches: ``"auto"``, which is the default unless ``waves=1``, or a number. A number splits even if the
-            check fails, with a warning; 1 keeps batches whole.
+            check fails, with a warning; 1 keeps batches whole. An asynchronous rule splits each wave's batch only if
+            this is given.
         trim: whether to remove each microbatch's padding, where the check shows that the gradient stays the same.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
@@ -135,8 +136,6 @@ class Wavelet:
                 waves, rule, accumulate, divide, resync, clip_grad_norm, autocast, timeout, compile
             )
             in_place, wanted = rule == "synchronous", exchange
-            if not in_place and (microbatches is not None or split is not None):
-                raise ValueError(f"microbatches= and split= need update='synchronous', but the rule is {rule!r}.")
             if is_sharded(model):
                 unknown = {
                     "budget": budget,

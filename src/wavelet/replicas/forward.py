@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -20,6 +20,7 @@ from wavelet.replicas.counts import Counts, kept
 from wavelet.replicas.face import Face
 from wavelet.replicas.hidden_state import refuse_hidden_state, refuse_untied_buffers, refuse_written_parameters
 from wavelet.replicas.leaves import Leaves
+from wavelet.replicas.microbatching import Evaluated, Microbatching
 from wavelet.replicas.replica import Replica
 from wavelet.replicas.wave import Wave
 from wavelet.training.arguments import LossFunction
@@ -40,6 +41,7 @@ class Result:
         held: the batch and the buffers from before, which a GPU may read until the backward is done.
         alone: whether nothing may run beside its backward, as torch compiled, or as it may train what is the user's.
         left: gradients that the loss function has made by a backward of its own; empty without one.
+        terms: the weighted losses of the microbatches, whose sum is ``loss``; empty without any.
     """
 
     loss: Tensor
@@ -49,6 +51,7 @@ class Result:
     held: Any
     alone: bool
     left: Gradients
+    terms: Sequence[Tensor]
 
 
 class Forward:
@@ -65,6 +68,7 @@ class Forward:
         buffers: the snapshot to start from; written after each forward.
         face: the user's objects.
         exchange: may write the buffers before a forward.
+        microbatching: splits each part further, if the user has asked for that.
         weighs: whether a loss may say how much it counts.
     """
 
@@ -76,10 +80,12 @@ class Forward:
         buffers: list[Tensor | None],
         face: Face,
         exchange: Exchange,
+        microbatching: Microbatching | None,
         *,
         weighs: bool,
     ) -> None:
         self.buffers = buffers
+        self.microbatching = microbatching
         self._weighs = weighs
         self._loss = loss
         self._autocast = autocast
@@ -100,6 +106,8 @@ class Forward:
         self._samples_of_targets = 0, 0.0  # in the first part that has any
         self._found_buffers = None
         self._learnt_now = False
+        if self.microbatching is not None:
+            self.microbatching.schedules.clear()
 
     def fail_batch(self) -> None:
         """A part has failed: what was learnt from this batch may be wrong, so the next one is to tell."""
@@ -158,15 +166,16 @@ class Forward:
                 moved = move(part.batch, device.device, copy=self._num_waves > 1, but=part.copies)
                 self._leaves.begin()
                 with self._looking(replica) if wave.num_batches < 2 else nullcontext():
-                    with autocasting(device.device, self._autocast):
-                        loss, weight, outputs = split_result(self._loss(replica.model, moved))
+                    loss, weight, outputs, terms, targets = self._evaluate(wave, moved)
                 if weight is not None and not self._weighs:
                     raise ValueError(
                         "the loss returned a weight, but this rule weights all batches equally: leave it out."
                     )
                 samples = None
                 if weight is None and self._weighs:
-                    weight, samples = self._counted(loss, part.samples)
+                    if self._is_divided and not terms:
+                        targets = num_targets(loss)
+                    weight, samples = self._counted(targets, part.samples)
                 loss, weight = replica.tied(loss, weight)
                 alone = self._leaves.check(loss, replica.parameters, (part.batch, moved))
                 self._face.take_buffers(replica.buffers.values(), loaded)
@@ -188,7 +197,7 @@ class Forward:
         if outputs:
             device.share(tensors_in(outputs))
         alone = alone or _num_compiled() != num_compiled
-        return Result(loss, weight, samples, outputs, (moved, before), alone, left)
+        return Result(loss, weight, samples, outputs, (moved, before), alone, left, terms)
 
     def state_dict(self) -> dict[str, Any]:
         """What the next forward begins with."""
@@ -197,6 +206,7 @@ class Forward:
             "buffers": self.buffers,
             "attributes": [(*slot, value) for slot, value in passed_on.items() if value is not ABSENT],
             "counts": None if self._counts is None else tuple(map(sorted, self._counts)),
+            **({} if self.microbatching is None else {"verdicts": self.microbatching.state_dict()}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -206,6 +216,14 @@ class Forward:
         if (counts := state.get("counts")) is not None:  # an earlier version did not save them
             of_batch, of_samples = counts
             self._counts = Counts(frozenset(of_batch), frozenset(map(tuple, of_samples)))
+        if self.microbatching is not None:
+            self.microbatching.load_state_dict(state.get("verdicts", {}))
+
+    def _evaluate(self, wave: Wave, batch: Any) -> Evaluated:
+        if self.microbatching is not None:
+            return self.microbatching.forward(wave.index, batch)
+        with autocasting(self._device.device, self._autocast):
+            return Evaluated(*split_result(self._loss(wave.replica.model, batch)))
 
     def _load_found(self, buffers: BufferSlots) -> None:
         """Let all parts of a batch find the same in those that change once a batch; which ones may not be known yet."""
@@ -226,14 +244,13 @@ class Forward:
             left = self._face.attributes.passed_on()
             self._found |= {slot: left[slot] for slot in self._counts.of_samples if slot in left}
 
-    def _counted(self, loss: Tensor, samples: int | None) -> tuple[float | None, int | None]:
+    def _counted(self, targets: float | None, samples: int | None) -> tuple[float | None, int | None]:
         """What a part counts, and for how many samples.
 
         A batch counts by its samples, and its parts among each other by their targets. Those of the later ones are not
         known when the first is summed: beside other batches it cannot be weighed anew, so there all count by samples.
         """
-        targets = num_targets(loss) if self._is_divided and samples is not None else None
-        if targets is None or samples is None:
+        if not self._is_divided or targets is None or samples is None:
             return samples, None
         if not self._is_alone:
             return samples if targets else 0.0, None

@@ -10,6 +10,7 @@ from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.replicas.face import Face
 from wavelet.replicas.forward import Forward
 from wavelet.replicas.memory import Memory
+from wavelet.replicas.microbatching import Microbatching
 from wavelet.replicas.replica import check_model, make_replicas
 from wavelet.replicas.rules import IMPLEMENTATIONS
 from wavelet.replicas.rules.rule import UpdateRule
@@ -65,6 +66,10 @@ def make_machinery(options: Options, face: Face, num_waves: int) -> Machinery:
         rule.share_frozen()
     face.attach(rule, buffers)
     waves = WaveGroup(replicas, rule, device, options.timeout)
-    exchange.attach(waves.setting(rule, device, buffers, bounded=bounded))
-    forward = Forward(options.loss, options.autocast, device, buffers, face, exchange, weighs=make_rule.whole_rounds)
+    splits = options.tuning.asks_for_microbatches
+    exchange.attach(waves.setting(rule, device, buffers, bounded=bounded, splits=splits))
+    microbatching = Microbatching(replicas, device, options) if splits else None
+    forward = Forward(
+        options.loss, options.autocast, device, buffers, face, exchange, microbatching, weighs=make_rule.whole_rounds
+    )
     return Machinery(device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device))

@@ -17,6 +17,7 @@ from wavelet.exchange import Share
 from wavelet.memory import NewPath
 from wavelet.memory.plan import Plan
 from wavelet.microbatches.samples import Part
+from wavelet.microbatches.splitter import Splitter
 from wavelet.replicas.division import Division, Learnt
 from wavelet.replicas.face import Face
 from wavelet.replicas.forward import Result
@@ -55,6 +56,8 @@ class ReplicaRuntime(Runtime):
     ) -> None:
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
+        self._splitters: list[Splitter] = []
+        arguments.check_asynchronous_microbatches(options, model)
         check_model(model, num_waves=1 if waves == 1 else 2)
         arguments.check_optimizer_copies(optimizer, model)
         self._life = Life(options.words.model)
@@ -121,11 +124,13 @@ class ReplicaRuntime(Runtime):
             result = self._run_forward(wave, part, watch)
             share = self._rounds.share(result.weight, result.samples)
             with self._device.running(wave.index):
-                loss = self._rule.scaled(wave.index, result.loss, share) if share.size else None
+                terms = (result.terms or [result.loss]) if share.size else ()
+                earlier = [self._rule.scaled(wave.index, each, share) for each in terms]
+                loss = earlier.pop() if earlier else None
                 if result.left:
                     self._rule.add_left(wave.index, result.left, share)
                 shown = self._device.to_host(result.loss.detach(), wave.index)
-            task = self._task(loss, share, hyper_parameters, updates, result.held, watch.watcher)
+            task = self._task(loss, share, hyper_parameters, updates, result.held, watch.watcher, earlier)
             del loss
             alone = result.alone or wave.sets_up(updates=updates) or (updates and not self.exchange.overlaps)
             before = RandomState(self._device) if alone else None
@@ -290,7 +295,22 @@ class ReplicaRuntime(Runtime):
         if not self.waves:
             return Schedule("undecided")
         count = self._rule.num_parts(self.accumulate - 1)
-        return Schedule("asynchronous", count, self.waves, reason=f"update={self.update!r} gives each wave a replica")
+        schedule = Schedule(
+            "asynchronous", count, self.waves, reason=f"update={self.update!r} gives each wave a replica"
+        )
+        return schedule if self._forward.microbatching is None else self._forward.microbatching.describe(schedule)
+
+    @property
+    def checking(self) -> bool:
+        return any(each.checking for each in self._splitters)
+
+    @property
+    def num_checks(self) -> int:
+        return sum(each.num_checks for each in self._splitters)
+
+    @property
+    def check_seconds(self) -> float:
+        return sum(each.seconds for each in self._splitters)
 
     def abandon(self, error: BaseException | None) -> None:
         self._life.end(error)
@@ -393,4 +413,6 @@ class ReplicaRuntime(Runtime):
         norms = any(isinstance(module, BatchNorm) for module in self._face.model.modules())
         least = 2 if norms else 1  # BatchNorm refuses one sample
         self._division = Division(self.waves, least, self.options.words.whole, again=self.options.request is None)
+        if made.forward.microbatching is not None:
+            self._splitters = made.forward.microbatching.splitters
         self._life.begin(made)

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from wavelet.devices import Device, HostValue
 from wavelet.exchange import Setting, Share
+from wavelet.replicas.microbatching import backward
 from wavelet.replicas.recompute import guard_recomputation, note_recomputation, offer_between_blocks
 from wavelet.replicas.replica import Replica
 from wavelet.replicas.rules.rule import UpdateRule
@@ -41,6 +42,7 @@ class Task:
         updates: whether this part is the last before its wave's weights are written.
         held: the batch, and buffers: kept referenced until the device has done with them.
         watcher: told of its way down.
+        earlier: the scaled losses of the microbatches before that of ``loss``.
         done: whether nothing is left to do.
         grad_norm: of the update that follows it, before clipping; None without one, or without clipping.
     """
@@ -53,6 +55,7 @@ class Task:
     updates: bool
     held: object = None
     watcher: Watcher = field(default_factory=Watcher)
+    earlier: list[Tensor] = field(default_factory=list)
     done: bool = False
     grad_norm: HostValue | None = None
 
@@ -75,6 +78,7 @@ class Wave:
         self.task: Task | None = None
         self._here = False
         self.in_backward = False
+        self._on_complete: Callable[[Tensor], None] | None = None
 
     @property
     def idle(self) -> bool:
@@ -92,6 +96,16 @@ class Wave:
             return
         self.thread = threading.Thread(target=self._run, name=f"wavelet {self.name}", daemon=True)
         self.thread.start()
+
+    def listen(self, listener: Callable[[int], None]) -> None:
+        """Report the index of each complete gradient, without the permanent hooks that would keep batches whole."""
+        indexes = {id(each): index for index, each in enumerate(self.replica.parameters)}
+
+        def completed(parameter: Tensor) -> None:
+            if id(parameter) in indexes and parameter.grad is not None:
+                listener(indexes[id(parameter)])
+
+        self._on_complete = completed
 
     def sets_up(self, *, updates: bool) -> bool:
         """Whether the next batch is the wave's first, or its first with an update: it sets up lazy state."""
@@ -158,9 +172,14 @@ class Wave:
         with self._device.running(self.index):
             self.doing = f"in the backward of batch {task.batch}"
             loss, task.loss = task.loss, None
+            is_split = bool(task.earlier)
+            while task.earlier:
+                backward(task.earlier.pop(0), direct=True)
             exchanges = task.updates and self._rule.exchanges(self.index)
             with self._rule.exchange.backward(self.index) if exchanges else nullcontext():
-                if loss is not None:
+                if loss is not None and (is_split or self._on_complete):
+                    backward(loss, direct=is_split, on_complete=self._on_complete)
+                elif loss is not None:
                     loss.backward()
             del loss
             self.in_backward = False
@@ -243,8 +262,10 @@ class WaveGroup:
         """Whether this thread is one of the waves'."""
         return any(wave.thread is threading.current_thread() for wave in self.waves)
 
-    def setting(self, rule: UpdateRule, device: Device, buffers: list[Tensor | None], *, bounded: bool) -> Setting:
-        """What an exchange needs of these waves; ``bounded``: there is a budget."""
+    def setting(
+        self, rule: UpdateRule, device: Device, buffers: list[Tensor | None], *, bounded: bool, splits: bool
+    ) -> Setting:
+        """What an exchange needs of these waves. ``bounded`` means a budget, and ``splits`` means microbatches."""
 
         read: tuple[float, object] = (-math.inf, None)
 
@@ -282,6 +303,7 @@ class WaveGroup:
             inverse_scale=rule.inverse_scale,
             wait=lambda number, ready: self.turns.wait_in_wave(lambda: number, ready),
             changed=self.turns.changed,
+            listen=(lambda wave, listener: self.waves[wave].listen(listener)) if splits else None,
         )
 
     def describe(self) -> dict[str, Any]:

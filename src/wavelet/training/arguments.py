@@ -18,9 +18,11 @@ from wavelet._torch.modules import Loss
 from wavelet.devices import local
 from wavelet.devices.device import RandomState
 from wavelet.exchange import Choice
+from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.memory import Request
 from wavelet.text.warnings import TrainingWarning, warn
 from wavelet.updates import UpdateSettings, members, rule_named
+from wavelet.waves.compiling import is_compiled
 
 MAX_WAVES = 64
 AUTO_RESYNC = 32
@@ -49,7 +51,7 @@ class Words:
 
 @dataclass(frozen=True)
 class Tuning:
-    """The options of the in-place runtime; see `wavelet.Wavelet`.
+    """How batches are split and computed; see `wavelet.Wavelet`.
 
     Args:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
@@ -61,6 +63,11 @@ class Tuning:
     all_threads: bool
     split: Callable[[Any], Any] | None
     is_explicit: bool
+
+    @property
+    def asks_for_microbatches(self) -> bool:
+        """Whether the user asked for them, which is the only case in which an asynchronous rule makes any."""
+        return self.is_explicit and self.microbatches != 1
 
     @classmethod
     def of(
@@ -309,6 +316,25 @@ def check_sharded(
     for name, value in unknown.items():
         if value:
             raise ValueError(f"{name}={value!r} is not there yet for sharded models: leave it out.")
+
+
+def check_asynchronous_microbatches(options: Options, model: nn.Module) -> None:
+    """Raise a ValueError for a way of splitting batches that only the default rule supports."""
+    if options.tuning.split is not None:
+        raise ValueError(f"split= needs update='synchronous', but the rule is {options.update!r}.")
+    if not options.tuning.asks_for_microbatches:
+        return
+    unsupported = {
+        "a budget or a plan": options.request is not None,
+        "a sharded model": is_sharded(model),
+        "a compiled model": options.compile or is_compiled(model),
+    }
+    for feature, is_used in unsupported.items():
+        if is_used:
+            raise ValueError(
+                f"update={options.update!r} does not support microbatches= with {feature}: leave microbatches= out, "
+                "or use update='synchronous'."
+            )
 
 
 def needs_closure(optimizer: Optimizer) -> bool:

@@ -1,0 +1,160 @@
+"""Running a wave's batch as trimmed microbatches: all forwards on the caller's thread, all backwards in the wave."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from wavelet.devices import Cpu, Device
+from wavelet.devices.device import RandomState
+from wavelet.in_place.chooser import Chooser
+from wavelet.in_place.gradient import run_loss
+from wavelet.in_place.model import Model
+from wavelet.microbatches.microbatch import Result, Unchecked
+from wavelet.microbatches.outputs import merge_outputs
+from wavelet.microbatches.splitter import Split
+from wavelet.microbatches.verdict import Verdict, operators_of
+from wavelet.microbatches.weighting import REPORTED, all_shares
+from wavelet.replicas.replica import Replica
+from wavelet.schedules import Schedule
+from wavelet.training.arguments import Options
+from wavelet.training.loss import num_targets
+from wavelet.updates import together
+from wavelet.waves.backward import Accumulation, Backward
+from wavelet.waves.executor import without_autocast
+from wavelet.waves.graph import Graph
+from wavelet.waves.turns import Turns
+
+
+class Evaluated(NamedTuple):
+    """What the loss function returned for a wave's batch, or would have returned if the batch had stayed whole.
+
+    Args:
+        loss, weight, outputs: as from `wavelet.training.loss.split_result`.
+        terms: the weighted losses of the microbatches, whose sum is ``loss``; empty for a whole batch.
+        targets: how many their cross-entropies have together, if that is known.
+    """
+
+    loss: Tensor
+    weight: float | None
+    outputs: Mapping[str, Any]
+    terms: Sequence[Tensor] = ()
+    targets: float | None = None
+
+
+class Microbatching:
+    """Splits each wave's batch as the default rule would. A check runs on that wave's replica and holds for all.
+
+    Attributes:
+        schedules: how each wave's part of the last batch ran.
+    """
+
+    def __init__(self, replicas: Sequence[Replica], device: Device, options: Options) -> None:
+        self._device, self._options = device, options
+        self._models = [Model(each.model, together(None), compile=False) for each in replicas]
+        self._choosers = [Chooser(model, device, options, 1) for model in self._models]
+        self._verdicts: dict[str, Verdict] = {}
+        for chooser in self._choosers:
+            chooser.verdicts = self._verdicts
+        self.splitters = [chooser.splitter for chooser in self._choosers]
+        self.schedules: list[Schedule] = []
+
+    def forward(self, wave: int, batch: Any) -> Evaluated:
+        """Run the forwards. If the loss does something unchecked, check again; if it still does, run it whole."""
+        random_state, was_checked, refusal = RandomState(self._device), False, ""
+        while True:
+            split, verdict = self._split(self._choosers[wave], batch, refusal)
+            try:
+                evaluated = self._evaluate(self._models[wave], split)
+                break
+            except Unchecked as error:
+                assert verdict is not None
+                random_state.restore()
+                if was_checked:
+                    refusal = str(error)
+                else:
+                    verdict.due, verdict.weightings, was_checked = 0, [], True
+        if verdict is not None:
+            verdict.seen += 1
+            if verdict.refusal and verdict.seen == len(self._models) and verdict.due != sys.maxsize:
+                verdict.due = verdict.seen  # each replica's first forward may have set something up
+        trimmed = split.verdict is not None and bool(split.verdict.sides)
+        self.schedules.append(Schedule("serial", len(split.microbatches), trimmed=trimmed, reason=split.reason))
+        return evaluated
+
+    def describe(self, schedule: Schedule) -> Schedule:
+        """Add to the rule's schedule how the last batch was split."""
+        if not self.schedules:
+            return schedule
+        return replace(
+            schedule,
+            microbatches=sum(each.microbatches for each in self.schedules),
+            trimmed=any(each.trimmed for each in self.schedules),
+            reason="; ".join(dict.fromkeys(each.reason for each in (schedule, *self.schedules))),
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what decides how later batches are split."""
+        return {kind: each.state_dict() for kind, each in self._verdicts.items()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned."""
+        self._verdicts.clear()
+        self._verdicts.update({kind: Verdict.from_state(each) for kind, each in state.items()})
+
+    def _split(self, chooser: Chooser, batch: Any, refusal: str) -> tuple[Split, Verdict | None]:
+        if plain := chooser.shortcut(batch):
+            return plain.split, None
+        wish = chooser.wish()
+        if isinstance(self._device, Cpu):  # this thread already has one wave's share
+            wish = replace(wish, threads=torch.get_num_threads(), overlaps=False)
+        return chooser.split(batch, wish, refusal)
+
+    def _evaluate(self, model: Model, split: Split) -> Evaluated:
+        if split.is_whole:
+            return Evaluated(*run_loss(model, self._options, split.microbatches[0].batch))
+        verdict, losses, weights, results = split.verdict, [], [], []
+        for microbatch in split.microbatches:
+            torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
+            loss, weight, outputs = run_loss(model, self._options, microbatch.batch)
+            if any(each.grad is not None for each in model.parameters):
+                raise ValueError(
+                    f"the loss function runs a backward of its own, which update={self._options.update!r} cannot "
+                    "weight per microbatch: leave microbatches= out, or use update='synchronous'."
+                )
+            if verdict is not None and (new := operators_of(Graph(loss)) - {*verdict.operators}):
+                verdict.operators = sorted({*verdict.operators, *new})
+                raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
+            losses.append(loss)
+            weights.append(weight)
+            results.append(Result(microbatch, loss.detach(), num_targets(loss) if weight is None else weight, outputs))
+        shares = all_shares(results).get(REPORTED) if split.reported else split.shares
+        if shares is None and verdict is not None:
+            raise Unchecked("the batch has no targets")
+        terms = [
+            (loss if loss.element_size() > 2 else loss.float()).reshape(()) * share
+            for loss, share in zip(losses, shares or split.shares, strict=True)
+            if share
+        ]
+        outputs = merge_outputs(results, verdict.outputs if verdict else None)
+        targets = _total([each.reported for each in results])
+        return Evaluated(torch.stack(terms).sum(), _total(weights), outputs, terms, targets)
+
+
+def backward(loss: Tensor, *, direct: bool, on_complete: Callable[[Tensor], None] | None = None) -> None:
+    """Run a backward as the default rule does; the arguments are those of `wavelet.waves.backward.Backward`."""
+    accumulation = Accumulation(Turns(float("inf")))  # a single backward never waits
+    try:
+        with without_autocast(loss.device):
+            Backward(loss, Graph(loss), accumulation, ordered=False, direct=direct, on_complete=on_complete).run()
+    finally:
+        accumulation.release()
+
+
+def _total(counts: Sequence[float | None]) -> float | None:
+    return None if None in counts else sum(each or 0.0 for each in counts)
