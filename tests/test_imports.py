@@ -67,6 +67,23 @@ def test_packages_import_only_from_lower_layers(trees):
     assert not [f"{name} imports {other}" for name in graph for other in graph[name] if layer[other] > layer[name]]
 
 
+@pytest.mark.parametrize(
+    ("part", "allowed"),
+    [
+        ("transport", {"errors", "groups", "exchange"}),
+        ("compression", {"buckets"}),
+        ("algorithms", {"choice", "groups", "exchange", "compression"}),
+    ],
+)
+def test_transport_compression_and_algorithms_are_separate(trees, part, allowed):
+    """Imports through other files count too."""
+    graph = import_graph(trees)
+    reached = [name for name in graph if name.startswith(f"wavelet.exchange.{part}.")]
+    for name in reached:
+        reached.extend(graph[name] - {*reached})
+    assert {name.split(".")[2] for name in reached if name.startswith("wavelet.exchange.")} - allowed == {part}
+
+
 def private_attributes(trees):
     for name, tree in trees.items():
         for node in ast.walk(tree):
