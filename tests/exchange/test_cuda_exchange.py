@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 import wavelet
 from wavelet.exchange import BMUF, AllReduce, DreamDDP, LocalSGD, buckets, partial_sync
+from wavelet.exchange.transport import ranks as transport
 from wavelet.replicas import optimizer as optimizer_module
 
 from .. import models, oracle
@@ -241,6 +242,56 @@ def test_strategies_are_ordered_too():
         ]
     ]
     check([*cases, {**cases[1], "counts": (5, 11)}, {**cases[4], "counts": (11, 4)}])
+
+
+def between_steps(rank, size, cases):
+    """For each case: whether all collectives were launched when a call returned, and whether its stream follows."""
+    found = []
+    for ordering, update, exchange in cases:
+        model, launched, follows = net(), [], []
+        with gpu() as (machine, communicator), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(transport, "ordering_of", lambda backend, ordering=ordering: ordering)
+            options = {"update": update, "exchange": exchange, "streams": "separate"}
+            with wavelet.Wavelet(model, adam(model.parameters()), models.loss, **options) as engine:
+                for batch in data(rank, 5):
+                    step = engine.step(batch)
+                    count, is_done = len(communicator.sizes), step.done
+                    step.wait()
+                    launched.append(is_done and count == len(communicator.sizes))
+                    follows.append(communicator.stream.clock <= machine.default.clock)
+            assert count and not machine.faults
+            assert communicator.stream.clock <= machine.default.clock | machine.done
+        found.append((all(launched), all(follows)))
+    return found
+
+
+def test_a_collective_of_the_user_comes_after_those_of_the_last_call():
+    dream = "DreamDDP(period=2, measure=False)"
+    cases = [
+        *(("execution", rule, None) for rule in RULES),
+        ("execution", "synchronous", dream),
+        ("execution", "neighbour", dream),
+        ("execution", "predicted", "LocalSGD(period=2)"),
+    ]
+    for *found, launch_only in run(between_steps, 2, [*cases, ("launch", "neighbour", None)]):
+        assert found == [(True, True)] * len(cases)
+        assert launch_only == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("backend", "implicit", "version", "wanted"),
+    [
+        ("gloo", "0", (2, 26, 2), "none"),
+        ("nccl", "0", (2, 26, 2), "execution"),
+        ("nccl", "1", (2, 25, 1), "execution"),
+        ("nccl", "1", (2, 26, 2), "launch"),
+        ("xccl", "1", (2, 26, 2), "execution"),
+    ],
+)
+def test_which_backends_need_one_order(monkeypatch, backend, implicit, version, wanted):
+    monkeypatch.setenv("NCCL_LAUNCH_ORDER_IMPLICIT", implicit)
+    monkeypatch.setattr(torch.cuda.nccl, "version", lambda: version)
+    assert transport.ordering_of(backend) == wanted
 
 
 def train_without_waiting(rank, size):

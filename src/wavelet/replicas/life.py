@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from wavelet._torch.compiler import is_tracing
 from wavelet.devices import Device
 from wavelet.exchange import Exchange, ExchangeError
+from wavelet.exchange.transport.channel import AmongRanks
 from wavelet.replicas.face import Face
 from wavelet.replicas.making import Machinery
 from wavelet.replicas.wave import WaveGroup
@@ -105,6 +106,20 @@ class Life:
             self._device.leave()
             self.running = False
             self.face.publish()
+
+    def order_collectives(self) -> None:
+        """Put all collectives so far before all later ones, the waves' and the user's, if the backend needs that.
+
+        NCCL can deadlock when ranks run the collectives of two groups in different orders. The host waits only until
+        the waves have launched their work, and not for the device.
+        """
+        if not isinstance(self._exchange, AmongRanks) or self._exchange.ordering == "none":
+            return
+        self.wait(self._is_idle)
+        if self._exchange.ordering == "execution":
+            for wave in range(self._device.num_waves):
+                with self._device.forward(wave, after_turns=True):  # its stream and the caller's wait for each other
+                    pass
 
     def show_newest(self) -> None:
         """Somebody uses the user's model or optimizer, and the waves may run.

@@ -98,6 +98,7 @@ class ReplicaRuntime(Runtime):
                     for _ in parts[len(handed_in) :]:
                         self._pass_over()
                 raise
+            self._life.order_collectives()
             self._rounds.num_batches += 1
             return StepInFlight(self._rounds.num_batches - 1, handed_in, self._turns, self._division.single)
 
@@ -157,6 +158,7 @@ class ReplicaRuntime(Runtime):
 
     def _next_wave(self) -> Wave:
         """Wait until the next wave is free."""
+        self._life.order_collectives()  # the loss function may communicate too
         wave = self._waves[self._rounds.wave]
         self._life.wait(lambda: wave.idle)
         if self._device.forwards_wait:
@@ -373,6 +375,7 @@ class ReplicaRuntime(Runtime):
     def _close_round(self) -> None:
         """Make the updates that are left, and let all ranks become alike."""
         self._life.run()
+        self._life.order_collectives()
         self._life.wait(lambda: self._waves.idle)
         for index, hyper_parameters in self._rounds.updates_left(self._read_at_flush, self._life.wait):
             self._waves[index].close_round(hyper_parameters)

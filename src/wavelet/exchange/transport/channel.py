@@ -177,6 +177,7 @@ class AmongRanks(Exchange):
 
     def __init__(self, channel: Channel) -> None:
         self.num_ranks = channel.ranks.size
+        self.ordering = channel.ranks.ordering
         self._channel = channel
 
     def attach(self, setting: Setting) -> None:

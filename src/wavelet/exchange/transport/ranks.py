@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -18,6 +19,20 @@ from wavelet.exchange.groups import next_name, private_group
 NUM_GLOO_THREADS = 2
 PATIENCE = 600.0
 """Seconds in which all ranks must make their engines: far longer than an exchange may take."""
+
+
+Ordering = Literal["none", "launch", "execution"]
+
+
+def ordering_of(backend: str) -> Ordering:
+    """Return what must have one order on all ranks among the collectives of different groups of this backend."""
+    if backend == "gloo":
+        return "none"
+    if backend == "nccl" and os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1":
+        nccl: Any = torch.cuda.nccl
+        if nccl.version() >= (2, 26):  # it then derives the order on the device from the order of the launches
+            return "launch"
+    return "execution"
 
 
 def _meet(members: Sequence[int]) -> None:
@@ -41,7 +56,7 @@ def _meet(members: Sequence[int]) -> None:
 
 
 class Ranks:
-    """A process group that no other code uses: collectives of the user's own may run at any time.
+    """A process group that no other code uses. ``ordering`` says how it must be ordered against the user's groups.
 
     Args:
         group: whose ranks; None for all.
@@ -56,7 +71,9 @@ class Ranks:
         self.rank = members.index(dist.get_rank())
         _meet(members)
         self._on_cpu = device.type == "cpu"
-        backend = "gloo" if self._on_cpu else f"cpu:gloo,{device.type}:{_accelerators_backend(group, device)}"
+        own = "gloo" if self._on_cpu else _accelerators_backend(group, device)
+        self.ordering = ordering_of(own)
+        backend = own if self._on_cpu else f"cpu:gloo,{device.type}:{own}"
         self.group = private_group(group, backend, timedelta(seconds=timeout))
 
     def check_alike(self, facts: Mapping[str, Any]) -> None:
