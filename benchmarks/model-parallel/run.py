@@ -1,28 +1,25 @@
-"""A model that lies on two ranks: model parallelism, pipelines, FSDP2, and waves over FSDP2; and what limits them.
+"""A model that lies on two ranks: model parallelism, pipelines, FSDP2, and Wavelet over FSDP2.
 
-python benchmarks/model-parallel/run.py
-python benchmarks/model-parallel/run.py --rate 500mbit
+    python benchmarks/model-parallel/run.py FOLDER
+    python benchmarks/model-parallel/run.py --models transformer --rate 500mbit --rows fsdp default
 
-All train the same transformer, whose blocks differ in size, with batches of as many samples; each system in fresh
-processes on two hosts of one core, in turn, round by round. Pipelines are cut where that is fastest, and take the best
-number of micro-batches, which the first round finds. Ctrl-C ends it with a table of the runs that are done.
+The models are a transformer whose blocks differ in size, and pretrained MiniLM on Banking77. Rows take turns on the
+same batches, on two hosts, with fused AdamW and the pool allocator. Pipelines use the cut and number of microbatches
+that a short trial finds fastest. Then each row runs its first steps in fresh processes, for its peak resident memory.
 """
 
 from __future__ import annotations
 
 import argparse
-import functools
-import json
-import os
-import subprocess
-import sys
-import tempfile
+import itertools
 import time
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 import torch
@@ -32,26 +29,70 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
 import wavelet
-from wavelet.bench.hosts import Hosts
+from wavelet.bench import scripts
+from wavelet.bench.loops import PlainLoop, WavesLoop
 from wavelet.exchange.transport.fsdp import send_both_ways
-from wavelet.report.machine import machine, versions
-from wavelet.report.progress import Bar
-from wavelet.text.tables import Table, as_text, significant
+from wavelet.jobs import FineTuning, Job, load
+from wavelet.jobs.position import LoaderPosition
+from wavelet.report.machine import peak_resident_bytes
 
 WIDTH, LENGTH, BATCH, VOCABULARY = 256, 64, 32, 256
 SIZES = (1, 4, 2, 8, 1, 4)
 """Of each block's perceptron, in widths."""
-MICRO_BATCHES = (2, 4, 8)
-WARM_UP = 4
-TRIED = 3
-"""Steps by which a pipeline is judged."""
+CUTS = (3, 4, 5)
+"""How many layers the first stage may have. Equal work lies between 4 and 5."""
+WARM_UP, STEPS, MEMORY_STEPS = 3, 2, 5
+
+
+class Row(NamedTuple):
+    """A system.
+
+    Args:
+        title: in the table.
+        schedule: the class of a pipeline's schedule.
+        microbatches: the counts that a pipeline tries.
+        stay: whether weights stay gathered from a block's forward to its backward; None for an unsharded model.
+        duplex: whether a plain loop uses the collectives of `wavelet.planning.shard`.
+        update: the engine's rule; None for no engine.
+    """
+
+    title: str
+    schedule: Any = None
+    microbatches: Sequence[int] = (2, 4, 8)
+    stay: bool | None = False
+    duplex: bool = False
+    update: str | None = None
+
+
+ROWS = {
+    "vanilla": Row("model parallelism", ScheduleGPipe, (1,)),
+    "gpipe": Row("GPipe", ScheduleGPipe),
+    "1f1b": Row("1F1B", Schedule1F1B),
+    "fsdp": Row("FSDP2"),
+    "default": Row("Wavelet", update="synchronous"),
+    "fsdp-stay": Row("FSDP2, weights stay", stay=True),
+    "default-stay": Row("Wavelet, weights stay", stay=True, update="synchronous"),
+    "shard": Row("FSDP2 by planning.shard", duplex=True),
+    "shard-stay": Row("FSDP2 by planning.shard, weights stay", stay=True, duplex=True),
+    "predicted": Row("Wavelet predicted", update="predicted"),
+    "predicted-stay": Row("Wavelet predicted, weights stay", stay=True, update="predicted"),
+    "neighbour": Row("Wavelet neighbour", update="neighbour"),
+    "neighbour-stay": Row("Wavelet neighbour, weights stay", stay=True, update="neighbour"),
+    "alone": Row("unsharded plain loop, no exchange", stay=None),
+}
+MODELS = {
+    "transformer": [row for row in ROWS if row not in ("shard-stay", "predicted-stay", "neighbour-stay")],
+    "minilm": ["fsdp", "default", "fsdp-stay"],
+}
+"""The rows that run unless others are selected."""
 
 
 class Training(NamedTuple):
-    """Of one system: a batch, and to wait for what still runs after the last one."""
+    """A row's step, its batches, and its engine if it has one."""
 
-    step: Callable[[], object]
-    drain: Callable[[], object] = lambda: None
+    step: Callable[[Any], object]
+    batches: list[Any]
+    engine: wavelet.Wavelet | None = None
 
 
 class Block(nn.Module):
@@ -77,20 +118,6 @@ def whole() -> nn.Sequential:
     return nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), *map(Block, SIZES), nn.Linear(WIDTH, VOCABULARY))
 
 
-def sharded(*, stay: bool, ours: bool = False) -> nn.Module:
-    """Each block in parts on all ranks; its weights may stay there from its forward to its backward.
-
-    Some exchange them as `wavelet.planning.shard` lets them.
-    """
-    model = whole()
-    for block in model:
-        fully_shard(block, reshard_after_forward=not stay)
-    fully_shard(model)
-    if ours:
-        send_both_ways(model)
-    return model
-
-
 def entropy(logits: Tensor, targets: Tensor) -> Tensor:
     """Of the next character."""
     return nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
@@ -110,7 +137,7 @@ def job(*, seed: int = 0, batch_size: int = BATCH // 2) -> wavelet.Job:
 
 def adamw(model: nn.Module) -> torch.optim.Optimizer:
     """For all."""
-    return torch.optim.AdamW(model.parameters(), lr=1e-4)
+    return torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
 
 
 def draw(samples: int) -> Tensor:
@@ -118,164 +145,168 @@ def draw(samples: int) -> Tensor:
     return torch.randint(0, VOCABULARY, (samples, LENGTH + 1))
 
 
-def pipeline(rank: int, kind: Any, cut: int, micro_batches: int) -> Training:
-    """The first ``cut`` layers on rank 0, the others on rank 1."""
-    layers = whole()
-    mine = layers[:cut] if rank == 0 else layers[cut:]
-    optimizer = adamw(mine)
-    schedule = kind(PipelineStage(mine, rank, 2, torch.device("cpu")), micro_batches, loss_fn=entropy)
-    batch = draw(BATCH)
+def pipeline(row: Row, count: int, cut: int, microbatches: int) -> Training:
+    """Put the first ``cut`` layers on rank 0 and the others on rank 1. Both see all samples of ``count`` batches."""
+    rank = dist.get_rank()
+    stage = whole()[:cut] if rank == 0 else whole()[cut:]
+    optimizer = adamw(stage)
+    schedule = row.schedule(PipelineStage(stage, rank, 2, torch.device("cpu")), microbatches, loss_fn=entropy)
 
-    def step() -> None:
+    def step(batch: Tensor) -> None:
         schedule.step(*([batch[:, :-1]] if rank == 0 else []), **({"target": batch[:, 1:]} if rank else {}))
         optimizer.step()
         optimizer.zero_grad()
 
-    return Training(step)
+    return Training(step, [draw(BATCH) for _ in range(count)])
 
 
-def best(rank: int, kind: Any, counts: Sequence[int], known: Path) -> Training:
-    """The fastest pipeline: first the place of the cut, then the number of micro-batches, each by several steps.
+def tune(row: Row) -> dict[str, int]:
+    """Find a pipeline's fastest cut, and then its fastest number of microbatches."""
 
-    What the first round has found is kept in the file ``known``.
-    """
-    if known.exists():
-        return pipeline(rank, kind, *json.loads(known.read_text(encoding="ascii")))
+    @cache
+    def seconds(cut: int, microbatches: int) -> float:
+        training = pipeline(row, 3, cut, microbatches)
+        return min(timed(training, [batch]) for batch in training.batches)
 
-    def seconds(cut: int, count: int) -> float:
-        step, _ = pipeline(rank, kind, cut, count)
-        step()
-        start = time.perf_counter()
-        for _ in range(TRIED):
-            step()
-        taken = torch.tensor(time.perf_counter() - start)
-        dist.all_reduce(taken)
-        return taken.item()
-
-    usual = counts[len(counts) // 2]
-    cut = min(range(1, len(SIZES) + 2), key=lambda cut: seconds(cut, usual))
-    count = min(counts, key=lambda count: seconds(cut, count))
-    if rank == 0:
-        known.write_text(json.dumps([cut, count]), encoding="ascii")
-    return pipeline(rank, kind, cut, count)
+    cut = min(CUTS, key=lambda cut: seconds(cut, row.microbatches[len(row.microbatches) // 2]))
+    return {"cut": cut, "microbatches": min(row.microbatches, key=partial(seconds, cut))}
 
 
-def plain(make: Callable[[], nn.Module]) -> Training:
-    """The ordinary loop, with half of each batch."""
-    model = make()
-    optimizer, batch = adamw(model), draw(BATCH // 2)
-
-    def step() -> None:
-        loss(model, batch).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-
-    return Training(step)
-
-
-def waves(update: str, *, stay: bool) -> Training:
-    """The same in two waves."""
-    make = functools.partial(sharded, stay=stay)
-    model = make()
-    engine = wavelet.Wavelet(model, adamw(model), loss, replicate=make, update=update)
-    batch = draw(BATCH // 2)
-    return Training(lambda: engine.step(batch), engine.drain)
+def sharded_job(model: str, folder: str, row: Row) -> Job:
+    """Return a job with each block sharded over the ranks."""
+    made = job() if model == "transformer" else load(model, fine_tuning=FineTuning(folder))
+    module = made.model
+    if row.stay is not None:
+        for block in module if model == "transformer" else (module.bert.embeddings, *module.bert.encoder.layer):
+            fully_shard(block, reshard_after_forward=not row.stay)
+        fully_shard(module)
+    if row.duplex:
+        send_both_ways(module)
+    return replace(made, optimizer=adamw(module))
 
 
-SYSTEMS: dict[str, Callable[[int, Path], Training]] = {
-    "model parallelism": lambda rank, known: best(rank, ScheduleGPipe, (1,), known),
-    "GPipe": lambda rank, known: best(rank, ScheduleGPipe, MICRO_BATCHES, known),
-    "1F1B": lambda rank, known: best(rank, Schedule1F1B, MICRO_BATCHES, known),
-    "FSDP2": lambda rank, known: plain(lambda: sharded(stay=False)),
-    "FSDP2, weights stay": lambda rank, known: plain(lambda: sharded(stay=True)),
-    "FSDP2 by planning.shard": lambda rank, known: plain(lambda: sharded(stay=False, ours=True)),
-    "… weights stay": lambda rank, known: plain(lambda: sharded(stay=True, ours=True)),
-    "waves": lambda rank, known: waves("predicted", stay=False),
-    "waves, weights stay": lambda rank, known: waves("predicted", stay=True),
-    "waves, neighbour": lambda rank, known: waves("neighbour", stay=False),
-    "waves, neighbour, weights stay": lambda rank, known: waves("neighbour", stay=True),
-    "the limit: no exchange": lambda rank, known: plain(whole),
-}
+def start(model: str, folder: str, row: Row, count: int, settings: dict[str, int]) -> Training:
+    """Make a row, with ``count`` batches."""
+    if row.schedule:
+        return pipeline(row, count, **settings)
+    made = sharded_job(model, folder, row)
+    batches = list(itertools.islice(LoaderPosition(made.loader), count))
+    if row.update is None:
+        return Training(PlainLoop(made).step, batches)
+    replicas = {"update": row.update, "replicate": lambda: sharded_job(model, folder, row).model}
+    engine = WavesLoop(made, **({} if row.update == "synchronous" else replicas)).engine
+    return Training(engine.step, batches, engine)
 
 
-def rank_main(name: str, seconds: str, meet: str, known: str, rank: str) -> None:
-    """Train on one of the two ranks, and print what that took."""
-    warnings.simplefilter("ignore")
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    dist.init_process_group("gloo", init_method=f"file://{meet}", rank=int(rank), world_size=2)
-    empty = _resident("VmRSS")
-    step, drain = SYSTEMS[name](int(rank), Path(known))
-    for _ in range(WARM_UP):
-        step()
-    drain()
-    Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # the most so far begins anew
-    start, count, more = time.perf_counter(), 0, torch.ones(())
-    while more:
-        step()
-        count += 1
-        more.fill_(time.perf_counter() - start < float(seconds))
-        if count % 4 == 0:
-            dist.broadcast(more, 0)
-        else:
-            more.fill_(1)
-    drain()
-    taken = time.perf_counter() - start
-    print(json.dumps({"samples_per_second": count * BATCH / taken, "mib": _resident("VmHWM") - empty}), flush=True)
-    os._exit(0)
+def timed(training: Training, batches: Sequence[Any]) -> float:
+    """Return the slower rank's seconds per step. An asynchronous rule starts and ends with a full pipeline."""
+    step, _, engine = training
+    dist.barrier()
+    for batch in batches[-engine.waves :] if engine and engine.update != "synchronous" else ():
+        step(batch)
+    started = time.perf_counter()
+    for batch in batches:
+        step(batch)
+    seconds = (time.perf_counter() - started) / len(batches)
+    if engine:
+        engine.drain()
+    return max(scripts.gather(seconds))
 
 
-def _resident(name: str) -> float:
-    text = Path("/proc/self/status").read_text(encoding="ascii")
-    return next(int(line.split()[1]) / 1024 for line in text.splitlines() if line.startswith(name))
+def measure_speed(model: str, folder: str, path: str, case: str, rows: list[str], rounds: int) -> None:
+    """Let the rows take turns."""
+    trainings, results, about = {}, {}, scripts.conditions()
+    for row in rows:
+        settings = tune(ROWS[row]) if ROWS[row].schedule else {}
+        trainings[row] = training = start(model, folder, ROWS[row], WARM_UP + rounds * STEPS, settings)
+        warm_up = WARM_UP * timed(training, training.batches[:WARM_UP])
+        results[row] = {"settings": settings, "warm_up_seconds": warm_up, "seconds": [], "schedules": []}
+    for number in range(rounds):
+        for row in rows[:: -1 if number % 2 else 1]:
+            training = trainings[row]
+            results[row]["seconds"].append(timed(training, training.batches[WARM_UP + number * STEPS :][:STEPS]))
+            results[row]["schedules"] += [str(training.engine.schedule)] if training.engine else []
+        scripts.store(path, "cases", {case: {**about, "rows": results}})
+    for training in trainings.values():
+        if training.engine:
+            training.engine.close()
 
 
-def measure(name: str, seconds: float, rate: str | None, known: Path) -> list[dict[str, float]]:
-    """One run: what each rank printed."""
-    command = [sys.executable, __file__, "--rank", name, str(seconds)]
-    with Hosts(2, rate=rate) as hosts, tempfile.TemporaryDirectory() as folder:
-        ranks = [
-            subprocess.Popen(
-                host.command([*command, f"{folder}/meet", str(known), str(number)]),
-                env={**os.environ, **host.environment()},
-                stdout=subprocess.PIPE,
-                text=True,
-            )
-            for number, host in enumerate(hosts)
+def measure_memory(model: str, folder: str, path: str, case: str, row: str) -> None:
+    """Add a row's peak memory from the start of its processes, and that of the imports, to its results."""
+    stored = scripts.read_results(path)["cases"][case]
+    adamw(nn.Linear(1, 1))  # the first optimizer imports torch's compiler
+    if model == "minilm":
+        import_module("transformers.models.bert.modeling_bert")
+    imported, result = peak_resident_bytes(), stored["rows"][row]
+    step, batches, engine = start(model, folder, ROWS[row], MEMORY_STEPS, result["settings"])
+    with engine or nullcontext():
+        for batch in batches:
+            step(batch)
+    result.update(peak_resident_bytes=scripts.gather(peak_resident_bytes()), import_bytes=scripts.gather(imported))
+    scripts.store(path, "cases", {case: stored})
+
+
+def report(case: str, rows: dict[str, Any]) -> None:
+    """Print medians and ranges of paired rounds, and the memory of the rank that takes more."""
+
+    def speedup(row: str, other: str) -> str:
+        pairs = zip(rows[row]["seconds"], rows.get(other, {}).get("seconds", ()), strict=False)
+        return scripts.spread([theirs / own for own, theirs in pairs])
+
+    def memory(sizes: dict[str, int], row: str) -> str:
+        if row not in sizes:
+            return "–"
+        return f"{sizes[row] / 2**20:.0f}" + (f" ({sizes[row] / sizes['fsdp']:.2f} ×)" if "fsdp" in sizes else "")
+
+    peaks = {row: max(each["peak_resident_bytes"]) for row, each in rows.items() if "peak_resident_bytes" in each}
+    grown = {row: peak - max(rows[row]["import_bytes"]) for row, peak in peaks.items()}
+    others = [row for row in ("fsdp", "vanilla") if row in rows]
+    table = [
+        [
+            ROWS[row].title,
+            scripts.spread(each["seconds"], ".3f"),
+            *(speedup(row, other) for other in others),
+            memory(peaks, row),
+            memory(grown, row),
         ]
-        return [json.loads(rank.communicate()[0].splitlines()[-1]) for rank in ranks]
+        for row, each in rows.items()
+    ]
+    columns = ("", "s/step", *(f"× {ROWS[other].title}" for other in others), "peak MiB", "without imports")
+    scripts.print_markdown(case, columns, table)
+    print()
+    for row, each in rows.items():
+        if note := each["settings"] or "".join(each["schedules"][-1:]):
+            print(f"{ROWS[row].title}: {note}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", nargs="?", help="with banking77-train.csv, for MiniLM")
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--rows", nargs="+", choices=ROWS, help="pipelines run only the transformer")
     parser.add_argument("--rate", help="of each host's link, as 500mbit; no limit if not given")
-    parser.add_argument("--seconds", type=float, default=8, help="of a run")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--no-memory", action="store_true")
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
-    found: dict[str, list[list[dict[str, float]]]] = {name: [] for name in SYSTEMS}
-    with (
-        suppress(KeyboardInterrupt),
-        tempfile.TemporaryDirectory() as known,
-        Bar("model-parallel", given.rounds * len(SYSTEMS)) as bar,
-    ):
-        for done in range(given.rounds * len(SYSTEMS)):
-            name = list(SYSTEMS)[done % len(SYSTEMS)]
-            found[name].append(measure(name, given.seconds, given.rate, Path(known, name)))
-            bar.update(done + 1, name)
-    found = {name: runs for name, runs in found.items() if runs}
-    rates = {name: median(run[0]["samples_per_second"] for run in runs) for name, runs in found.items()}
-    title = f"Two ranks, {given.rate or 'no limit'}"
-    columns = ("", "samples/s", "over model parallelism", "MiB of rank 0", "of rank 1")
-    table = Table(title, columns, numbers=columns[1:])
-    for name, runs in found.items():
-        held = [f"{median(run[rank]['mib'] for run in runs):.0f}" for rank in range(2)]
-        table.row(name, significant(rates[name], 3), f"{rates[name] / rates['model parallelism']:.2f}", *held)
-    print(as_text(table))
-    if given.json:
-        text = json.dumps({"machine": machine(), "versions": versions(), "rate": given.rate, "runs": found}, indent=1)
-        given.json.write_text(text + "\n", encoding="utf-8")
+    if "minilm" in given.models:
+        scripts.download("minilm", given.folder)
+    done = []
+    for model in given.models:
+        case = f"{model}, {given.rate or 'unlimited link'}"
+        rows = [row for row in given.rows or MODELS[model] if model == "transformer" or not ROWS[row].schedule]
+        run = partial(
+            scripts.run_ranks, __file__, given.rate, model=model, folder=given.folder, path=given.json, case=case
+        )
+        done.append(run(part="speed", rows=rows, rounds=given.rounds))
+        if done[-1]:
+            done += [run(part="memory", row=row) for row in rows if not given.no_memory]
+            report(case, scripts.read_results(given.json)["cases"][case]["rows"])
+    if not all(done):
+        raise SystemExit(f"{done.count(False)} of {len(done)} runs failed.")
 
 
 if __name__ == "__main__":
-    rank_main(*sys.argv[2:]) if sys.argv[1:2] == ["--rank"] else main()
+    warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view")  # nothing here writes to it
+    scripts.dispatch(main, lambda part, **task: {"speed": measure_speed, "memory": measure_memory}[part](**task))
