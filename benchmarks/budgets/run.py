@@ -36,7 +36,11 @@ from wavelet.report.machine import machine, peak_resident_bytes, versions
 
 MIB = 2**20
 LIMIT = 3072
-CASES = {"distilbert": (320, "1.3GiB", (4, 8, 16, 32, 64)), "lora": (64, "2.2GiB", (1, 2, 4))}
+CASES = {
+    "distilbert": (320, "1.3GiB", (4, 8, 16, 32, 64)),
+    "lora": (64, "2.2GiB", (1, 2, 4)),
+    "minilm": (320, "420MiB", ()),
+}
 """The batch size, the budget, and the microbatch sizes that are tried by hand."""
 _own: list[Any] = []
 
@@ -160,12 +164,17 @@ def texts(case: str, folder: Path, rounds: int) -> dict[str, Any]:
                 result.setdefault(name, []).append(step)
                 print(case, name, step, flush=True)
         result["gradient_error"] = distance(torch.load(files / "wavelet"), torch.load(files / "written"))
-        if case == "distilbert":
-            result["ten_times"] = systems["wavelet"].submit(call, (), "step", 10 * count, 0, 0).result()
     for name in ("written", "tuned"):
         ratios = [a["seconds"] / b["seconds"] for a, b in zip(result[name], result["wavelet"], strict=True)]
         result[f"speed_over_{name}"] = {"median": median(ratios), "lowest": min(ratios), "highest": max(ratios)}
     return result
+
+
+def ten_times(folder: Path) -> dict[str, Any]:
+    """Three batches, and then one that is ten times as large, under one budget."""
+    system, count = System("minilm", "wavelet", folder), CASES["minilm"][0]
+    usual = [system.step(count, seed, 0) for seed in range(3)]
+    return {"batch": count, "budget": CASES["minilm"][1], "usual": usual, "ten_times": system.step(10 * count, 3, 0)}
 
 
 def resnet() -> dict[str, Any]:
@@ -206,7 +215,8 @@ def main() -> None:
     results = json.loads(given.json.read_bytes()) if given.only and given.json.exists() else {}
     for case in [given.only] if given.only else ["resnet50", *CASES]:
         with process() as own:
-            results[case] = texts(case, given.folder, given.rounds) if case in CASES else own.submit(resnet).result()
+            alone = {"resnet50": (resnet,), "minilm": (ten_times, given.folder)}.get(case)
+            results[case] = own.submit(*alone).result() if alone else texts(case, given.folder, given.rounds)
         print(case, results[case], flush=True)
         given.json.write_text(
             json.dumps({**results, "machine": machine(), "versions": versions()}, indent=1) + "\n", encoding="utf-8"
