@@ -147,7 +147,7 @@ def test_arguments_that_make_no_sense(tmp_path):
             wavelet.Wavelet(model, sgd(model.parameters()), models.loss, exchange=AllReduce(timeout=400))
         sparse = nn.Sequential(nn.Embedding(10, 8, sparse=True), nn.Linear(8, 4))
         with pytest.raises(ValueError, match="sparse"):
-            wavelet.Wavelet(sparse, sgd(sparse.parameters()), models.loss, exchange=AllReduce())
+            wavelet.Wavelet(sparse, sgd(sparse.parameters()), models.loss, exchange=AllReduce(compress="bf16"))
         with wavelet.Wavelet(model, sgd(model.parameters()), models.loss, exchange=AllReduce()) as engine:
             engine.step(models.batches(1)[0])  # one rank is no rank
     finally:

@@ -5,6 +5,8 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
+from wavelet.microbatches import cost
+
 WORDS = 23
 
 
@@ -59,6 +61,23 @@ def texts(seed=0, size=12, *, longest=14, padding="right", prompts=False):
     return {"ids": ids, "attention_mask": mask.long(), "labels": labels, "classes": classes}
 
 
+def joined(batches):
+    """One batch with the samples of all."""
+    width = max(each["ids"].size(1) for each in batches)
+
+    def padded(name, tensor):
+        return (
+            F.pad(tensor, (0, width - tensor.size(1)), value=-100 * (name == "labels")) if tensor.dim() > 1 else tensor
+        )
+
+    return {name: torch.cat([padded(name, each[name]) for each in batches]) for name in batches[0]}
+
+
+def schedule_as_large():
+    """For the process of a rank, which the fixture in conftest.py does not reach."""
+    cost.MIN_WORK, cost.MAX_MICROBATCHES = 0, 4
+
+
 def logits(model, batch):
     return model(batch["ids"], batch["attention_mask"])
 
@@ -70,6 +89,11 @@ def pooled(model, batch):
 
 def next_token(model, batch, reduction="mean"):
     return F.cross_entropy(logits(model, batch)[:, :-1].transpose(1, 2), batch["labels"][:, 1:], reduction=reduction)
+
+
+def masked_mean(model, batch):
+    """The same as `next_token`, without a cross-entropy that tells its count."""
+    return next_token(model, batch, "sum") / (batch["labels"][:, 1:] != -100).sum()
 
 
 def classify(model, batch, **options):

@@ -25,6 +25,19 @@ def node_number(node: Any) -> int:
     return int(node._sequence_nr())
 
 
+def set_node_number(node: Any, number: int) -> None:
+    """Set a node's sequence number. Of the nodes that are ready, a backward runs the highest first."""
+    node._set_sequence_nr(number)
+
+
+def saved_tensors(node: Any) -> list[Tensor]:
+    """Return the tensors that a node holds for its backward, unless hooks would have to unpack them."""
+    found = (
+        [] if has_hooks(node) else [getattr(node, name.removeprefix("_raw"), None) for name in _saved_names(type(node))]
+    )  # type: ignore[arg-type]
+    return [each for each in found if isinstance(each, Tensor)]
+
+
 def saved(node: Any, name: str) -> Any:
     """Return what a node has saved for its backward under the name of an argument."""
     return getattr(node, f"_saved_{name}")

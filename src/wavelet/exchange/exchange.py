@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
@@ -48,6 +48,9 @@ class Setting:
         changed: wakes all that wait.
         listen: ``listen(wave, listener)`` has ``listener(index)`` called when a backward of ``wave`` has accumulated
             the gradient of that parameter. By default hooks on the parameters do that.
+        counts: returns what this rank's loss may be a mean over (see `wavelet.exchange.counts`). A count that all
+            ranks have replaces their shares.
+        embeddings: returns the indexes of the weights whose gradients have few rows that are not zero.
     """
 
     def __init__(
@@ -69,6 +72,8 @@ class Setting:
         wait: Callable[[int, Callable[[], bool]], None],
         changed: Callable[[], None],
         listen: Callable[[int, Callable[[int], None]], None] | None = None,
+        counts: Callable[[], Mapping[str, float]] | None = None,
+        embeddings: Callable[[], Sequence[int]] = tuple,
     ) -> None:
         self.weights = [list(wave) for wave in weights]
         self.num_trajectories, self.newest, self.buffers = num_trajectories, newest, buffers
@@ -78,6 +83,7 @@ class Setting:
         self.unscale, self.inverse_scale = unscale, inverse_scale
         self.wait, self.changed = wait, changed
         self.listen = listen or self._register_hooks
+        self.counts, self.embeddings = counts, embeddings
 
     def _register_hooks(self, wave: int, listener: Callable[[int], None]) -> None:
         def accumulated(index: int, parameter: Tensor) -> None:

@@ -91,9 +91,13 @@ def check_exchange(
             f"the exchange gives up after {choice.timeout:g} s and the engine after timeout={timeout:g} s: the "
             "exchange's timeout must be the shorter one, or nobody says which rank is missing."
         )
-    for name, module in model.named_modules():
+    sends_rows = update == "synchronous" and isinstance(choice, AllReduce) and choice.compress is None
+    for name, module in () if sends_rows else model.named_modules():
         if getattr(module, "sparse", False) is True:
-            raise ValueError(f"{name!r} has sparse gradients, which ranks do not exchange: make it with sparse=False.")
+            raise ValueError(
+                f"{name!r} has sparse gradients, which only the synchronous rule with an uncompressed AllReduce "
+                "exchanges: make it with sparse=False."
+            )
     num_ranks = dist.get_world_size(group_of(choice.group))
     scaling = grad_scaler is not None and grad_scaler.is_enabled()
     choice.check(Training(model, optimizer, update, waves, None if clip == math.inf else clip, num_ranks, scaling))

@@ -11,8 +11,9 @@ import torch
 
 from wavelet import schedules
 from wavelet.devices import Cpu, Device
+from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.model import Model
-from wavelet.microbatches import cost
+from wavelet.microbatches import cost, weighting
 from wavelet.microbatches.check import elements_of
 from wavelet.microbatches.padding import padding_ids_of
 from wavelet.microbatches.rows import Rows, structure_of
@@ -60,14 +61,18 @@ class Chooser:
     Attributes:
         verdicts: for each kind of batch, which is its structure together with the model's modes.
         shortcuts: for a structure, how many more batches up to how many elements run as in the plain loop, and why.
+        overlapped_bytes: returns how much the ranks can send during the last backward of the current batch.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
         self._model, self._options, self._waves = model, options, waves
         self._is_cpu = isinstance(device, Cpu)
+        # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
+        self.may_join = options.tuning.microbatches == "auto" and options.request is None
         self.splitter = Splitter(model.module, options.loss, device)
         self.verdicts: dict[str, Verdict] = {}
         self.shortcuts: dict[str, tuple[int, int, str]] = {}
+        self.overlapped_bytes: Callable[[], int] = int
 
     def shortcut(self, batch: Any) -> Choice | None:
         """Return the plain loop's way if the batch needs no closer look, which would cost a small model too much."""
@@ -100,7 +105,7 @@ class Chooser:
             min_count=1,
             trim=tuning.trim,
             threads=max(1, threads // 2) if self._is_cpu else cost.GPU_THREADS,
-            overlaps=self._is_cpu and threads > 1,
+            overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
             padding_ids=padding_ids_of(self._model.modules),
         )
 
@@ -110,7 +115,7 @@ class Chooser:
 
     def split(self, batch: Any, wish: Wish, refusal: str) -> tuple[Split, Verdict | None]:
         """Split a batch as far as that is known to be right, or as the user has asked."""
-        plain, kind = self._model.needs_plain_backward(), self.kind(batch)
+        plain, kind = self._model.needs_plain_backward(may_join=self.may_join), self.kind(batch)
         if not wish.count and self._model.is_compiled():
             plain = plain or "the model is compiled, and microbatches of new shapes would compile it again"
         if kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
@@ -126,7 +131,10 @@ class Chooser:
             if wish.count:
                 raise ValueError(f"microbatches={wish.count} was asked for, but {rows}.")
             return Split.whole(batch, rows), verdict
-        split = Split.whole(batch, refusal) if refusal or verdict is None else self.splitter.split(rows, verdict, wish)
+        with self._model.without_ddp():
+            split = (
+                Split.whole(batch, refusal) if refusal or verdict is None else self.splitter.split(rows, verdict, wish)
+            )
         return self._forced(rows, wish.count, split) if wish.count and split.is_whole else split, verdict
 
     def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
@@ -134,7 +142,12 @@ class Chooser:
         count, threads = len(split.microbatches), torch.get_num_threads()
         waves = min(self._waves, threads) if self._is_cpu else self._waves
         widens = self._options.tuning.all_threads
-        if waves > 1 and count > 1 and split.verdict is not None:
+        if self._model.wrappers:  # DDP reduces in one backward, which must be autograd's own
+            is_joined = count > 1 and split.verdict is not None
+            return schedules.layer_by_layer(count, count, threads) if is_joined else schedules.serial(count, threads)
+        if (joined := self._num_joined(split)) > 1:
+            chosen = schedules.layer_by_layer(count, min(count, joined + -joined % waves), threads, waves)
+        elif waves > 1 and count > 1 and split.verdict is not None:
             tail: Tail = "shared" if shares_work else "unchanged"
             if self._model.is_mostly_frozen():  # there are hardly any weight gradients to share
                 before, last = (elements_of(each.batch) for each in split.microbatches[-2:])
@@ -156,6 +169,23 @@ class Chooser:
             return chosen
         share = min(action.threads for action in chosen.actions)
         return replace(chosen, actions=tuple(action._replace(threads=share) for action in chosen.actions))
+
+    def counts(self, batch: Any, samples: int, targets: float | None) -> dict[str, float]:
+        """Return what a batch's loss may be a mean over; ``targets`` are those of its cross-entropy, if it is one."""
+        found = {} if targets is None else {REPORTED: targets}
+        verdict = self.verdicts.get(self.kind(batch)) if self.verdicts else None
+        if verdict is None or not verdict.weightings:
+            return found
+        found |= weighting.count(batch, samples, padding_ids_of(self._model.modules))
+        return {name: each for name, each in found.items() if name in verdict.weightings}
+
+    def _num_joined(self, split: Split) -> int:
+        if not self.may_join or split.verdict is None or split.verdict.cost is None:
+            return 1
+        works = [elements_of(each.batch) * split.verdict.cost.per_element for each in split.microbatches]
+        return cost.num_joined(
+            works, self.overlapped_bytes(), torch.get_num_threads() if self._is_cpu else cost.GPU_THREADS
+        )
 
     def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
         possible = min(count, rows.size // (2 if self._model.batch_norm() else 1))

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from wavelet._torch.wrappers import pass_through_ddp
 from wavelet.devices import move
 from wavelet.devices.device import autocasting
 from wavelet.in_place.chooser import Choice, obstacle_to_split_backward
@@ -32,18 +33,23 @@ class Demand:
 
     Args:
         factor: returns what the gradient is multiplied by, given the ``"weight"`` that the loss function returned for
-            the batch, if any. It is called after the last forward.
+            the batch and the number of its cross-entropy's targets. Either may be None. It is called after the last
+            forward.
         estimate: of that factor. If it is right, no further pass over the gradient is needed.
         scales_own: whether the factor also applies to what the loss function leaves in ``.grad`` by itself.
         last_backward: surrounds the last backward.
         on_complete: as for `wavelet.waves.executor.Work`.
+        counts_targets: whether ``factor`` needs the targets of a whole batch too.
+        inspect: called with the loss before the last backward.
     """
 
-    factor: Callable[[float | None], float]
+    factor: Callable[[float | None, float | None], float]
     estimate: float
     scales_own: bool = False
     last_backward: Callable[[BatchGradient], AbstractContextManager[Any]] = nullcontext
     on_complete: Callable[[Tensor], None] | None = None
+    counts_targets: bool = False
+    inspect: Callable[[Tensor], None] | None = None
 
 
 class BatchGradient:
@@ -62,7 +68,9 @@ class BatchGradient:
         self._model, self._options = model, options
         self._choice, self._split, self._demand = choice, choice.split, demand
         self.on_complete = demand.on_complete
-        self.direct = choice.schedule.waves > 1 or choice.split.verdict is not None
+        self.direct = (choice.schedule.waves > 1 or choice.split.verdict is not None) and not model.wrappers
+        self._communicates = model.communicates and choice.split.verdict is None  # in each microbatch's backward
+        self._skipped: list[tuple[nn.Module, bool]] = []
         self.is_spoiled = False
         self.outputs: Mapping[str, Any] = {}
         self._is_recoverable = recoverable
@@ -90,16 +98,18 @@ class BatchGradient:
             self._choice.prepare()
         # A loss function may change its batch, as by popping the labels, and a retry needs it as it was.
         batch = move(microbatch.batch, None, copy=True) if self._is_recoverable else microbatch.batch
-        with self._choice.watch(index, turns) as watcher:
+        self._skipped.clear()
+        bypass = self._model.without_ddp(self._skipped) if is_rehearsed else nullcontext()
+        with self._choice.watch(index, turns) as watcher, bypass:
             loss, given, outputs = run_loss(self._model, self._options, batch)
-        reported = num_targets(loss) if given is None and split.reported else given
+        reported = num_targets(loss) if given is None and (split.reported or self._demand.counts_targets) else given
         if given is None and reported and not split.counts_targets:
             reported = len(microbatch.rows)
         self._results.append(Result(microbatch, loss.detach(), reported, outputs))
         self._given.append(given)
         graph = None if split.is_whole and not self.direct and self.on_complete is None else Graph(loss)
         if split.is_whole:
-            self._shares, self.outputs, factor = [1.0], outputs, self._demand.factor(given)
+            self._shares, self.outputs, factor = [1.0], outputs, self._demand.factor(given, reported)
         else:
             assert graph is not None
             if split.verdict is not None and (new := operators_of(graph) - {*split.verdict.operators}):
@@ -109,11 +119,24 @@ class BatchGradient:
             factor = self._weigh(index, reported)
         if not is_rehearsed and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
-        if not factor and not self._model.communicates:
+        if not factor and not self._communicates:
             return Forwarded(None, None, watcher)
         if factor != 1:
             loss = (loss if loss.element_size() > 2 else loss.float()) * factor  # a loss scale does not fit in 16 bits
         return Forwarded(loss, graph, watcher, self._obstacle(graph))
+
+    def last_loss(self, loss: Tensor) -> Tensor:
+        """Return what the last backward starts from. DDP sees the joined microbatches here, as one forward."""
+        if self._demand.inspect is not None:
+            self._demand.inspect(loss)
+        if self._skipped:  # DDP reduces all of .grad during the backward, so it must be final by then
+            loss, self._keeps_apart = loss * self._correction, False
+            self.discard()
+        for wrapper, has_gradients in self._skipped:
+            with torch.set_grad_enabled(has_gradients):
+                passed = pass_through_ddp(wrapper, loss)
+            loss = passed if has_gradients else loss
+        return loss
 
     def last_backward(self) -> AbstractContextManager[Any]:
         """Surround the last backward."""
@@ -148,10 +171,10 @@ class BatchGradient:
         """Return the factor of a microbatch's loss. Counts that the loss reports are known only one by one."""
         split, estimate = self._split, self._demand.estimate or 1.0
         share = split.shares[index]
-        if self._model.communicates:  # what the ranks have already averaged cannot be corrected by one of them
+        if self._communicates:  # what the ranks have already averaged cannot be corrected by one of them
             self._shares.append(share)
             self.outputs = merge_outputs(self._results, None)
-            return share * self._demand.factor(None)
+            return share * self._demand.factor(None, None)
         if split.reported and reported is None and split.verdict is not None:
             raise Unchecked("the loss has changed since it was checked, and no longer tells what it is a mean over")
         if split.reported and reported is not None:
@@ -165,7 +188,9 @@ class BatchGradient:
             self._shares = [each / (total or 1.0) for each in self._shares]
             self.outputs = merge_outputs(self._results, split.verdict.outputs if split.verdict else None)
             weight = None if None in self._given else sum(each or 0.0 for each in self._given)
-            self._correction = self._demand.factor(weight) / (estimate * (total or 1.0))
+            counts = [each.reported for each in self._results]
+            targets = None if None in counts else sum(each or 0.0 for each in counts)
+            self._correction = self._demand.factor(weight, targets) / (estimate * (total or 1.0))
         return share * estimate
 
     def _obstacle(self, graph: Graph | None) -> str:

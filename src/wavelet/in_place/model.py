@@ -5,15 +5,18 @@ from __future__ import annotations
 import sys
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
+import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from wavelet._torch.autograd import has_gradient_hooks
 from wavelet._torch.modules import BatchNorm, has_backward_hooks
+from wavelet._torch.wrappers import gathered, is_plain_ddp
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import compiled_forward, is_compiled
 from wavelet.waves.model_state import BufferSlots
@@ -25,7 +28,7 @@ class Model:
     Attributes:
         parameters: the model's, followed by those that only the optimizer has.
         ever_trained: the ids of those that have required a gradient at some time.
-        communicates: whether DDP or FSDP averages the gradients in each backward.
+        wrappers: the DDP modules in it.
         size: the number of elements in all parameters.
 
     Raises:
@@ -35,7 +38,7 @@ class Model:
     def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
         self.module, self._optimizer = module, optimizer
         self.ever_trained: set[int] = set()
-        self.is_sharded = is_sharded(module)
+        self.is_sharded, self._is_gathered = is_sharded(module), False
         self.refresh()
         if not any(each.requires_grad for each in self.parameters):
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
@@ -44,16 +47,25 @@ class Model:
                 raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
         self.device = next(each.device for each in self.parameters if not each.is_meta)
         self.wrappers = ddp_modules(module)
-        self.communicates = self.is_sharded or bool(self.wrappers)
         self._compiled = compiled_forward(module, release_lock=False) if compile else None
+
+    @property
+    def communicates(self) -> bool:
+        """Whether DDP or FSDP averages the gradients in each backward."""
+        return (self.is_sharded and not self._is_gathered) or bool(self.wrappers)
 
     def refresh(self) -> None:
         """Follow what the user has added or replaced."""
-        if self.is_sharded:
+        if self.is_sharded and not self._is_gathered:
             reshard(self.module)  # after an evaluation it still shows the gathered parameters
         self.modules = list(self.module.modules())
         self._optimized = self._optimized_ids()
-        optimized = (each for group in self._optimizer.param_groups for each in group["params"])
+        optimized = (
+            each
+            for group in self._optimizer.param_groups
+            for each in group["params"]
+            if not (self._is_gathered and hasattr(each, "device_mesh"))
+        )
         self.parameters: list[nn.Parameter] = list(
             {id(each): each for each in (*self.module.parameters(), *optimized)}.values()
         )
@@ -76,9 +88,10 @@ class Model:
         """Whether a backward computes few weight gradients, as with LoRA."""
         return 4 * sum(each.numel() for each in self.parameters if each.requires_grad) < self.size
 
-    def needs_plain_backward(self) -> str:
-        """Say why batches must run whole through torch's own backward; empty if they need not."""
-        if self.communicates:
+    def needs_plain_backward(self, *, may_join: bool = False) -> str:
+        """Say why batches must run whole; empty if they need not. With ``may_join`` one backward may take them all."""
+        suits_ddp = may_join and not self.is_sharded and len(self.wrappers) == 1 and is_plain_ddp(self.wrappers[0])
+        if self.communicates and not suits_ddp:
             return f"{'FSDP' if self.is_sharded else 'DistributedDataParallel'} communicates during the backward"
         if self.is_lazy:
             return "the model has lazy parameters"
@@ -111,6 +124,32 @@ class Model:
             yield
             return
         with replaced_attributes(self.module, forward=self._compiled):
+            yield
+
+    @contextmanager
+    def gathered(self) -> Iterator[None]:
+        """Make a sharded model an ordinary one for a while. All ranks must do so together."""
+        try:
+            with gathered(self.module):
+                self._is_gathered = True
+                self.refresh()
+                yield
+        finally:
+            self._is_gathered = False
+            self.refresh()
+
+    @contextmanager
+    def without_ddp(self, skipped: list[tuple[nn.Module, bool]] | None = None) -> Iterator[None]:
+        """Let each call of a DDP module go straight to what it wraps, and note it with its grad mode in ``skipped``."""
+
+        def forward(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if skipped is not None:
+                skipped.append((wrapper, torch.is_grad_enabled()))
+            return wrapper.module(*args, **kwargs)
+
+        with ExitStack() as stack:
+            for each in self.wrappers:
+                stack.enter_context(replaced_attributes(each, forward=partial(forward, each)))
             yield
 
     def _optimized_ids(self) -> list[int]:

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from wavelet._torch.tensors import version_of
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.exchange import Count, Exchange, Setting, Share
+from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.in_place.gradient import BatchGradient
 from wavelet.in_place.model import Model
 from wavelet.updates import Numbers, changed_entries, read_hyper_parameters
@@ -25,6 +26,8 @@ class Ranks:
     Attributes:
         inverse_scale: what gradients are multiplied by to undo the loss scale.
         share: how much this rank's gradient counts, once the last forward of an update has run.
+        counts: what the loss of its batch may be a mean over, if that is to replace the share.
+        embeddings: the indexes of the parameters that are sent by rows.
         num_batches: so far, which other ranks are told if they wait for this one.
     """
 
@@ -47,6 +50,8 @@ class Ranks:
         self._listener: Callable[[int], None] | None = None
         self._gradient: BatchGradient | None = None
         self.inverse_scale, self.share, self.num_batches = 1.0, Share(), 0
+        self.counts: dict[str, float] = {}
+        self.embeddings = embeddings_of(model.module)
         setting = Setting(
             [model.parameters] * waves,
             num_trajectories=1,
@@ -65,6 +70,8 @@ class Ranks:
             wait=lambda number, ready: self._wait(ready),
             changed=self._turns.changed,
             listen=self._listen,
+            counts=lambda: self.counts,
+            embeddings=lambda: self.embeddings,
         )
         self.remember_weights()
         exchange.attach(setting)
@@ -77,6 +84,13 @@ class Ranks:
     def on_complete(self) -> Callable[[Tensor], None] | None:
         """What to call with each complete gradient, if the exchange sends gradients during the backward."""
         return None if self._listener is None else self._completed
+
+    def overlapped_bytes(self) -> int:
+        """Return how much the exchange can send during the last backward."""
+        sent = (
+            each for index, each in enumerate(self._parameters) if each.requires_grad and index not in self.embeddings
+        )
+        return 0 if self._listener is None else sum(each.nbytes for each in sent)
 
     def check(self) -> None:
         """Raise the failure of another rank."""
@@ -91,7 +105,7 @@ class Ranks:
         """
         if list(map(id, self._model.parameters)) != list(self._indexes):
             raise ValueError("the model's parameters have changed since the ranks met: make a new engine.")
-        groups = read_hyper_parameters(self._optimizer)
+        groups, self.counts = read_hyper_parameters(self._optimizer), {}
         if len(groups) != self._num_groups:
             self._numbers, self._num_groups = Numbers(groups, self._numbers.room), len(groups)
         rate = max((float(group.get("lr") or 0.0) for group in groups), default=0.0)

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from wavelet import schedules
+from wavelet._torch.wrappers import broadcast_buffers_early
 from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import RandomState
@@ -75,6 +76,8 @@ class Runner:
             accumulates: whether memory must be left for the gradient of earlier batches.
         """
         self._is_last, self._accumulates, self._num_failures = is_last, accumulates, 0
+        if self.chooser.may_join and len(self._model.wrappers) == 1:  # microbatches pass DDP only after their forwards
+            broadcast_buffers_early(self._model.wrappers[0])
         return self._choose(batch)
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
@@ -217,7 +220,12 @@ class Runner:
                 verdict.obstacle = verdict.obstacle or obstacle
         if obstacle:
             reason += f"; there is one wave because {obstacle}" * (schedule.microbatches > 1)
-            schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
+            is_joined = schedule.name == "layer by layer"
+            schedule = (
+                replace(schedule, waves=1)
+                if is_joined
+                else schedules.serial(schedule.microbatches, torch.get_num_threads())
+            )
         trimmed = split.verdict is not None and bool(split.verdict.sides)
         self.schedule = replace(schedule, trimmed=trimmed, reason=reason)
         if (key := (schedule.name, trimmed, reason)) not in self._logged:

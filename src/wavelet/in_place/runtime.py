@@ -13,14 +13,14 @@ from torch.optim import Optimizer
 
 from wavelet.devices import make_own_device
 from wavelet.exchange import ExchangeError, Share
-from wavelet.exchange.transport.fsdp import mean_over_shards
 from wavelet.in_place import saving, update
 from wavelet.in_place.accumulated import Accumulated
-from wavelet.in_place.chooser import Choice
+from wavelet.in_place.chooser import Choice, Chooser
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.model import Model
 from wavelet.in_place.ranks import Ranks
 from wavelet.in_place.runner import Runner
+from wavelet.in_place.sharded import ShardedRunner
 from wavelet.in_place.updater import Updater
 from wavelet.memory.plan import Plan
 from wavelet.microbatches.rows import Rows
@@ -74,11 +74,17 @@ class InPlaceRuntime(Runtime):
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
         self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
-        self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
+        runner = ShardedRunner if self._model.is_sharded else Runner
+        self._runner = runner(self._model, optimizer, self._device, self.exchange, options, waves)
 
     @property
     def schedule(self) -> Schedule:
         return self._runner.schedule
+
+    @property
+    def chooser(self) -> Chooser:
+        """What chooses each batch's microbatches and schedule."""
+        return self._runner.chooser
 
     @property
     def checking(self) -> bool:
@@ -112,6 +118,7 @@ class InPlaceRuntime(Runtime):
             if self._needs_closure:
                 return self._step_with_closure(batch)
             updates = self._accumulated.count + 1 == self.accumulate
+            self._expect(sends=updates)
             choice = self._runner.choose(batch, is_last=updates, accumulates=self.accumulate > 1)
             self._accumulated.give(self._model.parameters)
             try:
@@ -125,6 +132,7 @@ class InPlaceRuntime(Runtime):
             if self._runner.keeper is not None:
                 self._runner.keeper.fuses = False
             accumulates = any(each.grad is not None for each in self._model.parameters)
+            self._expect(sends=sync)
             choice, ranks = self._runner.choose(batch, is_last=True, accumulates=accumulates), self._ranks
             self._uses_backward = True
             if (scaler := self.options.grad_scaler) is not None:  # it must have scaled something before it can step
@@ -138,7 +146,7 @@ class InPlaceRuntime(Runtime):
                     self._begin(1)
                 elif not self.exchange.alike:
                     self._follow_optimizer()
-            gradient = self._run(batch, choice, Demand(lambda weight: scale, scale), sends=reduces)
+            gradient = self._run(batch, choice, Demand(lambda *_: scale, scale), sends=reduces)
             if ranks is not None and reduces:
                 self._updater.divide(ranks.finish())
             return self._finished(gradient, None)
@@ -216,6 +224,8 @@ class InPlaceRuntime(Runtime):
             self._inherited = {key: state[key] for key in state.keys() & {"accumulate_argument"}}
             load_common(self, self._device, state)
             if self._ranks is not None:
+                if self._runner.released is not None:  # other buckets would sum in another order
+                    self._ranks.embeddings = []
                 self._ranks.num_batches = self._num_batches
                 self._ranks.remember_weights(closely=True)
 
@@ -250,19 +260,29 @@ class InPlaceRuntime(Runtime):
         """Add a batch to the update's sum, weighted by its samples or by the ``"weight"`` that its loss returns."""
         accumulated, scale = self._accumulated, self._updater.loss_scale()
         weight = samples = self._count_samples(batch)
+        is_as_released = self._runner.released is not None or self.waves == self.options.tuning.microbatches == 1
+        by_tokens = self.accumulate == 1 and samples is not None and not is_as_released
 
-        def factor(given: float | None) -> float:
+        def factor(given: float | None, targets: float | None) -> float:
             nonlocal weight
             own = weight = samples if given is None or self._model.wrappers else given
-            if self._model.is_sharded and own is not None:  # FSDP takes the plain mean over the ranks
-                weight = mean_over_shards(own, self._model.parameters[0])
+            counts = (
+                self._runner.chooser.counts(batch, int(samples or 0), targets) if by_tokens and given is None else {}
+            )
+            if isinstance(self._runner, ShardedRunner) and own is not None:  # FSDP takes the plain mean over the ranks
+                own, weight = self._runner.weigh(own, counts)
             if self._ranks is not None:
-                self._ranks.share = accumulated.share(weight)
+                self._ranks.share, self._ranks.counts = accumulated.share(weight), counts
             return scale * accumulated.relative(weight) * ((own or 0.0) / weight if weight else 1.0)
 
         if self._ranks is not None and updates:
             self._begin(accumulated.count + 1)
-        demand = Demand(factor, scale * accumulated.relative(samples), scales_own=scale != 1 or accumulated.count > 0)
+        demand = Demand(
+            factor,
+            scale * accumulated.relative(samples),
+            scales_own=scale != 1 or accumulated.count > 0,
+            counts_targets=by_tokens,
+        )
         try:
             gradient = self._run(batch, choice, demand, sends=updates)
         except BaseException as error:
@@ -293,6 +313,11 @@ class InPlaceRuntime(Runtime):
         demand.last_backward, demand.on_complete = last_backward, ranks.on_complete if sends else None
         return self._runner.run(batch, choice, demand)
 
+    def _expect(self, *, sends: bool) -> None:
+        """Tell the chooser whether the ranks reduce the gradient during the next batch."""
+        if self._ranks is not None:
+            self._runner.chooser.overlapped_bytes = self._ranks.overlapped_bytes if sends else int
+
     def _begin(self, count: int) -> None:
         assert self._ranks is not None
         self._is_exchanging = True
@@ -315,7 +340,7 @@ class InPlaceRuntime(Runtime):
         def closure() -> Any:
             take_gradients(self._model.parameters)
             gradient = self._runner.run(
-                batch, self._runner.choose(batch, is_last=True, accumulates=False), Demand(lambda weight: 1.0, 1.0)
+                batch, self._runner.choose(batch, is_last=True, accumulates=False), Demand(lambda *_: 1.0, 1.0)
             )
             evaluations[1:] = [(gradient, update.clip(self.optimizer, self.options.settings.clip_grad_norm))]
             return gradient.loss()

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from wavelet._torch.autograd import has_gradient_hooks, next_node_number, node_number
 from wavelet.devices import move, tensors_in
 from wavelet.devices.device import Device, RandomState
+from wavelet.exchange.counts import SAMPLES
 from wavelet.microbatches.cost import Cost
 from wavelet.microbatches.microbatch import Microbatch, Result, Unchecked
 from wavelet.microbatches.outputs import learn_ways
@@ -26,7 +27,7 @@ from wavelet.microbatches.padding import Side, needed_widths, sample_lengths, tr
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.sandbox import DroppedActivations, ModuleState, Sandbox
 from wavelet.microbatches.verdict import Verdict, operators_of
-from wavelet.microbatches.weighting import SAMPLES, all_shares, count, known_shares
+from wavelet.microbatches.weighting import all_shares, count, known_shares
 from wavelet.training.loss import num_targets, split_result
 from wavelet.waves.graph import Graph
 
@@ -256,7 +257,14 @@ class Check:
                 leaf.grad = None
                 stack.enter_context(leaf.register_post_accumulate_grad_hook(take))
             drawn = RandomState(self._device)
-            loss.backward()
+            if any(isinstance(each, nn.parallel.DistributedDataParallel) for each in self._model.modules()):
+                # DDP's own hooks see every accumulation, and other ranks may not be checking.
+                found = torch.autograd.grad(loss, list(leaves.values()), allow_unused=True)
+                projection.update(
+                    {key: self._projected(each) for key, each in zip(leaves, found, strict=True) if each is not None}
+                )
+            else:
+                loss.backward()
         if not drawn.is_current():
             raise Unchecked("the backward draws random numbers")
 

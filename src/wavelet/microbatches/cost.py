@@ -5,7 +5,7 @@ Work is measured in floating-point operations of a matrix product; other costs a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -20,6 +20,8 @@ PER_WEIGHT = 50
 """The work of reading one weight from memory and packing it for a product."""
 PER_OPERATOR = 5e5
 """The work of calling one operator from Python."""
+PER_BYTE = 800
+"""The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 GPU_THREADS = 256
 """How many CPU threads a GPU counts as, so that its microbatches stay large."""
 MAX_MICROBATCHES = 16
@@ -79,6 +81,12 @@ def is_large(work: float, threads: int) -> bool:
 def is_tiny(parameters: int, elements: int) -> bool:
     """Whether a batch is too small for waves even if every parameter met every element of it."""
     return not is_large(2 * parameters * elements, 1)
+
+
+def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:
+    """Return how many of the last microbatches it takes to hide the sending, given the work of their forwards."""
+    hidden = 2 * numpy.cumsum(works[::-1])
+    return min(len(works), 1 + int((hidden < PER_BYTE * sent_bytes * threads).sum()))
 
 
 def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:

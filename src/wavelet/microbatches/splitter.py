@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from wavelet.devices import Device
+from wavelet.exchange.counts import REPORTED
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches import cost
 from wavelet.microbatches.check import Check, Coupled, Inconclusive, Mismatch, Room, elements_of, make_microbatch
@@ -19,7 +20,7 @@ from wavelet.microbatches.padding import find_sides, sample_lengths
 from wavelet.microbatches.rows import Rows, fields_of
 from wavelet.microbatches.sandbox import eager, rehearsal
 from wavelet.microbatches.verdict import Verdict
-from wavelet.microbatches.weighting import REPORTED, SUM, agreed_shares
+from wavelet.microbatches.weighting import SUM, agreed_shares
 from wavelet.waves.executor import without_autocast
 
 NOT_FASTER = "microbatches would not be faster"

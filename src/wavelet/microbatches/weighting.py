@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy
 
+from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.microbatches.microbatch import Microbatch, Result
 from wavelet.microbatches.rows import fields_of
 
-REPORTED, SAMPLES, SUM = "the loss's own count", "samples", "sum"
+SUM = "sum"
 IGNORED = -100
 """The label that torch's losses ignore by default."""
 

@@ -48,3 +48,23 @@ def split_backward(threads: int) -> Schedule:
     share = max(1, threads // 2)
     actions = (Action("forward", 0, threads), Action("weights", 0, share, 0), Action("backward", 0, share))
     return Schedule("split backward", 1, 2, actions)
+
+
+@lru_cache
+def layer_by_layer(microbatches: int, joined: int, threads: int, waves: int = 1) -> Schedule:
+    """Run the forwards of the last ``joined`` microbatches, and then take them backward through each layer together.
+
+    A layer's gradient is then complete early, and travels to the other ranks while the layers below compute. Each wave
+    takes an equal number of these microbatches. The ones before them run as usual.
+    """
+    first, waves = microbatches - joined, min(waves, joined)
+    usual = tick_tock(microbatches, threads, waves) if waves > 1 else serial(microbatches, threads)
+    actions = list(usual.actions[: 2 * first + 1])
+    actions += [
+        Action("forward", index, threads, after=tuple(range(first))) for index in range(first + 1, microbatches)
+    ]
+    for wave in range(waves):
+        *joins, last = range(first + wave * joined // waves, first + (wave + 1) * joined // waves)
+        runs_on = wave if wave < waves - 1 else None
+        actions.append(Action("backward", last, max(1, threads // waves), runs_on, joins=tuple(joins)))
+    return Schedule("layer by layer", microbatches, waves, tuple(actions))

@@ -16,6 +16,7 @@ class Action(NamedTuple):
         threads: the number of intra-op threads. It is fixed here because it changes the last bits of a result.
         wave: the wave whose thread runs the action after its earlier ones; None for the caller's thread.
         after: the microbatches whose backward must have finished first.
+        joins: earlier microbatches without a backward of their own. This one takes them through each layer with it.
     """
 
     kind: Literal["forward", "backward", "weights"]
@@ -23,6 +24,7 @@ class Action(NamedTuple):
     threads: int
     wave: int | None = None
     after: tuple[int, ...] = ()
+    joins: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -30,8 +32,8 @@ class Schedule:
     """How a batch runs, and why. Printing it gives one line.
 
     Attributes:
-        name: ``"serial"``, ``"tick-tock"``, ``"split backward"`` or ``"asynchronous"``; ``"undecided"`` before the
-            first batch.
+        name: ``"serial"``, ``"tick-tock"``, ``"split backward"``, ``"layer by layer"`` or ``"asynchronous"``;
+            ``"undecided"`` before the first batch.
         microbatches: the number of microbatches; 1 for a whole batch.
         waves: the number of waves that overlap.
         actions: what the executor runs; empty under an asynchronous rule.

@@ -15,7 +15,7 @@ from torch import Tensor
 from wavelet.devices import flushes_denormals
 from wavelet.schedules import Action, Schedule
 from wavelet.waves.backward import Accumulation, Backward
-from wavelet.waves.graph import Graph
+from wavelet.waves.graph import Graph, interleave
 from wavelet.waves.turns import NoProgressError, Stopped, Turns
 from wavelet.waves.watcher import Watcher
 
@@ -46,6 +46,9 @@ class Work(Protocol):
 
     def forward(self, index: int, turns: Turns) -> Forwarded:
         """Run the forward of a microbatch."""
+
+    def last_loss(self, loss: Tensor) -> Tensor:
+        """Return what the last backward starts from, given its weighted loss."""
 
     def last_backward(self) -> AbstractContextManager[Any]:
         """Surround the last backward."""
@@ -100,6 +103,10 @@ class Executor:
         turns, last, obstacle = accumulation.turns, schedule.microbatches - 1, ""
         started: list[tuple[Action, threading.Event]] = []
         tasks: dict[tuple[str, int], Callable[[], None]] = {}
+        forwarded: dict[int, Forwarded] = {}
+        backwards = {
+            each.microbatch: (*each.joins, each.microbatch) for each in schedule.actions if each.kind == "backward"
+        }
 
         def wait(after: tuple[int, ...] | None) -> None:
             events = [event for action, event in started if after is None or action.microbatch in after]
@@ -114,13 +121,16 @@ class Executor:
             if action.wave is None or obstacle:
                 use_threads(threads if obstacle else action.threads)
             if action.kind == "forward":
-                forwarded = work.forward(index, turns)
-                obstacle = obstacle or forwarded.obstacle
-                overlaps = schedule.waves > 1 and not obstacle
-                tasks["backward", index], tasks["weights", index] = self._tasks(
-                    forwarded, work, accumulation, overlaps=overlaps, is_last=index == last
-                )
-                del forwarded
+                forwarded[index] = work.forward(index, turns)
+                obstacle = obstacle or forwarded[index].obstacle
+                if index in backwards:
+                    tasks["backward", index], tasks["weights", index] = self._tasks(
+                        [forwarded.pop(each) for each in backwards[index]],
+                        work,
+                        accumulation,
+                        overlaps=schedule.waves > 1 and not obstacle,
+                        is_last=index == last,
+                    )
             elif action.wave is not None and not obstacle:
                 started.append((action, self._start(action, tasks.pop((action.kind, index)), turns)))
             elif action.kind == "backward":
@@ -129,10 +139,13 @@ class Executor:
         return obstacle
 
     def _tasks(
-        self, forwarded: Forwarded, work: Work, accumulation: Accumulation, *, overlaps: bool, is_last: bool
+        self, forwarded: list[Forwarded], work: Work, accumulation: Accumulation, *, overlaps: bool, is_last: bool
     ) -> tuple[Callable[[], None], Callable[[], None]]:
-        """Return the work of a microbatch's ``backward`` action and of its ``weights`` action."""
-        loss, graph, watcher, _ = forwarded
+        """Return the work of a ``backward`` action and of its ``weights`` action."""
+        loss, graph = _joined(forwarded)
+        watchers = [each.watcher for each in forwarded]
+        if is_last and loss is not None:
+            loss = work.last_loss(loss)
         run: Callable[[], None] = _nothing if loss is None else loss.backward
         assist: Callable[[], None] = _nothing
         if loss is not None and graph is not None:
@@ -142,6 +155,7 @@ class Executor:
                 accumulation,
                 ordered=overlaps,
                 direct=work.direct,
+                microbatches=len(forwarded),
                 on_complete=work.on_complete if is_last else None,
             )
             run, assist = backward.run, backward.help
@@ -151,8 +165,9 @@ class Executor:
                 # Autograd has one thread per GPU, which two backwards would share. This keeps each in its own.
                 with torch.autograd.set_multithreading_enabled(False) if graph else nullcontext():
                     run()
-            watcher.fell()
-            watcher.turned()
+            for watcher in watchers:
+                watcher.fell()
+                watcher.turned()
 
         return run_backward, assist
 
@@ -187,6 +202,17 @@ def without_autocast(device: torch.device) -> AbstractContextManager[Any]:
     """Leave an autocast that the user has opened around the engine's call."""
     is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
     return torch.autocast(device.type, enabled=False) if is_on else nullcontext()
+
+
+def _joined(forwarded: list[Forwarded]) -> tuple[Tensor | None, Graph | None]:
+    """Return the loss and the graph of one backward for all of these microbatches."""
+    losses = [each.loss for each in forwarded if each.loss is not None]
+    graphs = [each.graph for each in forwarded if each.graph is not None]
+    if len(losses) < 2:
+        return next(iter(losses), None), next(iter(graphs), None)
+    interleave(graphs)
+    total = sum(losses[1:], losses[0])
+    return total, Graph(total)
 
 
 def _nothing() -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
-from wavelet._torch.autograd import SHOWS_SAVED_HOOKS, has_hooks
+from wavelet._torch.autograd import SHOWS_SAVED_HOOKS, has_hooks, node_number, saved_tensors, set_node_number
+from wavelet._torch.tensors import base_of
 
 
 class Graph:
@@ -43,6 +45,14 @@ class Graph:
         """The name of a custom ``autograd.Function`` in the graph, which may run anything; empty without one."""
         return min((kind.__name__ for kind in self.kinds if issubclass(kind, BackwardCFunction)), default="")
 
+    def activation_bytes(self) -> int:
+        """Return the memory that the graph holds for its backward, without the parameters."""
+        held = (
+            each for node in self.nodes for each in saved_tensors(node) if type(each) is Tensor and not each.is_sparse
+        )
+        storages = {each.untyped_storage() for each in held if not isinstance(base_of(each), nn.Parameter)}
+        return sum(each.nbytes() for each in storages)
+
     def obstacle(self) -> str:
         """Say why the backward must run alone on the caller's thread; empty if it need not.
 
@@ -55,3 +65,15 @@ class Graph:
                 return "this version of torch does not show whether the backward recomputes activations; upgrade it"
             return "the backward recomputes or unpacks activations"
         return ""
+
+
+def interleave(graphs: Sequence[Graph]) -> None:
+    """Make one backward advance through all of these graphs at the same pace, and not through one after another."""
+    placed = [
+        (place / len(graph.nodes), node)
+        for graph in graphs
+        for place, node in enumerate(sorted(graph.nodes, key=node_number))
+    ]
+    placed.sort(key=lambda each: each[0])
+    for (_, node), number in zip(placed, sorted(node_number(node) for _, node in placed), strict=True):
+        set_node_number(node, number)

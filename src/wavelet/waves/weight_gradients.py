@@ -101,10 +101,11 @@ class Lookup(WeightGradient):
         total.index_add_(0, indices, rows)
 
 
-def find_weight_gradients(graph: Graph) -> list[WeightGradient]:
+def find_weight_gradients(graph: Graph, microbatches: int = 1) -> list[WeightGradient]:
     """Find those that can be taken from autograd, which must then have no other use for their parameters.
 
-    A weight that several products use stays with autograd: the next backward would have to wait for the last of them.
+    A weight that has several products for each of the graph's ``microbatches`` stays with autograd: the next backward
+    would have to wait for the last of them.
     """
     if graph.python_function:  # it may run a backward of its own, and needs autograd to accumulate everything
         return []
@@ -120,7 +121,9 @@ def find_weight_gradients(graph: Graph) -> list[WeightGradient]:
         uses = Counter(leaf for each in found for leaf in each.leaves)
         dense = Counter(leaf for each in found if not isinstance(each, Lookup) for leaf in each.leaves)
         kept = [
-            each for each in found if all(uses[leaf] == graph.uses[leaf] and dense[leaf] < 2 for leaf in each.leaves)
+            each
+            for each in found
+            if all(uses[leaf] == graph.uses[leaf] and dense[leaf] <= microbatches for leaf in each.leaves)
         ]
         if len(kept) == len(found):
             return kept

@@ -6,7 +6,7 @@ import functools
 import itertools
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -19,8 +19,10 @@ from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import Bucket, Layout, Parcel
 from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
 from wavelet.exchange.compression.power_sgd import PowerSGD
+from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Count, Gradients, Setting, Share
+from wavelet.exchange.sync.rows import NUM_COLLECTIVES, sum_rows
 from wavelet.exchange.transport.channel import AmongRanks, Channel, Flight
 
 _NUM_FACTS = 5
@@ -40,6 +42,8 @@ class Reduction(Flight):
         self.full: list[int] = []  # buckets that have all of theirs
         self.unit: float | None = None  # of this rank's share, once it has been told
         self.weight: float | None = None  # of all ranks' parts, once it is known
+        self.counts: Tensor | None = None  # what this rank has offered in place of its share
+        self.embeddings: list[int] = []  # parameters that are sent by rows, after the buckets
         self.complete = False
 
     def empty(self) -> None:
@@ -101,8 +105,10 @@ class OrderedAllReduce(AmongRanks):
         factor = (1.0 if is_coarse else self._factor) * self._setting.inverse_scale(wave)
         first = _nothing if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
+        embeddings = self._embeddings(pattern)
+        size += NUM_COLLECTIVES * len(embeddings)
         flight = self._channel.open(Reduction, number, self._first - 1 + size, self._check)
-        flight.parcel = parcel
+        flight.parcel, flight.embeddings = parcel, embeddings
         flight.must_be_known = self._pattern not in (None, pattern)
         self._pattern = pattern
         self._flights[wave] = flight
@@ -154,6 +160,13 @@ class OrderedAllReduce(AmongRanks):
             self._setting.was_read(wave)
         self._channel.wait(flight, lambda: flight.known)
         weight = flight.total if flight.weight is None else flight.weight
+        summed = self._summing(flight, wave, self._first + len(flight.parcel.flats))
+        by_rows = {
+            index: sum_rows(
+                self._setting.weights[wave][index], total[index], flight.parcel.factor, self.num_ranks, summed
+            )
+            for index in flight.embeddings
+        }
         if wave in self._setting.predicting:
             self._exchange_coarsely(flight, wave, weight or 1.0)
         elif isinstance(self._compression, PowerSGD):
@@ -166,7 +179,7 @@ class OrderedAllReduce(AmongRanks):
         self._numbers[wave] = _mean_numbers(flight.sent[0])
         if self._order is None and wave not in self._setting.predicting:
             self._learn_order(flight.made, len(total))
-        gradients = flight.parcel.gradients()
+        gradients = [by_rows.get(index, each) for index, each in enumerate(flight.parcel.gradients())]
         flight.empty()
         return gradients, 1.0 if wave in self._setting.predicting else weight * self._factor
 
@@ -200,10 +213,16 @@ class OrderedAllReduce(AmongRanks):
     def overlaps(self) -> bool:  # type: ignore[override]
         return self._order is not None  # after which the buckets are others
 
+    def _embeddings(self, pattern: tuple[bool, ...]) -> list[int]:
+        """Return the parameters that are sent by rows. Error feedback would fill the other rows too."""
+        is_exact = type(self._compression) is Compression
+        return [index for index in self._setting.embeddings() if is_exact and pattern[index]]
+
     def _layout(self, pattern: tuple[bool, ...]) -> Layout:
         if pattern not in self._layouts:
             order = self._order or list(reversed(range(len(pattern))))
-            own = [index for index in order if pattern[index]]
+            embeddings = self._embeddings(pattern)
+            own = [index for index in order if pattern[index] and index not in embeddings]
             self._layouts[pattern] = Layout(self._setting.weights[0], own, self._bucket_bytes)
         layout = self._layouts[pattern]
         self._current = layout
@@ -212,7 +231,7 @@ class OrderedAllReduce(AmongRanks):
     def _accumulated(self, wave: int, index: int) -> None:
         if (flight := self._leaving[wave]) is not None:
             flight.made.append(index)
-            if index in self._at_once:
+            if index in self._at_once and index not in flight.embeddings:
                 self._gather(flight, wave, index)
 
     def _gather(self, flight: Reduction, wave: int, index: int) -> None:
@@ -252,6 +271,9 @@ class OrderedAllReduce(AmongRanks):
         if flight.unit is None:
             flight.unit = share.unit
             told = torch.tensor([share.size * share.unit, share.unit, 1], dtype=torch.float64, device="cpu")
+            if self._setting.counts is not None:
+                flight.counts = offer(self._setting.counts())
+                told = torch.cat([told, flight.counts])
             self._channel.put(flight, wave, 1, told * (share.size > 0))
 
     def _weigh(self, flight: Reduction) -> None:
@@ -259,7 +281,10 @@ class OrderedAllReduce(AmongRanks):
         if flight.weight is not None:
             return
         assert flight.unit is not None
-        weight, units, num_ranks = map(float, flight.sent[1])
+        weight, units, num_ranks = flight.sent[1][:3].tolist()
+        if flight.counts is not None and (common := agreed(flight.counts, flight.sent[1][3:], num_ranks)):
+            flight.unit, weight = common
+            units = weight
         unit = units / num_ranks if num_ranks else flight.unit
         flight.parcel.factor *= flight.unit / unit
         flight.weight = weight / unit
@@ -285,9 +310,9 @@ class OrderedAllReduce(AmongRanks):
             packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
             self._channel.put(flight, wave, number + self._first, packed)
 
-    def _exchange_factors(self, flight: Reduction, wave: int, compression: PowerSGD) -> None:
-        """Run PowerSGD in update order, because it starts from the previous exchange's factors and error."""
-        numbers = itertools.count(self._first)
+    def _summing(self, flight: Reduction, wave: int, first: int) -> Callable[[Tensor], Tensor]:
+        """Return a blocking all-reduce, whose calls are the collectives of ``flight`` from number ``first`` on."""
+        numbers = itertools.count(first)
 
         def summed(tensor: Tensor) -> Tensor:
             number = next(numbers)
@@ -295,8 +320,14 @@ class OrderedAllReduce(AmongRanks):
             self._channel.wait(flight, lambda: flight.has(number))
             return flight.sent.pop(number)
 
+        return summed
+
+    def _exchange_factors(self, flight: Reduction, wave: int, compression: PowerSGD) -> None:
+        """Run PowerSGD in update order, because it starts from the previous exchange's factors and error."""
         flats = [flat for flat in flight.parcel.flats if flat is not None]
-        compression.reduce(flight.parcel.layout, flats, self._setting.weights[wave], summed)
+        compression.reduce(
+            flight.parcel.layout, flats, self._setting.weights[wave], self._summing(flight, wave, self._first)
+        )
 
     def _exchange_coarsely(self, flight: Reduction, wave: int, weight: float) -> None:
         """Let the buckets become the mean over all parts, which together weigh ``weight``."""

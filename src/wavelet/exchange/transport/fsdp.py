@@ -25,12 +25,13 @@ def _sharded_modules(model: nn.Module) -> Any:
     return (module for module in model.modules() if fsdp is not None and isinstance(module, fsdp.FSDPModule))
 
 
-def mean_over_shards(value: float, parameter: Any) -> float:
-    """Return the mean of a number over the ranks that share a sharded parameter."""
-    mesh, total = parameter.device_mesh, torch.tensor(value, dtype=torch.float64, device=parameter.device)
+def sum_over_shards(values: Tensor, parameter: Any) -> Tensor:
+    """Return, on the CPU, the sum over the ranks that share a sharded parameter."""
+    mesh = parameter.device_mesh
+    total = values.to(mesh.device_type, copy=True)
     for dimension in range(mesh.ndim):
         dist.all_reduce(total, group=mesh.get_group(dimension))
-    return float(total.item() / mesh.size())
+    return total.cpu()
 
 
 def reshard(model: nn.Module) -> None:

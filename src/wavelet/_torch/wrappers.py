@@ -1,0 +1,98 @@
+"""Private parts of DDP and FSDP2, which let microbatches run on one rank without any communication."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+def is_plain_ddp(wrapper: Any) -> bool:
+    """Whether DDP only broadcasts buffers in its forward and reduces gradients in its backward."""
+    return not (
+        type(wrapper).forward is not nn.parallel.DistributedDataParallel.forward
+        or "forward" in vars(wrapper)
+        or wrapper.static_graph
+        or wrapper.mixed_precision
+        or wrapper._delay_all_reduce_params
+        or wrapper._use_python_reducer
+        or wrapper._join_config.enable
+        or hasattr(wrapper, "buffer_hook")
+    )
+
+
+def broadcast_buffers_early(wrapper: Any) -> None:
+    """Broadcast the buffers now if DDP's next forward would, and not again in that forward."""
+    if is_plain_ddp(wrapper) and wrapper.will_sync_module_buffers():
+        wrapper._sync_buffers()
+        wrapper.require_forward_param_sync = False
+
+
+def pass_through_ddp(wrapper: Any, loss: Tensor) -> Tensor:
+    """Let DDP do what it does around a forward, as if its module had returned ``loss``."""
+    # A further call in the same batch broadcasts the same buffers again, and the graph may have saved them.
+    with torch.autograd._unsafe_preserve_version_counter(tuple(wrapper.buffers())):  # type: ignore[attr-defined]
+        wrapper._pre_forward(loss)
+    passed: Tensor = wrapper._post_forward(loss)
+    return passed
+
+
+def can_gather(model: Any) -> bool:
+    """Whether the model is FSDP2's root, and is an ordinary model once its weights are gathered."""
+    if not hasattr(model, "_get_fsdp_state"):
+        return False
+    root, *others = states = _states(model)
+    return (
+        root._is_root is not False
+        and not any(each._is_root for each in others)
+        and not any(each._mp_policy.param_dtype or each._mp_policy.output_dtype for each in states)
+        and not any(each.is_dtensor or each.offload_to_cpu for group in _groups(model) for each in group.fsdp_params)
+    )
+
+
+@contextmanager
+def gathered(model: Any) -> Iterator[None]:
+    """Gather all weights, and keep FSDP2's hooks idle, as they are while activation checkpointing recomputes."""
+    states = _states(model)
+    states[0]._lazy_init()
+    phases = type(states[0]._training_state)
+    try:
+        for group in _groups(model):
+            group.unshard()
+            group.wait_for_unshard()
+        for each in states:
+            each._training_state = phases.PRE_BACKWARD
+        yield
+    finally:
+        for each in states:
+            each._training_state = phases.IDLE
+        for group in _groups(model):
+            group.reshard()
+
+
+def reduce_gathered(model: Any) -> None:
+    """Reduce-scatter the gradients of the gathered weights, as FSDP2 does at the end of a backward."""
+    model._get_fsdp_state()._root_post_backward_final_callback()
+
+
+@contextmanager
+def kept_gathered(model: nn.Module) -> Iterator[None]:
+    """Let FSDP2 work as usual, except that it keeps the weights that it has gathered."""
+    with ExitStack() as stack:
+        for group in _groups(model):
+            stack.callback(group.reshard)
+            group.reshard = lambda: None
+            stack.callback(delattr, group, "reshard")
+        yield
+
+
+def _states(model: Any) -> list[Any]:
+    return list(dict.fromkeys(each._get_fsdp_state() for each in model.modules() if hasattr(each, "_get_fsdp_state")))
+
+
+def _groups(model: nn.Module) -> list[Any]:
+    found = (getattr(each, "_fsdp_param_groups", None) or [each._fsdp_param_group] for each in _states(model))
+    return [group for groups in found for group in groups if group is not None]
