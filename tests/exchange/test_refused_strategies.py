@@ -63,7 +63,7 @@ def test_what_has_no_meaning_is_refused_by_name(tmp_path):
         adam = torch.optim.Adam(net.parameters())
         small_numbers = torch.optim.SGD(model().half().parameters(), lr=0.1)
         for optimizer, exchange, more, text in (
-            (small_numbers, LocalSGD(2, weights="samples"), {}, "too much for float16"),
+            (small_numbers, LocalSGD(2, weights="samples"), {}, "can overflow float16"),
             (adam, CELGC(period=2, max_norm=1.0), {}, "CELGC bounds steps of plain SGD, and the optimizer is Adam"),
             (heavy, CELGC(period=2, max_norm=1.0), {}, "momentum=0.9"),
             (adam, SSDSGD(), {}, "SSDSGD makes steps of plain SGD, and the optimizer is Adam"),

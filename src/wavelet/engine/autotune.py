@@ -50,7 +50,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
     try:
         parts = Samples().divide(batch, 2) if whole_rounds and accumulate == 1 else [Part(batch, None)]
     except ValueError as error:
-        warn(f"waves='auto' takes one wave: the batch cannot be divided among two, as {error}.", ScheduleWarning)
+        warn(f"waves='auto' uses one wave: the batch cannot be split in two, as {error}.", ScheduleWarning)
         return 1
 
     def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> ReplicaRuntime:

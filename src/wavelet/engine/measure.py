@@ -34,23 +34,23 @@ def profile(
     replicate: Callable[[], nn.Module] | None = None,
     blocks: Sequence[str | nn.Module] | None = None,
 ) -> Profile:
-    """What one step of ``model`` with ``batch`` costs, block by block: in bytes, and in seconds among K waves.
+    """Measure the memory and time of one training step, per block and for each number of waves.
 
     Runs about 45 steps on copies of the model; the model, its optimizer and random state stay as they are.
 
     Args:
         model: on one device, CPU or CUDA.
         loss: as for `wavelet.Wavelet`.
-        batch: of the largest size that will be trained.
-        optimizer: whose step is part of the turn, or a list; plain SGD if left out, which keeps no state.
-        waves: the numbers of waves to measure; 1 is what others are compared with.
+        batch: the largest batch that training will use.
+        optimizer: an optimizer or a list of them, whose step is measured too. The default is SGD without state.
+        waves: the numbers of waves to measure; 1 is the baseline.
         autocast: as for `wavelet.Wavelet`.
         compile: as for `wavelet.Wavelet`.
         replicate: as for `wavelet.Wavelet`.
         blocks: as for `wavelet.Wavelet`.
 
     Raises:
-        ValueError: an argument makes no sense.
+        ValueError: an argument is invalid.
     """
     if not isinstance(waves, Sequence) or not waves or any(type(count) is not int or count < 1 for count in waves):
         raise ValueError(f"waves={waves!r} makes no sense: give the numbers of waves to measure, such as (1, 2).")

@@ -159,7 +159,7 @@ def check_each(name: str, values: object, check: Callable[[str, object], None]) 
         ValueError: saying which entry makes no sense.
     """
     if not isinstance(values, Sequence) or isinstance(values, str):
-        raise ValueError(f"{name}={values!r} makes no sense: use one number a rank.")
+        raise ValueError(f"{name}={values!r} makes no sense: use one number per rank.")
     for rank, value in enumerate(values):
         check(f"{name}[{rank}]", value)
 

@@ -83,7 +83,7 @@ class Run:
         state, self._loading = upgrade_engine_state(self._loading), None
         if state["apart"]:
             warnings.warn(
-                "the checkpoint was saved while ranks trained apart, and has the weights of rank 0 alone: save after a "
+                "the checkpoint was saved between synchronizations and holds only rank 0's weights: save after a "
                 "multiple of the exchange's period.",
                 stacklevel=3,
             )
@@ -94,7 +94,7 @@ class Run:
                 self._live_state() | _reduced(state) if state["update"] == "synchronous" else state
             )
         except ValueError as error:
-            warnings.warn(f"training goes on from the weights and the optimizer alone: {error}", stacklevel=3)
+            warnings.warn(f"training resumes from only the weights and the optimizer state: {error}", stacklevel=3)
 
     def _switch_to(self, rule: str) -> None:
         if self._options.get("update"):

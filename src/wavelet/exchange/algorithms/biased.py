@@ -35,7 +35,7 @@ class BiasedLocalSGD(LocalSGD):
 
     def __post_init__(self) -> None:
         if self.weights is not None:
-            raise ValueError("BiasedLocalSGD takes the plain mean: leave weights out, or use LocalSGD with it.")
+            raise ValueError("BiasedLocalSGD uses an unweighted mean: leave weights out, or use LocalSGD with it.")
         if callable(self.period):
             raise ValueError("BiasedLocalSGD needs a whole number as period: use LocalSGD for a schedule.")
         if self.periods is not None:
@@ -47,7 +47,7 @@ class BiasedLocalSGD(LocalSGD):
     def check(self, training: Training) -> None:
         super().check(training)
         if (given := self.periods) is not None and len(given) != training.num_ranks:
-            raise ValueError(f"periods has {len(given)} numbers for {training.num_ranks} ranks: give one a rank.")
+            raise ValueError(f"periods has {len(given)} numbers for {training.num_ranks} ranks: give one per rank.")
 
     def due(self, me: Trajectory) -> bool:
         if self.periods is not None:

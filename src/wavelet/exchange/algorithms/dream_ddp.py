@@ -43,7 +43,7 @@ class DreamDDP(Strategy):
         if not isinstance(self.measure, bool):
             raise ValueError(f"measure={self.measure!r} makes no sense: use True or False.")
         if self.fill is not None and not isinstance(self.fill, bool):
-            raise ValueError(f"fill={self.fill!r} makes no sense: use True, False, or None for the device's own.")
+            raise ValueError(f"fill={self.fill!r} makes no sense: use True, False, or None to choose by device.")
         super().__post_init__()
 
     def check(self, training: Training) -> None:

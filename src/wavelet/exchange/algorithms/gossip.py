@@ -44,7 +44,7 @@ class Gossip(Strategy):
         if self.neighbours not in ("pair", "ring", "shuffled ring"):
             raise ValueError(f"neighbours={self.neighbours!r} is not known: use 'pair', 'ring' or 'shuffled ring'.")
         if self.stream and self.period != 1:
-            raise ValueError(f"stream=True sends all weights beside each batch, so period={self.period} must be 1.")
+            raise ValueError(f"stream=True sends all weights during every batch, so period={self.period} must be 1.")
         check_whole("seed", self.seed, least=0)
         super().__post_init__()
 

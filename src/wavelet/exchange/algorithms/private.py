@@ -43,7 +43,7 @@ class PrivateGossip(Gossip):
     def check(self, training: Training) -> None:
         super().check(training)
         if any(buffer.is_floating_point() for buffer in training.model.buffers()):
-            raise ValueError("buffers, such as BatchNorm's statistics, would leave the rank without noise: use none.")
+            raise ValueError("buffers, such as BatchNorm's statistics, would be sent without noise: remove them.")
         if training.update == "predicted" and training.waves != 1:
             raise ValueError(
                 "update='predicted' would predict weights from gradients without noise: use update='synchronous', or "

@@ -246,12 +246,12 @@ class LocalSGD(Strategy):
     def check(self, training: Training) -> None:
         given = self.weights
         if given is not None and given != "samples" and len(given) != training.num_ranks:
-            raise ValueError(f"weights has {len(given)} numbers for {training.num_ranks} ranks: give one a rank.")
+            raise ValueError(f"weights has {len(given)} numbers for {training.num_ranks} ranks: give one per rank.")
         parameters = [parameter for group in training.optimizer.param_groups for parameter in group["params"]]
         if given == "samples" and any(parameter.dtype == torch.float16 for parameter in parameters):
             raise ValueError(
-                "weights='samples' multiplies weights by numbers of samples, which is too much for float16: give one "
-                "number a rank, or keep the weights in float32 and use autocast."
+                "weights='samples' multiplies weights by numbers of samples, which can overflow float16: give one "
+                "number per rank, or keep the weights in float32 and use autocast."
             )
 
     def counts(self, me: Trajectory) -> float:
@@ -291,6 +291,6 @@ def check_streams(name: str, period: object, training: Training) -> None:
         raise ValueError(f"{name} plans each update of a period: use a period of at most {MAX_PERIOD:,}.")
     if training.update == "delayed" and training.waves != 1:
         raise ValueError(
-            f"{name} sends weights while a batch is computed, and under update='delayed' those are not the newest: use "
+            f"{name} sends weights while a batch is computed, and under update='delayed' those are stale: use "
             "another update, or LocalSGD."
         )

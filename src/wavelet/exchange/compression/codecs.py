@@ -136,7 +136,7 @@ def codec_of(compress: str | float | None) -> Codec | None:
     known: dict[object, Codec] = {"bf16": Half(), "int8": Whole(8), "int4": Whole(4), "sparse": Sparse()}
     if compress not in known:
         names = ", ".join(map(repr, known))
-        raise ValueError(f"compress={compress!r} is not known: use None, {names}, or a share to drop, such as 0.5.")
+        raise ValueError(f"compress={compress!r} is not known: use None, {names}, or a drop rate such as 0.5.")
     return known[compress]
 
 

@@ -361,7 +361,7 @@ class Apart(AmongRanks):
         if rank not in found or not all(rank in theirs for theirs in others):
             raise ValueError(
                 f"{self._name}.peers gives {found} for rank {rank} in period {period}: it must name the rank itself, "
-                "and those alone that name it too."
+                "and only ranks that name it too."
             )
         return found
 

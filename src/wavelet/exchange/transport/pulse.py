@@ -70,7 +70,7 @@ class Pulse:
             time.sleep(2.2 * SECONDS)
             failed, now = _within(lambda: (self._failed(self._asked), self._signs()))
         except Exception:
-            text = "the store that the ranks meet in does not answer: the host of rank 0 is gone or cut off"
+            text = "the rendezvous store does not answer: the host of rank 0 is gone or cut off"
             return ExchangeError(f"{text} ({transport_line(error)}).", 0)
         if failed is not None:
             return failed

@@ -87,8 +87,8 @@ class Ranks:
             for name, value in everyones[0].items():
                 if theirs.get(name) != value:
                     raise ValueError(
-                        f"rank {rank} has {name}={theirs.get(name)!r} and rank 0 has {value!r}: all ranks must train "
-                        "the same."
+                        f"rank {rank} has {name}={theirs.get(name)!r} and rank 0 has {value!r}: all ranks must use "
+                        "the same model and settings."
                     )
 
     @torch.no_grad()
