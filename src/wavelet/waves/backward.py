@@ -138,6 +138,7 @@ class Backward:
         self.pending.update(
             id(parameter) for each in self.weights if each not in self._tied for parameter in each.parameters
         )
+        self._unreached = self.pending.copy()
         self.is_done = self._has_helper = self._has_ended = False
         self._queue: deque[Callable[[], None]] = deque()
         self._unreported: deque[Tensor] = deque()
@@ -238,9 +239,8 @@ class Backward:
         if self._on_complete is None:
             return
         for parameter in reached:
-            if id(parameter) not in self._accumulation.tied:
-                # A parameter with several uses is reported once, at its last.
-                self._unreported = deque(each for each in self._unreported if each is not parameter)
+            self._unreached[id(parameter)] -= 1  # one with several uses must not hold up the others until its last
+            if self._unreached[id(parameter)] <= 0 and id(parameter) not in self._accumulation.tied:
                 self._unreported.append(parameter)
         while self._unreported and self.pending[id(self._unreported[0])] <= 0:
             self._on_complete(self._unreported.popleft())
