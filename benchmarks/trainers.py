@@ -307,7 +307,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=int, default=5, help="timed rounds, from 1 to 100")
-    parser.add_argument("--json", type=Path, help="written after every case")
+    parser.add_argument("--json", type=Path, help="written after every case; other cases in it are kept")
     given = parser.parse_args()
     if not 1 <= given.rounds <= 100:
         parser.error("--rounds must be from 1 to 100")
@@ -315,9 +315,15 @@ def main() -> None:
         parser.error(f"{given.data} has no {missing[0]}")
     columns = "speed", "range", "first round", "peak memory"
     table = Table("With Wavelet, relative to the unmodified tool", ("case", *columns), numbers=columns)
-    results: dict[str, Any] = {"machine": machine(), "versions": versions(), "cases": {}}
+    results: dict[str, Any] = (
+        json.loads(given.json.read_bytes()) if given.json and given.json.exists() else {"cases": {}}
+    )
     for case in given.cases:
-        found = results["cases"][case] = measure(case, given.data, given.rounds)
+        found = results["cases"][case] = {
+            **measure(case, given.data, given.rounds),
+            "machine": machine(),
+            "versions": versions(),
+        }
         print(f"{case}: {found.get('error') or found['rounds']['wavelet'][-1]['schedule']}", file=sys.stderr)
         if "error" not in found:
             speed, first, memory = (f"{found[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
