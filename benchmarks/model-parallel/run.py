@@ -202,7 +202,7 @@ def timed(training: Training, batches: Sequence[Any]) -> float:
     """Return the slower rank's seconds per step. An asynchronous rule starts and ends with a full pipeline."""
     step, _, engine = training
     dist.barrier()
-    for batch in batches[-engine.waves :] if engine and engine.update != "synchronous" else ():
+    for batch in [*batches, *batches][-engine.waves - 1 :] if engine and engine.update != "synchronous" else ():
         step(batch)
     started = time.perf_counter()
     for batch in batches:

@@ -130,7 +130,8 @@ class Measurement:
         rounds = self.rounds[: self.case.side_rounds]
         with WavesLoop(fresh(self.job), update=rule, microbatches="auto").engine as engine:
             self.first_step(rule, engine, engine.step)
-            for batch in list(itertools.chain(*rounds))[-engine.waves :]:
+            lead_in = engine.waves + (rule == "neighbour")  # its waves take whole batches, so it settles later
+            for batch in list(itertools.chain(*rounds * lead_in))[-lead_in:]:
                 engine.step(batch)
             clocks = [clock(engine.step, batches) for batches in rounds]
         self.rows[rule]["rounds"] = [scripts.gather(each) for each in clocks]
