@@ -21,10 +21,12 @@ from wavelet.cli.options import (
     Threads,
     about,
     first_batches,
+    given,
     json_file,
     load_job,
     set_threads,
 )
+from wavelet.cli.ranks import is_first, num_ranks
 from wavelet.report.progress import Bar
 from wavelet.text.tables import Table, ratio, show, significant
 
@@ -37,9 +39,14 @@ WORTH_IT = 1.03
 
 
 def advise(
+    context: typer.Context,
     job: JobName,
     *,
     seconds: Annotated[float, typer.Option(min=0.1, max=60, help="Seconds per system in each of three rounds.")] = 1.0,
+    steps: Annotated[int, typer.Option(min=8, help="Under torchrun: steps that each system trains.")] = 50,
+    tolerance: Annotated[
+        float, typer.Option(help="Under torchrun: the share of the decrease in loss that may be given up for speed.")
+    ] = 0.05,
     batch_size: BatchSize = None,
     seed: Seed = 0,
     threads: Threads = None,
@@ -47,9 +54,20 @@ def advise(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Time the plain loop, one wave and two waves, and recommend one."""
-    target = json_file(json, force)
+    """Time the plain loop, one wave and two waves, and recommend one. Under torchrun, compare rules and strategies."""
+    if unused := given(context, *(("seconds",) if num_ranks() > 1 else ("steps", "tolerance"))):
+        raise Refusal(f"{unused[0]} has no effect {'under' if num_ranks() > 1 else 'without'} torchrun: leave it out")
+    if not 0 <= tolerance <= 1:
+        raise Refusal(f"--tolerance {tolerance:g} makes no sense: give a share from 0 to 1, such as 0.05")
+    target = json_file(json if is_first() else None, force)
     set_threads(threads)
+    if num_ranks() > 1:
+        from wavelet.cli.advise_ranks import advise_ranks
+
+        fields = advise_ranks(lambda: load_job(job, seed=seed, batch_size=batch_size, device=device), steps, tolerance)
+        if target:
+            target.write({"command": "advise", **fields})
+        return
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
     from wavelet.cli.tradeoff import measure_tradeoff, tradeoff_table
 

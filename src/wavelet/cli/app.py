@@ -48,7 +48,7 @@ def wavelet(
         print(versions()["wavelet"])
     elif context.invoked_subcommand is None:
         print(context.get_help())
-    elif num_ranks() > 1 and context.invoked_subcommand != "train":
+    elif num_ranks() > 1 and context.invoked_subcommand not in ("train", "advise"):
         raise Refusal(f"wavelet {context.invoked_subcommand} works in one process: start it without torchrun")
 
 
