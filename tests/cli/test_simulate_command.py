@@ -111,9 +111,16 @@ def test_a_job_and_its_profile(wavelet, described, tiny, tmp_path):
     assert {row["waves"] for row in document["model"]["layers"]} == {1, 2}
     assert document["model"]["layers"][0]["bytes"] == profile["bytes"]["gradients"]
     assert document["over_ranks"] is document["over_bandwidths"] is None
+    assert [each["strategy"] for each in document["outcomes"][1:4]] == ["DDP", "Wavelet (default)", "Wavelet (K=1)"]
+    stored = json.loads((tmp_path / "p.json").read_text())
+    assert document["workloads"] == stored["workloads"]
+    stored["workloads"]["default"]["shares"] = []
+    (tmp_path / "p.json").write_text(json.dumps(stored))
+    assert "p.json has damaged workloads" in wavelet("simulate", described, "p.json").stderr
     done = wavelet("simulate", "bare.toml", tiny, "--threads", 1)
     assert (done.returncode, done.stderr) == (0, "")
     assert "tiny on 4 hosts" in done.stdout
+    assert "The default runs whole batches" in done.stdout
 
 
 @pytest.mark.parametrize(

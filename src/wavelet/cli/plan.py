@@ -55,12 +55,13 @@ def profile(
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
     (batch,) = first_batches(loaded, 1)
-    from wavelet.cli.reports import profile_job
+    from wavelet.cli.reports import profile_job, workloads_of
 
     with Bar(f"profiling {loaded.name}", None):
         found = profile_job(loaded, batch, waves=counts)
+        workloads = {name: each.to_json() for name, each in workloads_of(loaded).items()} if target else None
     if target:
-        target.write({"command": "profile", **about(loaded, seed), "profile": found.to_json()})
+        target.write({"command": "profile", **about(loaded, seed), "profile": found.to_json(), "workloads": workloads})
     if page:
         from wavelet.cli.reports import page_of_profile
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from wavelet.cli.options import num_threads
+from wavelet.cli.options import first_batches, num_threads
 from wavelet.cli.tradeoff import measure_tradeoff
 from wavelet.engine.measure import first_samples, profile
 from wavelet.memory.plan import Plan, make_plan, one_wave_bytes
@@ -23,6 +23,8 @@ from wavelet.report.machine import machine, versions
 from wavelet.report.page import Page, render_page
 from wavelet.report.progress import Bar
 from wavelet.report.timeline import Span, predicted_spans
+from wavelet.simulation.recorder import record_workloads
+from wavelet.simulation.workload import Workload
 from wavelet.text.tables import significant
 
 if TYPE_CHECKING:
@@ -94,6 +96,12 @@ def profile_job(job: Job, batch: Any, **options: Any) -> Profile:
     """The profile of a job with one of its batches."""
     options = {"optimizer": job.optimizer, "autocast": job.autocast, **options}
     return profile(job.model, job.loss, batch, **options)
+
+
+def workloads_of(job: Job) -> dict[str, Workload]:
+    """Measure the plain loop and the default on a job's first batches, for the simulator."""
+    options = {"autocast": job.autocast, "clip_grad_norm": job.clip_grad_norm}
+    return record_workloads(job.model, job.optimizer, job.loss, first_batches(job, 6), **options)
 
 
 def plan_points(found: Profile, update: str, accumulate: int) -> list[Point]:

@@ -6,7 +6,7 @@ import json
 import shlex
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -41,7 +41,8 @@ from wavelet.report.simulation import (
     rate_text,
     verdict,
 )
-from wavelet.simulation.strategies import MAX_PERIOD
+from wavelet.simulation.strategies import DEFAULT, MAX_PERIOD
+from wavelet.simulation.workload import Workload
 from wavelet.text.files import read_text
 from wavelet.text.quantities import bits_per_second
 from wavelet.text.tables import show
@@ -70,8 +71,10 @@ def simulate(
     period: Annotated[
         int, typer.Option(min=1, max=MAX_PERIOD, help="Updates between averages in local SGD and DreamDDP.")
     ] = 8,
-    waves: Annotated[str, typer.Option(help="Numbers of waves to simulate.")] = "2",
-    budget: Annotated[str | None, typer.Option(help="Memory budget for the waves.", show_default="free")] = None,
+    waves: Annotated[str, typer.Option(help="Numbers of asynchronous waves to simulate.")] = "2",
+    budget: Annotated[
+        str | None, typer.Option(help="Memory budget for the asynchronous waves.", show_default="free")
+    ] = None,
     ranks: Annotated[
         str | None, typer.Option(help="World sizes to compare, such as 2,4,8.", show_default="none")
     ] = None,
@@ -92,7 +95,7 @@ def simulate(
     report: Report = None,
     force: Force = False,
 ) -> None:
-    """Simulate DDP, asynchronous waves, local SGD and DreamDDP on a cluster."""
+    """Simulate DDP, the default, asynchronous waves, local SGD and DreamDDP on a cluster."""
     target, page = json_file(json, force), output_file(report, force)
     counts = waves_to_measure(waves)
     numbers, bandwidths = _numbers(ranks), _bandwidths(rates)
@@ -108,16 +111,16 @@ def simulate(
     if job is None:
         model = model_of_file(cluster, described, counts, budget)
     else:
-        found = (
+        found, workloads = (
             read_profile(Path(job), counts)
             if job.lower().endswith(".json")
             else measure_profile(job, counts, seed=seed, batch_size=batch_size, threads=threads)
         )
-        model = model_of_profile(Path(job).stem, found, counts, budget)
+        model = replace(model_of_profile(Path(job).stem, found, counts, budget), workloads=workloads)
     with refusing(ValueError):
         strategies = [*_strategies(model, described.bucket_bytes, period), *requested]
-    setting = (strategies, lambda strategy: model.layers[strategy.waves])
-    alone = model.layers[1].alone
+    setting = (strategies, model.layers_for)
+    alone = model.layers_for(strategies[0]).alone
     with Bar("simulating", None):
         outcomes = compare(*setting, described.cluster, alone)
         if not numbers and page:
@@ -131,7 +134,7 @@ def simulate(
         divided = _divided(model.layers[1], described.cluster, numbers, stages, setting, alone) if stages else None
     if target:
         target.write({**_about(described, model), **_fields(outcomes, by_ranks, rows), "divided": divided})
-    title = _title(model.name, described.cluster)
+    title, sentences = _title(model.name, described.cluster), [*verdict(outcomes), _legend(model)]
     if page:
         from wavelet.report.simulation import SimulationPage, render_simulation
 
@@ -140,7 +143,7 @@ def simulate(
             "cluster": str(cluster),
             "versions": f"wavelet {versions()['wavelet']}",
         }
-        shown = SimulationPage(title, described.cluster, outcomes, by_ranks, rows, verdict(outcomes), about)
+        shown = SimulationPage(title, described.cluster, outcomes, by_ranks, rows, sentences, about)
         page.write_text(render_simulation(shown))
     show(outcome_table(title, outcomes))
     if ranks:
@@ -149,11 +152,18 @@ def simulate(
         for first in range(0, len(rows), _AT_ONCE):
             show(bandwidth_table(rows[first : first + _AT_ONCE]))
         print(areas_sentence(areas(rows)))
-    print("\n".join(verdict(outcomes)))
+    print("\n".join(sentences))
     if divided:
         assert stages is not None
         show(divided_table(divided["samples_per_second"], stages))
         print(epochs_sentence(divided["epochs_to_pay"], described.cluster.num_ranks, stages))
+
+
+def _legend(model: Model) -> str:
+    rules = "Rows with K are the asynchronous rules, on whole batches."
+    if model.workloads:
+        return f"The default runs {model.workloads['default'].schedule}. {rules}"
+    return f"{rules} The default's schedule depends on the data: for its row, give a JOB or a new profile of it."
 
 
 def _divided(
@@ -221,10 +231,11 @@ def _powers(cluster: Cluster) -> list[int]:
 
 
 def _strategies(model: Model, bucket_bytes: float, period: int) -> list[Strategy]:
-    from wavelet.simulation.strategies import dream, local, naive, wait_free, waves
+    from wavelet.simulation.strategies import default, dream, local, naive, wait_free, waves
 
     several = [waves(count, bucket_bytes, interlock) for count, interlock in model.interlocks.items()]
-    return [naive(), wait_free(bucket_bytes), *several, local(period), dream(period)]
+    in_place = [default(model.workloads["default"], bucket_bytes)] if model.workloads else []
+    return [naive(), wait_free(bucket_bytes), *in_place, *several, local(period), dream(period)]
 
 
 def _strategy(text: str) -> Strategy:
@@ -256,6 +267,7 @@ def _about(described: ClusterFile, model: Model) -> dict[str, Any]:
         "versions": versions(),
         "cluster": asdict(described.cluster) | {"bucket_bytes": described.bucket_bytes},
         "model": {"name": model.name, "layers": [{"waves": k, **asdict(v)} for k, v in model.layers.items()]},
+        "workloads": {name: each.to_json() for name, each in model.workloads.items()} or None,
     }
 
 
@@ -286,6 +298,16 @@ class Model:
     name: str
     layers: dict[int, Layers]
     interlocks: dict[int, Any]
+    workloads: dict[str, Workload] = field(default_factory=dict)
+
+    def layers_for(self, strategy: Strategy) -> Layers:
+        """What a strategy computes. A profile times one batch, so it is scaled to the workloads' several."""
+        if not self.workloads:
+            return self.layers[strategy.waves]
+        timed = self.workloads["default" if strategy.name == DEFAULT or strategy.of_weights else "plain"].layers
+        if strategy.name in (DEFAULT, "DDP"):
+            return timed
+        return self.layers[strategy.waves].scaled(timed.compute / self.layers[1].compute, timed.variation)
 
 
 def model_of_file(path: Path, described: ClusterFile, counts: Sequence[int], budget: str | None) -> Model:
@@ -303,17 +325,17 @@ def model_of_file(path: Path, described: ClusterFile, counts: Sequence[int], bud
 
 def measure_profile(
     job: str, counts: Sequence[int], *, seed: int, batch_size: int | None, threads: int | None
-) -> Profile:
+) -> tuple[Profile, dict[str, Workload]]:
     """Of one wave and of so many, measured now."""
-    from wavelet.cli.reports import profile_job
+    from wavelet.cli.reports import profile_job, workloads_of
 
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size)
     with Bar(f"profiling {loaded.name}", None):
-        return profile_job(loaded, first_batches(loaded, 1)[0], waves=tuple(sorted({1, *counts})))
+        return profile_job(loaded, first_batches(loaded, 1)[0], waves=tuple(sorted({1, *counts}))), workloads_of(loaded)
 
 
-def read_profile(path: Path, counts: Sequence[int]) -> Profile:
+def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, Workload]]:
     """From a file of `wavelet profile`.
 
     Raises:
@@ -339,7 +361,11 @@ def read_profile(path: Path, counts: Sequence[int]) -> Profile:
     if missing:
         wanted = ",".join(map(str, sorted({1, *counts})))
         raise Refusal(f"{path} was not measured with waves={missing[0]}: profile the job with --waves {wanted}")
-    return found
+    try:
+        stored = document.get("workloads")
+        return found, {name: Workload.from_json(stored[name]) for name in ("plain", "default") if stored}
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise Refusal(f"{path} has damaged workloads ({error}): profile the job again") from error
 
 
 def model_of_profile(name: str, found: Profile, counts: Sequence[int], budget: str | None) -> Model:

@@ -14,6 +14,7 @@ from wavelet.report.page import in_both_schemes, render
 from wavelet.report.style import Colours, axis, layout, plain, rounded
 from wavelet.simulation.cluster import Cluster
 from wavelet.simulation.comparison import NEARLY, Area, Outcome, areas
+from wavelet.simulation.strategies import DEFAULT
 from wavelet.text.tables import Table, significant
 
 _COLUMNS = ("strategy", "ms", "exposed", "waiting", "MB sent", "samples/s", "efficiency")
@@ -148,6 +149,8 @@ _PART_ROLES = ("forward", "backward", "wait")
 def colours_of(names: Sequence[str], colours: Colours) -> dict[str, str]:
     """Of each strategy."""
     found = {"Wavelet (K=1)": colours.wave(2), "Wavelet (K=3)": colours.wave(1)}
+    if DEFAULT in names:  # it takes the accent
+        found["Wavelet (K=2)"] = colours.ready
     others = cycle([colours.wave(3), colours.wave(1), colours.wave(2), colours.ready])
     for name in names:
         role = next((role for start, role in _ROLES.items() if name.startswith(start)), None)

@@ -70,11 +70,11 @@ def simulate_strategy(strategy: Strategy, layers: Layers, cluster: Cluster, alon
         alone: seconds of an iteration of one rank of speed 1 in the ordinary loop.
     """
     cycle = math.lcm(strategy.period, strategy.waves)
-    least = MEASURED_WITH_STRAGGLERS if cluster.has_stragglers else MEASURED
+    least = MEASURED_WITH_STRAGGLERS if cluster.has_stragglers or layers.variation else MEASURED
     warm_up, measured = (cycle * -(-count // cycle) for count in (WARM_UP, least))
     # Batches of the next waves compute beside the last iterations that count, as beside all others.
     tasks = strategy.tasks(layers, cluster, warm_up + measured + strategy.waves)
-    happened = happen(tasks, cluster, layers.contention)
+    happened = happen(tasks, cluster, layers.contention, layers.variation)
     first, last = warm_up - 1, warm_up + measured - 1
     seconds = float(happened.ends[last].max() - happened.ends[first].max()) / measured
     computed, exposed = (

@@ -103,7 +103,9 @@ class Dag:
         """The whole forward."""
         return self.add("forward", iteration, lane, sum(self.layers.forward), after)
 
-    def backward(self, iteration: int, after: int, ends: Iterable[int], *, lane: int = COMPUTE) -> dict[int, int]:
+    def backward(
+        self, iteration: int, after: int, ends: Iterable[int], *, lane: int = COMPUTE, share: float = 1.0
+    ) -> dict[int, int]:
         """The backward; gives for some i the task with whose end it has left the last i layers.
 
         Args:
@@ -111,12 +113,13 @@ class Dag:
             after: the forward.
             ends: the numbers i, besides L.
             lane: who does it.
+            share: of the batch that it takes.
         """
         left = [0.0, *self.layers.left()]
         found: dict[int, int] = {}
         before, last = 0, after
         for end in sorted({*ends, self.layers.num_layers}):
-            last = self.add("backward", iteration, lane, left[end] - left[before], [last])
+            last = self.add("backward", iteration, lane, share * (left[end] - left[before]), [last])
             found[end], before = last, end
         return found
 

@@ -41,7 +41,9 @@ class Happened:
     exchanges: Floats
 
 
-def happen(tasks: Sequence[Task], cluster: Cluster, contention: Contention) -> Happened:
+def happen(
+    tasks: Sequence[Task], cluster: Cluster, contention: Contention, variation: Sequence[float] = ()
+) -> Happened:
     """Simulate a graph.
 
     The work of a rank's lanes that compute is slowed down beside each other, as in `wavelet.memory.seconds`, and
@@ -51,8 +53,13 @@ def happen(tasks: Sequence[Task], cluster: Cluster, contention: Contention) -> H
         tasks: in an order in which each comes after those that it waits for; every iteration has an update.
         cluster: how fast its ranks are in each iteration.
         contention: of forwards, the first lane that computes, and of all other lanes.
+        variation: relative times of batches. Each rank goes through them again and again, in random orders.
     """
     slowdowns = cluster.slowdowns(1 + max(task.iteration for task in tasks))
+    if variation:
+        passes = np.tile(variation, (cluster.num_ranks, -(-len(slowdowns) // len(variation)), 1))
+        drawn = np.random.default_rng(cluster.seed).permuted(passes, axis=2)
+        slowdowns *= drawn.reshape(cluster.num_ranks, -1).T[: len(slowdowns)]
     kinds, num_ranks = np.unique(slowdowns, axis=1, return_counts=True)
     return _Events(tasks, cluster, contention, kinds, num_ranks).run()
 

@@ -21,13 +21,15 @@ from wavelet.devices.device import autocasting
 from wavelet.engine.autotune import copies, untouched
 from wavelet.engine.wavelet import Wavelet
 from wavelet.exchange import Alone
+from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.in_place import update
+from wavelet.in_place.runtime import InPlaceRuntime
 from wavelet.schedules import Schedule
 from wavelet.simulation.layers import Layers
 from wavelet.simulation.workload import UsedRows, Workload
 from wavelet.training.loss import split_result
 from wavelet.waves.graph import Graph
-from wavelet.waves.weight_gradients import Lookup, WeightGradient, find_weight_gradients
+from wavelet.waves.weight_gradients import WeightGradient, find_weight_gradients
 
 
 def record_workloads(
@@ -47,7 +49,7 @@ def record_workloads(
 
 
 class Recorder:
-    """Trains a model without communication and records each step. The first step is a warm-up.
+    """Trains with the schedule of several ranks but without communication. The first step is a warm-up.
 
     The arguments are those of `Wavelet`. The weights are of no use afterwards, so pass a copy.
     """
@@ -55,11 +57,16 @@ class Recorder:
     def __init__(self, model: nn.Module, optimizer: Optimizer, loss: Any, **options: Any) -> None:
         self._model, self._optimizer, self._loss = model, optimizer, loss
         self._device = next(model.parameters()).device
-        self._embeddings = [each for each in model.modules() if isinstance(each, nn.Embedding)]
+        parameters = list(model.parameters())
+        by_rows = {parameters[index] for index in embeddings_of(model)}
+        self._embeddings = [each for each in model.modules() if by_rows.intersection(each.parameters(recurse=False))]
         self._microbatches: list[Any] = []
         self._steps: list[tuple[float, Schedule, list[Any], int]] = []
         self._rows: list[dict[Tensor, set[int]]] = []
         self.engine = Wavelet(model, optimizer, self._recording_loss, exchange=Alone(), **options)
+        assert isinstance(self.engine.runtime, InPlaceRuntime)
+        overlapped = sum(each.nbytes for each in parameters if each.requires_grad and each not in by_rows)
+        self.engine.runtime.chooser.overlapped_bytes = lambda: overlapped
 
     def step(self, batch: Any) -> None:
         """Train one batch. Its gradient checks are not counted."""
@@ -99,7 +106,7 @@ class Recorder:
             samples=samples,
             variation=tuple(each[0] / mean for each in steps),
         )
-        used = (self._used_rows(layer, each) for layer, each in enumerate(trained) if each not in replay.dense)
+        used = (self._used_rows(layer, each) for layer, each in enumerate(trained))
         return Workload(
             layers,
             schedule,
@@ -133,13 +140,11 @@ class _Replay:
 
     Attributes:
         seconds: for each parameter, in the order of completion, the time since the one before it.
-        dense: the parameters that something other than an embedding lookup uses.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.seconds: dict[Tensor, float] = {}
-        self.dense: set[Tensor] = set()
         self._ends: dict[Tensor, float] = {}
 
     def backward(self, loss: Tensor) -> None:
@@ -147,7 +152,6 @@ class _Replay:
         weights = find_weight_gradients(graph)
         taken = {leaf for each in weights for leaf in each.leaves}
         others = [tensor for leaf, tensor in graph.leaves.items() if leaf not in taken]
-        self.dense.update(others, *(each.parameters for each in weights if not isinstance(each, Lookup)))
         self._ends.clear()
         with ExitStack() as hooks:
             for each in weights:

@@ -1,7 +1,8 @@
 """Ways to train on several ranks, each as the graph of its tasks.
 
 *Naive*: everything one after the other. *Wait-free backpropagation* (Zhang et al., "Poseidon", 2017), as DDP does it:
-gradients leave in buckets while the backward goes on, and the next batch is fetched meanwhile. *Waves*: as that, and
+gradients leave in buckets while the backward goes on, and the next batch is fetched meanwhile. *The default*: the
+actions of the engine's own schedule, with buckets leaving during the last backward. *Asynchronous waves*: as DDP, and
 up to K batches compute beside each other. *Local SGD*: each rank alone, the mean of the weights every H iterations.
 *DreamDDP* (Tang et al., 2026): each iteration some of the layers' weights, beside the backward.
 """
@@ -10,22 +11,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import torch
 
 from wavelet import exchange
+from wavelet.exchange.buckets import LEAST_BYTES, NUM_BUCKETS
 from wavelet.exchange.compression.codecs import codec_of
 from wavelet.exchange.partial_sync import MARGIN, least_bytes, partial_sync
 from wavelet.memory.interlock import Interlock
 from wavelet.simulation.cluster import Cluster
-from wavelet.simulation.dag import COMPUTE, Dag, Task, make_buckets
+from wavelet.simulation.dag import COMPUTE, Dag, Task, TaskKind, make_buckets
 from wavelet.simulation.layers import Layers
+from wavelet.simulation.workload import Workload
 
 Build = Callable[[Dag, int], None]
 Mix = Callable[[Dag, int, float, Iterable[int]], int]
 """Adds an exchange of so many bytes of weights in an iteration, after some tasks; gives its place."""
+
+DEFAULT = "Wavelet (default)"
 
 MAX_PERIOD = 1000
 """Every iteration of two periods is simulated."""
@@ -88,8 +93,40 @@ def wait_free(bucket_bytes: float) -> Strategy:
     return Strategy("DDP", build)
 
 
+def default(workload: Workload, bucket_bytes: float) -> Strategy:
+    """The in-place schedule of a workload, to be simulated with that workload's layers.
+
+    Their seconds are wall time with all waves at work, so the actions take one lane. A layer's gradient is complete
+    when the backwards that follow the last forward have left it. Used embedding rows follow the last bucket.
+    """
+    actions = [each for each in workload.schedule.actions if each.kind != "weights"]
+    shares = [sum(workload.shares[index] for index in (each.microbatch, *each.joins)) for each in actions]
+    tail = 1 + max(place for place, each in enumerate(actions) if each.kind == "forward")
+    by_rows = {each.layer for each in workload.embeddings}
+
+    def build(dag: Dag, num_iterations: int) -> None:
+        layers, used = dag.layers, workload.gradient_bytes(dag.cluster.num_ranks)
+        dense = replace(layers, bytes=tuple(0 if layer in by_rows else size for layer, size in enumerate(used)))
+        buckets = make_buckets(dense, min(bucket_bytes, max(dense.size / NUM_BUCKETS, LEAST_BYTES)))
+        ready = _Ready(dag)
+        for number in range(num_iterations):
+            last = [*ready.fetched(number), *ready.after]
+            for action, share in zip(actions[:tail], shares, strict=False):
+                kind: TaskKind = "forward" if action.kind == "forward" else "backward"
+                last = [dag.add(kind, number, COMPUTE, share * sum(getattr(layers, kind)), last)]
+            ready.rose += last
+            fell = dag.backward(number, last[0], [bucket.left for bucket in buckets], share=sum(shares[tail:]))
+            last = [fell[layers.num_layers], *dag.exchanges(number, buckets, fell)]
+            for each in workload.embeddings:
+                mask = dag.exchange(number, each.num_rows, last)
+                last = [dag.exchange(number, used[each.layer], [mask])]
+            ready.after = [dag.update(number, last)]
+
+    return Strategy(DEFAULT, build)
+
+
 def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = None) -> Strategy:
-    """Wavelet: forwards in program order, K batches in flight, exchanges and updates in batch order.
+    """The asynchronous rules: forwards in program order, K batches in flight, exchanges and updates in batch order.
 
     Args:
         num_waves: K.

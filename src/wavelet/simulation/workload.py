@@ -61,9 +61,10 @@ class Workload:
     def from_json(cls, fields: Mapping[str, Any]) -> Workload:
         """Read what `to_json` returned."""
         layers = {name: _frozen(value) for name, value in fields["layers"].items()}
+        layers["contention"] = Contention(*layers["contention"])
         actions = tuple(Action(*each) for each in _frozen(fields["schedule"]["actions"]))
         return cls(
-            Layers(**layers | {"contention": Contention(*layers["contention"])}),
+            Layers(**layers),
             Schedule(**fields["schedule"] | {"actions": actions}),
             tuple(fields["shares"]),
             tuple(UsedRows(*each) for each in fields["embeddings"]),
