@@ -141,6 +141,11 @@ def test_unsupported_combinations_raise(options):
         make(Text(), update="neighbour", microbatches="auto", **options)
 
 
+def test_ddp_raises_since_it_expects_one_backward(group_of_one):
+    with pytest.raises(ValueError, match="microbatches= with DDP"):
+        make(torch.nn.parallel.DistributedDataParallel(Text()), update="delayed", waves=1, microbatches="auto")
+
+
 def compare_on_ranks(rank, size, cases):
     cost.MIN_WORK, cost.MAX_MICROBATCHES = 0, 3 + rank
     # Send predictions exactly: their rounding to 4 bits depends on the order in which gradients fill the buckets.

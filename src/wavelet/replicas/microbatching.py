@@ -12,6 +12,7 @@ from torch import Tensor
 
 from wavelet.devices import Cpu, Device
 from wavelet.devices.device import RandomState
+from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.chooser import Chooser
 from wavelet.in_place.gradient import run_loss
 from wavelet.in_place.model import Model
@@ -19,7 +20,7 @@ from wavelet.microbatches.microbatch import Result, Unchecked
 from wavelet.microbatches.outputs import merge_outputs
 from wavelet.microbatches.splitter import Split
 from wavelet.microbatches.verdict import Verdict, operators_of
-from wavelet.microbatches.weighting import REPORTED, all_shares
+from wavelet.microbatches.weighting import all_shares
 from wavelet.replicas.replica import Replica
 from wavelet.schedules import Schedule
 from wavelet.training.arguments import Options

@@ -327,6 +327,7 @@ def check_asynchronous_microbatches(options: Options, model: nn.Module) -> None:
     unsupported = {
         "a budget or a plan": options.request is not None,
         "a sharded model": is_sharded(model),
+        "DDP": any(isinstance(each, nn.parallel.DistributedDataParallel) for each in model.modules()),
         "a compiled model": options.compile or is_compiled(model),
     }
     for feature, is_used in unsupported.items():
