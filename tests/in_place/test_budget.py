@@ -68,6 +68,19 @@ def test_any_batch_fits_with_the_same_gradient(peak, size):
     assert_close(found, gradients(model))
 
 
+def test_a_large_embedding_does_not_make_the_microbatches_smaller(peak):
+    counts = []
+    for rows in (200, 20_000):
+        model = Text(width=64)
+        model.positions = nn.Embedding(rows, 64)
+        budget = 3 * MIB + 2 * model.positions.weight.nbytes
+        with wavelet.Wavelet(model, None, next_token, budget=budget) as engine:
+            engine.backward(texts(0, 32, longest=40))
+        counts.append(engine.schedule.microbatches)
+    assert peak() <= budget
+    assert counts[0] == counts[1] < 16
+
+
 def test_a_whole_batch_recomputes_as_few_blocks_as_suffice(peak):
     (batch,), counts, found = models.batches(1, size=64, image=True), [], []
     for budget in (6, 8, 20):

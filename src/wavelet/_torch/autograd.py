@@ -32,9 +32,8 @@ def set_node_number(node: Any, number: int) -> None:
 
 def saved_tensors(node: Any) -> list[Tensor]:
     """Return the tensors that a node holds for its backward, unless hooks would have to unpack them."""
-    found = (
-        [] if has_hooks(node) else [getattr(node, name.removeprefix("_raw"), None) for name in _saved_names(type(node))]
-    )  # type: ignore[arg-type]
+    names = () if has_hooks(node) else _saved_names(type(node))  # type: ignore[arg-type]
+    found = (getattr(node, name.removeprefix("_raw"), None) for name in names)
     return [each for each in found if isinstance(each, Tensor)]
 
 

@@ -73,11 +73,9 @@ class BytesRecorder(Watcher):
         self._nodes = [0] * (num_blocks + 1)  # of autograd, made before the end of block j; the first: before all
 
     @contextmanager
-    def recording(self) -> Iterator[None]:
-        """Around the whole step."""
-        hooks = [
-            parameter.register_post_accumulate_grad_hook(self._count) for parameter in self._trainable(self._model)
-        ]
+    def recording(self, *, hooked: bool = True) -> Iterator[None]:
+        """Around the whole step. Unless it is ``hooked``, the caller must `count` each gradient."""
+        hooks = [each.register_post_accumulate_grad_hook(self.count) for each in self._trainable(self._model) if hooked]
         try:
             with self._heap:
                 yield
@@ -138,7 +136,8 @@ class BytesRecorder(Watcher):
         self._heap.mark(str(place))
         self._places.append(place)
 
-    def _count(self, parameter: nn.Parameter) -> None:
+    def count(self, parameter: torch.Tensor) -> None:
+        """The backward has made a parameter's gradient."""
         self._gradients[max(0, self._num_blocks - 1 - self._position)] += parameter.nbytes
         if self._gradients_stay and id(parameter) not in self._there and parameter.grad is not None:
             self._heap.discount(bytes_of(parameter.grad))

@@ -220,8 +220,15 @@ class Keeper:
         assert split.verdict is not None
         recomputed = fitting.fewest_recomputed([groups[0][: fitting.min_rows]])
         overlaps = wish.overlaps and self._waves > 1 and not recomputed and self._given is None
-        limit = fitting.room / (_ROOM_FOR_OVERLAP if overlaps else 1)
-        smaller = [each for group in groups for each in fitting.cut(group, recomputed, limit)]
+
+        def within(limit: float) -> list[list[int]]:
+            return [each for group in groups for each in fitting.cut(group, recomputed, limit)]
+
+        smaller = within(fitting.room / (_ROOM_FOR_OVERLAP if overlaps else 1))
+        # Where most of the memory does not shrink with the microbatch, room for a second wave costs too many of them.
+        if overlaps and len(smaller) > 3 * len(groups) and max(map(len, smaller)) < 2 * fitting.min_rows:
+            larger = within(fitting.room)
+            smaller = larger if len(smaller) > 3 * len(larger) else smaller
         if len(smaller) > len(groups):
             split = self._chooser.splitter.split(rows, split.verdict, replace(wish, fixed=smaller))
         return split, [] if split.is_whole else smaller

@@ -65,7 +65,7 @@ class Meter:
                 stack.callback(edges.remove)
                 with recomputing(recomputed), edges.forward(watcher):
                     loss = run_loss(self._model, self._options, own)[0]
-                self._backward(loss, stack, direct=direct)
+                self._backward(loss, stack, watcher, direct=direct)
                 watcher.fell()
                 watcher.turned()
             return edges.calls if counts_calls else {}
@@ -85,7 +85,8 @@ class Meter:
         recorder = BytesRecorder(
             module, size, self._device, sum(map(bytes_of, tensors_in(batch))), gradients_stay=False
         )
-        path = run(recorder, recorder.recording(), counts_calls=not is_coarse)
+        # A hook would leave a weight's gradient to autograd, whose temporary the real backward does not make.
+        path = run(recorder, recorder.recording(hooked=False), counts_calls=not is_coarse)
         if footprint.timed is None or elements(shapes) > 3 * footprint.timed[0]:
             clock = SecondsRecorder(size, self._device)
             run(clock, _timing(clock, threads))
@@ -96,15 +97,16 @@ class Meter:
         self.measuring = False
         self.seconds += time.perf_counter() - started
 
-    def _backward(self, loss: torch.Tensor, stack: ExitStack, *, direct: bool) -> None:
+    def _backward(self, loss: torch.Tensor, stack: ExitStack, watcher: Watcher, *, direct: bool) -> None:
         graph, own = Graph(loss), set(map(id, self._model.parameters))
         for leaf in (each for each in graph.leaves.values() if id(each) not in own):
             stack.callback(setattr, leaf, "grad", leaf.grad)
             leaf.grad = None
         accumulation = Accumulation(Turns(self._options.timeout))
         stack.callback(accumulation.release)
+        count = watcher.count if isinstance(watcher, BytesRecorder) else None
         with without_autocast(self._model.device):
-            Backward(loss, graph, accumulation, ordered=False, direct=direct).run()
+            Backward(loss, graph, accumulation, ordered=False, direct=direct, on_complete=count).run()
 
     @contextmanager
     def _rehearsal(self) -> Iterator[ExitStack]:
