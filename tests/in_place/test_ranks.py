@@ -102,10 +102,10 @@ def test_ranks_train_as_one_process(size, cases):
 def watch_traffic(rank, size):
     schedule_as_large()
     torch.set_num_threads(1)
-    model, events = Text(), []
+    model, events = Text(depth=4), []
     model.positions = nn.Embedding(20_000, 16)
     model.frozen = nn.Linear(200, 200).requires_grad_(False)
-    model.layers[0].register_forward_hook(
+    model.layers[2].register_forward_hook(
         lambda *call: call[2].register_hook(lambda _: events.append("below")) and None
     )
     with mock.patch.object(OrderedAllReduce, "_accumulated", lambda _, wave, index: events.append(index)):
@@ -115,13 +115,13 @@ def watch_traffic(rank, size):
         events.clear()
         with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as reduce:
             engine.backward(texts(rank))
-    top = [each is model.layers[1].out.weight for each in model.parameters()].index(True)
+    top = [each is model.layers[3].out.weight for each in model.parameters()].index(True)
     assert events.count("below") == engine.schedule.microbatches > 1
     return events.index(top) < events.index("below"), sum(each.args[0].nbytes for each in reduce.call_args_list)
 
 
 def test_upper_layers_are_complete_first_and_unused_rows_and_frozen_weights_stay_home():
-    dense = sum(each.nbytes for name, each in Text().named_parameters() if "positions" not in name)
+    dense = sum(each.nbytes for name, each in Text(depth=4).named_parameters() if "positions" not in name)
     for is_early, sent in run(watch_traffic, 2):
         assert is_early
         assert dense < sent < dense + 20_000 + 14 * 16 * 4 + 2_000  # a flag per row, the used rows, the headers

@@ -207,10 +207,9 @@ def without_autocast(device: torch.device) -> AbstractContextManager[Any]:
 def _joined(forwarded: list[Forwarded]) -> tuple[Tensor | None, Graph | None]:
     """Return the loss and the graph of one backward for all of these microbatches."""
     losses = [each.loss for each in forwarded if each.loss is not None]
-    graphs = [each.graph for each in forwarded if each.graph is not None]
     if len(losses) < 2:
-        return next(iter(losses), None), next(iter(graphs), None)
-    interleave(graphs)
+        return next(((each.loss, each.graph) for each in forwarded if each.loss is not None), (None, None))
+    interleave([Graph(each) for each in losses])  # with the nodes that weigh them, or those would hold one back
     total = sum(losses[1:], losses[0])
     return total, Graph(total)
 
