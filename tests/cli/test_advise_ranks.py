@@ -19,7 +19,7 @@ import wavelet
 
 def job():
     model = torch.nn.Linear(4, 1)
-    data = list(torch.randn(16, 8, 4))
+    data = list(torch.randn(20, 8, 4))
     own = data[int(os.environ.get("RANK", 0)) :: int(os.environ.get("WORLD_SIZE", 1))]
     loss = lambda model, x: (model(x) - x.sum(1, keepdim=True)).square().mean()
     return wavelet.Job(model, torch.optim.SGD(model.parameters(), 0.05), loss, own, samples_per_batch=8)
@@ -29,13 +29,13 @@ def job():
 @pytest.mark.distributed
 def test_losses_are_measured_on_the_job(tmp_path):
     (path := tmp_path / "line.py").write_text(JOB)
-    printed = ranks.command("advise", path, "--steps", 8, "--json", tmp_path / "a.json")
+    printed = ranks.command("advise", path, "--steps", 10, "--json", tmp_path / "a.json")
     result = json.loads((tmp_path / "a.json").read_text())
     assert printed.count(result["advice"]) == printed.count("bit/s, latency") == 1
     job = load(str(path))
-    samples = torch.cat(job.loader)
+    samples = torch.cat(job.loader[:16])  # the eight batches of each rank that follow its ten
     initial = job.loss(job.model, samples).item()
-    for batch in samples.split(16):
+    for batch in torch.cat(job.loader).split(16):
         job.loss(job.model, batch).backward()
         job.optimizer.step()
         job.optimizer.zero_grad()

@@ -43,7 +43,7 @@ def advise(
     job: JobName,
     *,
     seconds: Annotated[float, typer.Option(min=0.1, max=60, help="Seconds per system in each of three rounds.")] = 1.0,
-    steps: Annotated[int, typer.Option(min=8, help="Under torchrun: steps that each system trains.")] = 50,
+    steps: Annotated[int, typer.Option(min=10, help="Under torchrun: steps that each system trains.")] = 50,
     tolerance: Annotated[
         float, typer.Option(help="Under torchrun: the share of the decrease in loss that may be given up for speed.")
     ] = 0.05,

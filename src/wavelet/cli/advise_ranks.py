@@ -26,7 +26,8 @@ from wavelet.jobs.position import LoaderPosition
 from wavelet.report.simulation import rate_text
 from wavelet.text.tables import Table, ratio, show, significant
 
-WARM_UP = 2
+WARM_UP = 4
+"""Steps that are not timed. An asynchronous rule returns from its first ones before anything has been sent."""
 MIN_PERIODS = 3
 MIN_GAIN = 1.1
 """A short trial cannot resolve less, so a candidate must gain this much over one that changes the training less."""

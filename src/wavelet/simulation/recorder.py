@@ -35,17 +35,15 @@ from wavelet.waves.weight_gradients import WeightGradient, find_weight_gradients
 def record_workloads(
     model: nn.Module, optimizer: Optimizer, loss: Any, batches: Sequence[Any], **options: Any
 ) -> dict[str, Workload]:
-    """Measure the ``"plain"`` loop and the ``"default"`` on copies, with the same batches and optimizer kernel."""
-
-    def record(waves: int) -> Workload:
-        recorder = Recorder(*copies(model, optimizer, None), loss, waves=waves, fused=True, **options)
-        with recorder.engine:
-            for batch in (batches[0], *batches):
-                recorder.step(batch)
-            return recorder.workload()
-
+    """Measure the ``"plain"`` loop and the ``"default"`` in turn on a copy, with the same optimizer kernel."""
     with untouched(model):
-        return {"plain": record(1), "default": record(2)}
+        make = partial(Recorder, *copies(model, optimizer, None), loss, fused=True, **options)
+        plain, default = make(waves=1), make()
+        with plain.engine, default.engine:
+            for batch in (batches[0], *batches):
+                plain.step(batch)
+                default.step(batch)
+            return {"plain": plain.workload(), "default": default.workload()}
 
 
 class Recorder:

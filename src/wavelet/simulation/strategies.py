@@ -30,7 +30,7 @@ Build = Callable[[Dag, int], None]
 Mix = Callable[[Dag, int, float, Iterable[int]], int]
 """Adds an exchange of so many bytes of weights in an iteration, after some tasks; gives its place."""
 
-DEFAULT = "Wavelet (default)"
+DEFAULT = "Wavelet default"
 
 MAX_PERIOD = 1000
 """Every iteration of two periods is simulated."""
