@@ -12,7 +12,7 @@ import wavelet
 from .. import models
 from ..models import assert_same, trained_weights
 from ..timing import Delays
-from .texts import Text, next_token, texts
+from .texts import Text, assert_plain, next_token, texts
 
 
 def sleeping(model, seed):
@@ -137,3 +137,12 @@ def test_refused_options(options, message):
     with pytest.raises(ValueError, match=message):
         with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token, **options) as engine:
             engine.backward(texts())
+
+
+@pytest.mark.parametrize(("reentrant", "is_split"), [(None, True), (False, False), (True, False)])
+def test_without_padding_a_batch_is_split_only_if_it_gets_a_second_wave(monkeypatch, reentrant, is_split):
+    monkeypatch.setattr("wavelet.microbatches.cost.Cost.overhead", lambda *_: 20.0)
+    model = Text(reentrant=reentrant)
+    with wavelet.Wavelet(model, None, next_token) as engine:
+        assert_plain(engine, model, next_token, texts(padding="none"))
+    assert (engine.schedule.microbatches > 1) == is_split

@@ -30,6 +30,7 @@ from wavelet.microbatches.verdict import Verdict, operators_of
 from wavelet.microbatches.weighting import all_shares, count, known_shares
 from wavelet.training.loss import num_targets, split_result
 from wavelet.waves.graph import Graph
+from wavelet.waves.weight_gradients import find_weight_gradients
 
 TOLERANCE, TOLERANCE_ON_GPU, TOLERANCE_IN_16_BITS = 5e-5, 3e-3, 4e-2
 """Relative differences that count as rounding. A GPU may multiply in TF32."""
@@ -141,7 +142,11 @@ class Check:
             for side, width in zip(verdict.sides, widths, strict=True)
         ]
         verdict = replace(
-            verdict, sides=sides, norm=verdict.norm or norm, operators=sorted({*verdict.operators, *self._operators})
+            verdict,
+            cost=self._cost,
+            sides=sides,
+            norm=verdict.norm or norm,
+            operators=sorted({*verdict.operators, *self._operators}),
         )
         return self._narrow_down(verdict, errors, "gradient", whole, parts)
 
@@ -229,6 +234,8 @@ class Check:
                 self._operators |= operators_of(graph)
                 # A leaf that the forward has made, as for checkpointing with frozen embeddings, is not trained.
                 graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if not sandbox.has_made(leaf)}
+                if self._cost and not self._recomputes(microbatch):
+                    self._cost = self._cost._replace(temporaries=_temporaries(graph), is_serial=bool(graph.obstacle()))
                 self._project(loss, graph, projection)
         self._freezes |= sandbox.freezes
         if sandbox.is_rough:
@@ -238,9 +245,12 @@ class Check:
     def _saving_memory(self, microbatch: Microbatch, *, has_backward: bool) -> AbstractContextManager[Any]:
         if not has_backward:
             return self._dropped
-        if self._room and self._cost and self._cost.training_bytes(elements_of(microbatch.batch)) > self._room.bytes:
-            return self._room.recomputing()
-        return nullcontext()
+        return self._room.recomputing() if self._room and self._recomputes(microbatch) else nullcontext()
+
+    def _recomputes(self, microbatch: Microbatch) -> bool:
+        return bool(
+            self._room and self._cost and self._cost.training_bytes(elements_of(microbatch.batch)) > self._room.bytes
+        )
 
     def _project(self, loss: Tensor, graph: Graph, projection: Projection) -> None:
         def take(leaf: Tensor) -> None:
@@ -278,6 +288,11 @@ class Check:
                 self._directions[size] = torch.from_numpy(numpy.random.default_rng(size).standard_normal(size))
             gradient = gradient.flatten(1) @ self._directions[size].to(gradient)
         return gradient.flatten().cpu().double()
+
+
+def _temporaries(graph: Graph) -> int:
+    direct = {leaf for each in find_weight_gradients(graph) for leaf in each.leaves}
+    return sum(graph.uses[node] * leaf.numel() for node, leaf in graph.leaves.items() if node not in direct)
 
 
 def _whole(rows: Rows) -> Microbatch:

@@ -47,6 +47,8 @@ class Cost(NamedTuple):
         weights: how many weights its products and convolutions read.
         largest: the bytes of its largest tensor, for each element of the batch.
         saved: the bytes of its activations, likewise.
+        temporaries: the elements of the weight gradients that autograd makes anew in each backward.
+        is_serial: whether the backward must run alone, so that microbatches get no second wave.
     """
 
     per_element: float
@@ -54,6 +56,8 @@ class Cost(NamedTuple):
     weights: int
     largest: float
     saved: float
+    temporaries: int = 0
+    is_serial: bool = False
 
     def training_bytes(self, elements: int) -> float:
         """Estimate the memory of a forward and its backward."""
@@ -69,7 +73,7 @@ class Cost(NamedTuple):
 
     def overhead(self, threads: int) -> float:
         """Return the fixed cost of a microbatch, in elements of the batch."""
-        fixed = PER_WEIGHT * self.weights + PER_OPERATOR * threads * self.operators
+        fixed = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + PER_OPERATOR * threads * self.operators
         return min(fixed, 10 * MIN_WORK * threads * self.operators) / self.per_element
 
 

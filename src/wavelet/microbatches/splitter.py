@@ -104,7 +104,9 @@ class Wish:
         )
         most = max(2, verdict.cost.max_microbatches(lengths.sum() * per_token, self.threads))
         overhead = verdict.cost.overhead(self.threads) / per_token
-        groups = cost.best_groups(lengths, most, verdict.min_rows, overhead, overlaps=self.overlaps)
+        groups = cost.best_groups(
+            lengths, most, verdict.min_rows, overhead, overlaps=self.overlaps and not verdict.cost.is_serial
+        )
         return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, verdict.min_rows)
 
     def split(self, rows: Rows, verdict: Verdict, groups: Sequence[list[int]]) -> Split | None:

@@ -219,7 +219,8 @@ class Keeper:
         assert not isinstance(rows, str)
         assert split.verdict is not None
         recomputed = fitting.fewest_recomputed([groups[0][: fitting.min_rows]])
-        overlaps = wish.overlaps and self._waves > 1 and not recomputed and self._given is None
+        is_serial = recomputed or (split.verdict.cost and split.verdict.cost.is_serial)
+        overlaps = wish.overlaps and self._waves > 1 and not is_serial and self._given is None
 
         def within(limit: float) -> list[list[int]]:
             return [each for group in groups for each in fitting.cut(group, recomputed, limit)]
