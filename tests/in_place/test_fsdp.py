@@ -21,7 +21,10 @@ STEPS = 4
 def batch_of(rank, step, how=""):
     if how == "cast":  # unchecked microbatches count by their samples
         return texts(10 * step + rank, 12, padding="none")
-    return texts(10 * step + rank, 1 if (how, rank, step) == ("odd batch", 1, 2) else 24 + 3 * rank)
+    batch = texts(10 * step + rank, 1 if (how, rank, step) == ("odd batch", 1, 2) else 24 + 3 * rank)
+    if (how, rank, step) == ("no targets", 1, 2):
+        batch["labels"].fill_(-100)
+    return batch
 
 
 def model_for(how):
@@ -57,7 +60,7 @@ def train(rank, size, how):
 def test_ranks_train_as_one_process_and_weights_travel_once():
     """There are three groups of weights. A whole batch gathers the two layers again for its backward."""
     once = True, [3, 3]
-    cases = {"auto": once, "given": once, "odd batch": once, "checkpointed": once}
+    cases = {"auto": once, "given": once, "odd batch": once, "checkpointed": once, "no targets": once}
     cases |= {"large": (False, [5, 3]), "cast": (False, [3, 9])}
     for how, ranks in zip(cases, run_all(train, 2, [(each,) for each in cases]), strict=True):
         plain = model_for(how)

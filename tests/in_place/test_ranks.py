@@ -34,6 +34,7 @@ def batch_of(rank, step):
 def model_for(how):
     model = Text(reentrant={"checkpointed": False, "reentrant": True}.get(how))
     model.positions.sparse = how == "sparse"
+    model.unused = nn.Embedding(3, 2) if how == "sparse" else model.unused
     return model
 
 
@@ -97,6 +98,25 @@ def test_ranks_train_as_one_process(size, cases):
         assert_close(*([a - b for a, b in zip(side, start, strict=True)] for side in (first, wanted)))
         for each in others:
             assert_same(each, first)
+
+
+def weigh_by_hand(rank, size):
+    def loss(model, batch):
+        own = (batch["labels"][:, 1:] != -100).sum()
+        dist.all_reduce(total := own.clone())
+        return next_token(model, batch) * (size * own / total)
+
+    model = Text()
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=1), loss) as engine:
+        engine.step(texts(rank, longest=14 - 8 * rank))
+    return trained_weights(model)
+
+
+def test_a_loss_that_weighs_the_ranks_itself_is_not_weighed_twice():
+    model = Text()
+    next_token(model, joined([texts(rank, longest=14 - 8 * rank) for rank in range(2)])).backward()
+    torch.optim.SGD(model.parameters(), lr=1).step()
+    assert_close(run(weigh_by_hand, 2)[0], trained_weights(model), 1e-6)
 
 
 def watch_traffic(rank, size):

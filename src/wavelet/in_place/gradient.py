@@ -102,7 +102,8 @@ class BatchGradient:
         bypass = self._model.without_ddp(self._skipped) if is_rehearsed else nullcontext()
         with self._choice.watch(index, turns) as watcher, bypass:
             loss, given, outputs = run_loss(self._model, self._options, batch)
-        reported = num_targets(loss) if given is None and (split.reported or self._demand.counts_targets) else given
+        is_counted = given is None and (split.reported or self._demand.counts_targets)
+        reported = num_targets(loss, scaled=split.reported) if is_counted else given
         if given is None and reported and not split.counts_targets:
             reported = len(microbatch.rows)
         self._results.append(Result(microbatch, loss.detach(), reported, outputs))
@@ -119,7 +120,9 @@ class BatchGradient:
             factor = self._weigh(index, reported)
         if not is_rehearsed and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
-        if not factor and not self._communicates:
+        # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
+        is_only_chance = index == len(split.microbatches) - 1 and not any(self._shares[:-1])
+        if not factor and not self._communicates and not (self._model.is_sharded and is_only_chance):
             return Forwarded(None, None, watcher)
         if factor != 1:
             loss = (loss if loss.element_size() > 2 else loss.float()) * factor  # a loss scale does not fit in 16 bits

@@ -12,19 +12,21 @@ from wavelet._torch.autograd import saved
 from wavelet.devices import map_inside
 
 
-def num_targets(loss: Tensor) -> float | None:
+def num_targets(loss: Tensor, *, scaled: bool = True) -> float | None:
     """How many targets a cross-entropy is the mean of, each times its class weight.
 
-    None for any other loss, and on a GPU, which would have to be waited for.
+    None for any other loss, and on a GPU, which would have to be waited for. Unless ``scaled`` is allowed, also None
+    for a multiple of a cross-entropy, whose factor may already weigh it.
     """
     node: Any = loss.grad_fn
-    for _ in range(_NEAR):
+    for _ in range(0 if node is None else _NEAR):
         name, before = type(node).__name__, [each for each, _ in node.next_functions if each is not None]
         if name in ("NllLossBackward0", "NllLoss2DBackward0"):
             weight = saved(node, "total_weight")
             return float(weight) if saved(node, "reduction") == _MEAN and weight.is_cpu else None
         smoothed = len(before) == 2 and all(type(each).__name__ == "MulBackward1" for each in before)
-        if len(before) != 1 and not smoothed:
+        scaled |= smoothed
+        if not smoothed and (len(before) != 1 or not (scaled or name == "ToCopyBackward0")):
             return None
         node = before[0]
     return None
