@@ -209,6 +209,23 @@ def test_a_model_wrapped_in_ddp_gets_microbatches_and_reduces_as_before():
     assert run_all(beside_ddp, 2, [(each,) for each in cases]) == [(True, True)] * 3 + [(False, False)]
 
 
+def beyond_ddp(rank, size):
+    schedule_as_large()
+    model = Text(reentrant=True)
+    del model.unused
+    model = nn.parallel.DistributedDataParallel(model)
+    engine = wavelet.Wavelet(
+        model, torch.optim.SGD(model.parameters()), lambda *call: {"loss": next_token(*call), "weight": 3}
+    )
+    with engine, pytest.warns(wavelet.WaveletWarning, match="count equally"):
+        engine.step(texts(rank))
+    return engine.schedule.reason
+
+
+def test_what_ddp_rules_out_is_named():
+    assert "use_reentrant=False" in run(beyond_ddp, 1)[0]
+
+
 @pytest.mark.parametrize("waves", [1, 2, 3])
 def test_layer_by_layer_has_one_backward_for_each_microbatch_after_its_forward(waves):
     for count in range(2, 8):

@@ -101,6 +101,8 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
         sentence += (
             f" Hiding the whole transfer needs a period of {needed}: try --steps {WARM_UP + MIN_PERIODS * needed}."
         )
+    if chosen is not default and default.seconds - chosen.seconds > 3 * transfer:
+        sentence += " The link does not explain this gain; it may come from uneven ranks or a busy machine."
     title = f"{'Training' if later else 'Validation'} loss after {steps} steps, from {significant(initial_loss)}"
     show(_table(title, trials, alone, initial_loss))
     print(*(f"{each.system} cannot run: {each.failure}" for each in trials if each.failure), sentence, sep="\n")

@@ -265,6 +265,12 @@ class InPlaceRuntime(Runtime):
 
         def factor(given: float | None, targets: float | None) -> float:
             nonlocal weight
+            if given is not None and self._model.wrappers:
+                warn(
+                    "the loss returns 'weight', but under DistributedDataParallel all ranks and accumulated batches "
+                    "count equally. To weigh them, give the engine the unwrapped model.",
+                    TrainingWarning,
+                )
             own = weight = samples if given is None or self._model.wrappers else given
             counts = (
                 self._runner.chooser.counts(batch, int(samples or 0), targets) if by_tokens and given is None else {}

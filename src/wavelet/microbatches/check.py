@@ -268,6 +268,8 @@ class Check:
                 stack.enter_context(leaf.register_post_accumulate_grad_hook(take))
             drawn = RandomState(self._device)
             if any(isinstance(each, nn.parallel.DistributedDataParallel) for each in self._model.modules()):
+                if any(kind.__name__ == "CheckpointFunctionBackward" for kind in graph.kinds):
+                    raise Unchecked("under DDP, microbatches need activation checkpointing with use_reentrant=False")
                 # DDP's own hooks see every accumulation, and other ranks may not be checking.
                 found = torch.autograd.grad(loss, list(leaves.values()), allow_unused=True)
                 projection.update(
