@@ -66,7 +66,7 @@ def test_nothing_is_dropped_with_a_share_of_zero():
 
 @pytest.mark.parametrize("compress", ["fp4", 1.0, -0.5, True])
 def test_refusals(compress):
-    with pytest.raises(ValueError, match="is not known: use None, 'bf16', 'int8', 'int4', 'sparse', or a share"):
+    with pytest.raises(ValueError, match="is not known: use None, 'bf16', 'int8', 'int4', 'sparse', or a drop"):
         codec_of(compress)
 
 
