@@ -220,12 +220,13 @@ def train_padded(rank, size, left_out):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("left_out", [slice(3), slice(4), slice(4, 8)], ids=["most of a part", "the first", "the last"])
-def test_a_rank_with_padding_counts_by_its_samples(left_out):
-    """As under DistributedDataParallel."""
+def test_a_rank_with_padding_counts_by_its_targets(left_out):
+    """As in one process with the joined batch."""
     first, second = run(train_padded, 2, left_out)
     assert_same(first, second)
     model = small(dropout=0.0, norm=False)
-    sum(of_tokens(model, padded(rank, left_out)) / 2 for rank in range(2)).backward()
+    joined = tuple(map(torch.cat, zip(padded(0, left_out), padded(1, left_out), strict=True)))
+    of_tokens(model, joined).backward()
     torch.optim.SGD(model.parameters(), lr=0.5).step()
     torch.testing.assert_close(first, trained_weights(model))
 
