@@ -18,7 +18,7 @@ from wavelet.in_place.chooser import Choice, obstacle_to_split_backward
 from wavelet.in_place.model import Model
 from wavelet.microbatches.microbatch import Result, Unchecked
 from wavelet.microbatches.outputs import merge_outputs
-from wavelet.microbatches.verdict import operators_of
+from wavelet.microbatches.weighting import total_of, weighted
 from wavelet.training.arguments import Options
 from wavelet.training.loss import num_targets, split_result
 from wavelet.updates.gradients import add_, multiply_
@@ -113,9 +113,8 @@ class BatchGradient:
             self._shares, self.outputs, factor = [1.0], outputs, self._demand.factor(given, reported)
         else:
             assert graph is not None
-            if split.verdict is not None and (new := operators_of(graph) - {*split.verdict.operators}):
-                split.verdict.operators = sorted({*split.verdict.operators, *new})
-                raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
+            if split.verdict is not None:
+                split.verdict.require_checked(graph)
             self._set_aside(graph.leaves.values())
             factor = self._weigh(index, reported)
         if not is_rehearsed and self._aside:
@@ -125,7 +124,7 @@ class BatchGradient:
         if not factor and not self._communicates and not (self._model.is_sharded and is_only_chance):
             return Forwarded(None, None, watcher)
         if factor != 1:
-            loss = (loss if loss.element_size() > 2 else loss.float()) * factor  # a loss scale does not fit in 16 bits
+            loss = weighted(loss, factor)
         return Forwarded(loss, graph, watcher, self._obstacle(graph))
 
     def last_loss(self, loss: Tensor) -> Tensor:
@@ -190,9 +189,7 @@ class BatchGradient:
                 raise Unchecked("the batch has no targets")
             self._shares = [each / (total or 1.0) for each in self._shares]
             self.outputs = merge_outputs(self._results, split.verdict.outputs if split.verdict else None)
-            weight = None if None in self._given else sum(each or 0.0 for each in self._given)
-            counts = [each.reported for each in self._results]
-            targets = None if None in counts else sum(each or 0.0 for each in counts)
+            weight, targets = total_of(self._given), total_of([each.reported for each in self._results])
             self._correction = self._demand.factor(weight, targets) / (estimate * (total or 1.0))
         return share * estimate
 

@@ -49,6 +49,11 @@ class Split:
     is_whole: bool = False
     counts_targets: bool = True
 
+    @property
+    def is_trimmed(self) -> bool:
+        """Whether padding is removed from the microbatches."""
+        return self.verdict is not None and bool(self.verdict.sides)
+
     @classmethod
     def whole(cls, batch: Any, reason: str) -> Split:
         """Leave a batch as it is."""

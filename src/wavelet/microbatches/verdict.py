@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from wavelet.microbatches.cost import Cost
+from wavelet.microbatches.microbatch import Unchecked
 from wavelet.microbatches.outputs import Ways
 from wavelet.microbatches.padding import Side
 from wavelet.waves.graph import Graph
@@ -72,6 +73,12 @@ class Verdict:
             due *= GROWTH
         return due
 
+    def require_checked(self, graph: Graph) -> None:
+        """Raise `Unchecked` if a loss has a kind of node that is new; the check that follows then covers it."""
+        if new := operators_of(graph) - {*self.operators}:
+            self.operators = sorted({*self.operators, *new})
+            raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
+
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
         return {**vars(self), "cost": self.cost and list(self.cost), "sides": list(map(list, self.sides))}
@@ -81,6 +88,22 @@ class Verdict:
         """Restore what `state_dict` returned."""
         cost, sides = state["cost"] and Cost(*state["cost"]), [Side(*each) for each in state["sides"]]
         return replace(cls(**state), cost=cost, sides=sides)
+
+
+@dataclass
+class Recheck:
+    """What follows when a batch raises `Unchecked`: first another check, and then a ``refusal`` to split it."""
+
+    refusal: str = ""
+    was_checked: bool = False
+
+    def after(self, error: Unchecked, verdict: Verdict | None) -> None:
+        """Prepare the batch's next attempt."""
+        assert verdict is not None
+        if self.was_checked:
+            self.refusal = str(error)
+        else:
+            verdict.due, verdict.weightings, self.was_checked = 0, [], True
 
 
 def operators_of(graph: Graph) -> set[str]:

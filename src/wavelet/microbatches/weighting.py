@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy
+from torch import Tensor
 
 from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.microbatches.microbatch import Microbatch, Result
@@ -56,6 +57,16 @@ def agreed_shares(microbatches: Sequence[Microbatch], weightings: Sequence[str])
         return None
     shares = numpy.array([known[name] for name in weightings])
     return known[weightings[0]] if numpy.ptp(shares, axis=0).max() < 1e-9 else None
+
+
+def weighted(loss: Tensor, factor: float) -> Tensor:
+    """Multiply a loss in at least 32 bits, since a loss scale does not fit in 16."""
+    return (loss if loss.element_size() > 2 else loss.float()) * factor
+
+
+def total_of(counts: Sequence[float | None]) -> float | None:
+    """Return the sum of the microbatches' counts, or None if one is unknown."""
+    return None if None in counts else sum(each or 0.0 for each in counts)
 
 
 def _normalized(counts: Mapping[str, list[Any]]) -> dict[str, list[float]]:

@@ -19,8 +19,8 @@ from wavelet.in_place.model import Model
 from wavelet.microbatches.microbatch import Result, Unchecked
 from wavelet.microbatches.outputs import merge_outputs
 from wavelet.microbatches.splitter import Split
-from wavelet.microbatches.verdict import Verdict, operators_of
-from wavelet.microbatches.weighting import all_shares
+from wavelet.microbatches.verdict import Recheck, Verdict
+from wavelet.microbatches.weighting import all_shares, total_of, weighted
 from wavelet.replicas.replica import Replica
 from wavelet.schedules import Schedule
 from wavelet.training.arguments import Options
@@ -67,25 +67,22 @@ class Microbatching:
 
     def forward(self, wave: int, batch: Any) -> Evaluated:
         """Run the forwards. If the loss does something unchecked, check again; if it still does, run it whole."""
-        random_state, was_checked, refusal = RandomState(self._device), False, ""
+        random_state, recheck = RandomState(self._device), Recheck()
         while True:
-            split, verdict = self._split(self._choosers[wave], batch, refusal)
+            split, verdict = self._split(self._choosers[wave], batch, recheck.refusal)
             try:
                 evaluated = self._evaluate(self._models[wave], split)
                 break
             except Unchecked as error:
-                assert verdict is not None
                 random_state.restore()
-                if was_checked:
-                    refusal = str(error)
-                else:
-                    verdict.due, verdict.weightings, was_checked = 0, [], True
+                recheck.after(error, verdict)
         if verdict is not None:
             verdict.seen += 1
             if verdict.refusal and verdict.seen == len(self._models) and verdict.due != sys.maxsize:
                 verdict.due = verdict.seen  # each replica's first forward may have set something up
-        trimmed = split.verdict is not None and bool(split.verdict.sides)
-        self.schedules.append(Schedule("serial", len(split.microbatches), trimmed=trimmed, reason=split.reason))
+        self.schedules.append(
+            Schedule("serial", len(split.microbatches), trimmed=split.is_trimmed, reason=split.reason)
+        )
         return evaluated
 
     def describe(self, schedule: Schedule) -> Schedule:
@@ -128,9 +125,8 @@ class Microbatching:
                     f"the loss function runs a backward of its own, which update={self._options.update!r} cannot "
                     "weight per microbatch: leave microbatches= out, or use update='synchronous'."
                 )
-            if verdict is not None and (new := operators_of(Graph(loss)) - {*verdict.operators}):
-                verdict.operators = sorted({*verdict.operators, *new})
-                raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
+            if verdict is not None:
+                verdict.require_checked(Graph(loss))
             losses.append(loss)
             weights.append(weight)
             results.append(Result(microbatch, loss.detach(), num_targets(loss) if weight is None else weight, outputs))
@@ -138,13 +134,13 @@ class Microbatching:
         if shares is None and verdict is not None:
             raise Unchecked("the batch has no targets")
         terms = [
-            (loss if loss.element_size() > 2 else loss.float()).reshape(()) * share
+            weighted(loss.reshape(()), share)
             for loss, share in zip(losses, shares or split.shares, strict=True)
             if share
         ]
         outputs = merge_outputs(results, verdict.outputs if verdict else None)
-        targets = _total([each.reported for each in results])
-        return Evaluated(torch.stack(terms).sum(), _total(weights), outputs, terms, targets)
+        targets = total_of([each.reported for each in results])
+        return Evaluated(torch.stack(terms).sum(), total_of(weights), outputs, terms, targets)
 
 
 def backward(loss: Tensor, *, direct: bool, on_complete: Callable[[Tensor], None] | None = None) -> None:
@@ -155,7 +151,3 @@ def backward(loss: Tensor, *, direct: bool, on_complete: Callable[[Tensor], None
             Backward(loss, Graph(loss), accumulation, ordered=False, direct=direct, on_complete=on_complete).run()
     finally:
         accumulation.release()
-
-
-def _total(counts: Sequence[float | None]) -> float | None:
-    return None if None in counts else sum(each or 0.0 for each in counts)
