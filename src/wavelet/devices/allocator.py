@@ -134,6 +134,8 @@ def _use_pool(user: object) -> None:
             if not library.wavelet_pool_install():
                 raise PoolUnavailable("torch has an allocator of a higher priority, or there are no addresses left")
             _library = library
+        if not _users:
+            give_back()  # the pool cannot reuse what glibc has kept, as from loading a model
         _users.add(user)
         _library.wavelet_pool_enable(True)
 
@@ -183,9 +185,11 @@ def reset_peak() -> None:
 
 
 def give_back() -> None:
-    """Give the pages of all free blocks to the system now, as before a measurement; nothing without the pool."""
+    """Give the free pages of the pool and of glibc to the system now; nothing without the pool."""
     if _library is not None:
         _library.wavelet_pool_give_back()
+        if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+            trim(0)
 
 
 def find_compiler() -> list[str] | None:

@@ -26,7 +26,7 @@ from wavelet.in_place.released import ReleasedSplit
 from wavelet.memory import NewPath
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches.microbatch import Unchecked
-from wavelet.microbatches.verdict import Verdict
+from wavelet.microbatches.verdict import Recheck, Verdict
 from wavelet.schedules import Schedule
 from wavelet.training.arguments import Options
 from wavelet.waves.executor import Executor
@@ -82,18 +82,14 @@ class Runner:
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
         """Run a batch. If the loss does something unchecked, check again; if it still does, run the batch whole."""
-        was_checked, refusal = False, ""
+        recheck = Recheck()
         while True:
             is_new_path = False
             try:
                 return self._attempt(choice, demand)
             except Unchecked as error:
                 _forget(error)
-                assert choice.verdict is not None
-                if was_checked:
-                    refusal = str(error)
-                else:
-                    choice.verdict.due, choice.verdict.weightings, was_checked = 0, [], True
+                recheck.after(error, choice.verdict)
             except NewPath as error:
                 _forget(error)
                 is_new_path = True
@@ -102,8 +98,8 @@ class Runner:
                     raise
             self._release()
             if is_new_path and self.keeper is not None:
-                self.keeper.learn_path()
-            choice = self._choose(batch, refusal)
+                self.keeper.gating.learn_path()
+            choice = self._choose(batch, recheck.refusal)
 
     def close(self) -> None:
         """End the threads, and stop keeping freed memory."""
@@ -226,9 +222,8 @@ class Runner:
                 if is_joined
                 else schedules.serial(schedule.microbatches, torch.get_num_threads())
             )
-        trimmed = split.verdict is not None and bool(split.verdict.sides)
-        self.schedule = replace(schedule, trimmed=trimmed, reason=reason)
-        if (key := (schedule.name, trimmed, reason)) not in self._logged:
+        self.schedule = replace(schedule, trimmed=split.is_trimmed, reason=reason)
+        if (key := (schedule.name, split.is_trimmed, reason)) not in self._logged:
             self._logged.add(key)
             logger.info("%s", self.schedule)
 

@@ -15,7 +15,9 @@ from wavelet.devices import make_own_device
 from wavelet.exchange import ExchangeError, Share
 from wavelet.in_place import saving, update
 from wavelet.in_place.accumulated import Accumulated
+from wavelet.in_place.batch_weight import BatchWeight
 from wavelet.in_place.chooser import Choice, Chooser
+from wavelet.in_place.closure import update_with_closure
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.model import Model
 from wavelet.in_place.ranks import Ranks
@@ -23,7 +25,6 @@ from wavelet.in_place.runner import Runner
 from wavelet.in_place.sharded import ShardedRunner
 from wavelet.in_place.updater import Updater
 from wavelet.memory.plan import Plan
-from wavelet.microbatches.rows import Rows
 from wavelet.schedules import Schedule
 from wavelet.text.warnings import ScheduleWarning, TrainingWarning, warn
 from wavelet.training.arguments import Options, check_all_optimized, check_inside_model, needs_closure
@@ -231,12 +232,12 @@ class InPlaceRuntime(Runtime):
 
     def record(self) -> list[Event]:
         assert self._runner.keeper is not None
-        self._runner.keeper.log = []
-        return self._runner.keeper.log
+        self._runner.keeper.gating.log = []
+        return self._runner.keeper.gating.log
 
     def stop_recording(self) -> None:
-        if (keeper := self._runner.keeper) is not None and keeper.log is not None:
-            keeper.log[:], keeper.log = timed(keeper.log, self._device), None
+        if (keeper := self._runner.keeper) is not None and keeper.gating.log is not None:
+            keeper.gating.log[:], keeper.gating.log = timed(keeper.gating.log, self._device), None
 
     @contextmanager
     def _call(self) -> Iterator[None]:
@@ -258,37 +259,11 @@ class InPlaceRuntime(Runtime):
 
     def _accumulate(self, batch: Any, choice: Choice, *, updates: bool) -> BatchGradient:
         """Add a batch to the update's sum, weighted by its samples or by the ``"weight"`` that its loss returns."""
-        accumulated, scale = self._accumulated, self._updater.loss_scale()
-        weight = samples = self._count_samples(batch)
-        is_as_released = self._runner.released is not None or self.waves == self.options.tuning.microbatches == 1
-        by_tokens = self.accumulate == 1 and samples is not None and not is_as_released
-
-        def factor(given: float | None, targets: float | None) -> float:
-            nonlocal weight
-            if given is not None and self._model.wrappers:
-                warn(
-                    "the loss returns 'weight', but under DistributedDataParallel all ranks and accumulated batches "
-                    "count equally. To weigh them, give the engine the unwrapped model.",
-                    TrainingWarning,
-                )
-            own = weight = samples if given is None or self._model.wrappers else given
-            counts = (
-                self._runner.chooser.counts(batch, int(samples or 0), targets) if by_tokens and given is None else {}
-            )
-            if isinstance(self._runner, ShardedRunner) and own is not None:  # FSDP takes the plain mean over the ranks
-                own, weight = self._runner.weigh(own, counts)
-            if self._ranks is not None:
-                self._ranks.share, self._ranks.counts = accumulated.share(weight), counts
-            return scale * accumulated.relative(weight) * ((own or 0.0) / weight if weight else 1.0)
-
+        accumulated = self._accumulated
+        weight = BatchWeight(batch, self._model, self._runner, self._ranks, accumulated)
+        demand = weight.demand(self.options, self.waves, self.accumulate, self._updater.loss_scale())
         if self._ranks is not None and updates:
             self._begin(accumulated.count + 1)
-        demand = Demand(
-            factor,
-            scale * accumulated.relative(samples),
-            scales_own=scale != 1 or accumulated.count > 0,
-            counts_targets=by_tokens,
-        )
         try:
             gradient = self._run(batch, choice, demand, sends=updates)
         except BaseException as error:
@@ -300,7 +275,7 @@ class InPlaceRuntime(Runtime):
                     TrainingWarning,
                 )
             raise
-        accumulated.add(weight)
+        accumulated.add(weight.value)
         return gradient
 
     def _run(self, batch: Any, choice: Choice, demand: Demand, *, sends: bool) -> BatchGradient:
@@ -341,23 +316,10 @@ class InPlaceRuntime(Runtime):
                 "an optimizer that needs a closure cannot be combined with accumulate=, grad_scaler=, other optimizers "
                 "or several ranks in engine.step(): call engine.backward(batch) in a closure of your own."
             )
-        evaluations: list[tuple[BatchGradient, Tensor | None]] = []
-
-        def closure() -> Any:
-            take_gradients(self._model.parameters)
-            gradient = self._runner.run(
-                batch, self._runner.choose(batch, is_last=True, accumulates=False), Demand(lambda *_: 1.0, 1.0)
-            )
-            evaluations[1:] = [(gradient, update.clip(self.optimizer, self.options.settings.clip_grad_norm))]
-            return gradient.loss()
-
-        try:
-            self.optimizer.step(closure)
-        finally:
-            take_gradients(self._model.parameters)
+        first = update_with_closure(batch, self._model, self.optimizer, self._runner, self.options)
         self._updater.after_update()
         self._step_scheduler()
-        return self._finished(*evaluations[0])
+        return self._finished(*first)
 
     def _close_round(self) -> None:
         """Update with what is left, here and on ranks that have more batches, and let the ranks become equal."""
@@ -409,12 +371,6 @@ class InPlaceRuntime(Runtime):
         self._follows_optimizer = True
         self._hooks.enter_context(optimizers[0].register_step_pre_hook(before))
         self._hooks.enter_context(optimizers[-1].register_step_post_hook(after))
-
-    def _count_samples(self, batch: Any) -> float | None:
-        if self._model.wrappers or (self.accumulate == 1 and self._ranks is None and not self._model.is_sharded):
-            return None
-        rows = Rows.of(batch, self.options.tuning.split)
-        return None if isinstance(rows, str) else rows.size
 
     def _finished(self, gradient: BatchGradient, norm: Tensor | None) -> Step:
         self._num_batches += 1

@@ -34,11 +34,18 @@ def best_interlock(chain: Chain, num_waves: int, budget: int) -> Interlock:
     if num_waves == 1:
         return Interlock(((),) * chain.num_blocks)
     if num_waves == 2:
-        return _Search(chain, num_waves, budget).table(0.0)
+        return interlock_between(chain, chain, budget)
     sizes = _group_sizes(chain.num_blocks)
     search = _Search(_merged(chain, sizes), num_waves, budget)
     tables = {_spread(search.table(weight), sizes) for weight in WEIGHTS}
     return min(tables, key=lambda table: (seconds_per_batch(chain, table), table.entries))
+
+
+def interlock_between(earlier: Chain, later: Chain, budget: int) -> Interlock:
+    """Return the least that ``later`` must wait for ``earlier`` to stay within ``budget``, which each fits alone."""
+    still_held = list(accumulate(reversed(earlier.falling), max))[::-1]
+    needed = accumulate((*later.rising[1:-1], later.peak), max)  # there is no gate after the last block's
+    return Interlock(tuple((sum(held + each > budget for held in still_held),) for each in needed))
 
 
 def _group_sizes(num_blocks: int) -> list[int]:

@@ -111,7 +111,13 @@ def best_groups(lengths: Lengths, max_count: int, min_rows: int, overhead: float
         # Two waves of half a batch each save no memory, so they must be clearly faster.
         options[:2] = [(groups, 1.08 * time) for groups, time in options[:2]]
     fastest = min(time for _, time in options)
-    return [groups for groups, time in options if time <= _FOR_MEMORY * fastest][-1]
+    chosen = [groups for groups, time in options if time <= _FOR_MEMORY * fastest][-1]
+    return largest_first(lengths, chosen) if overlaps else chosen
+
+
+def largest_first(lengths: Lengths, groups: list[list[int]]) -> list[list[int]]:
+    """Order groups by padded size. Neighbours then wait least for each other, and the lone last backward is short."""
+    return sorted(groups, key=lambda rows: -len(rows) * int(lengths[rows].max(0).sum()))
 
 
 def _groupings(lengths: Lengths, max_count: int, min_rows: int) -> Iterator[tuple[list[list[int]], float]]:

@@ -14,6 +14,8 @@ from wavelet.in_place.budget.footprint import Footprint
 from wavelet.in_place.budget.meter import Meter
 from wavelet.memory.available import is_allocation_failure
 from wavelet.memory.profile import shapes_in
+from wavelet.memory.recorders import BlockBytes
+from wavelet.microbatches.splitter import Split
 
 _GROWTH = 4
 _BOUND_EXCESS = 1.1
@@ -81,7 +83,7 @@ class Fitting:
                 slope = (found - before[1]) / (size - before[0])
                 if slope * size > 0.8 * found and found + slope * (len(samples) - size) > limit:
                     break  # it will not fit, and the bound is close enough to cut by
-            most = self._most(footprint, samples, _BOUND_EXCESS * self.room)
+            most = self._most(footprint, samples, self.room * (1 if limit < self.room else _BOUND_EXCESS))
             if footprint.peak(shapes) == math.inf:  # a list of samples has other shapes at every size
                 most = min(len(samples), int(size * self.room / found))
             if most <= size:
@@ -96,6 +98,13 @@ class Fitting:
             self.measure(self.select(samples), recomputed, exactly=True)
         elif peak > _GROWTH * self.room:
             replace(self, room=peak / _GROWTH).peak(samples, recomputed, 0)
+
+    def bounds(self, split: Split, recomputed: int) -> list[BlockBytes]:
+        """Return the bound of each microbatch. All must have been measured or settled."""
+        footprint = self.footprint(recomputed)
+        found = [bound for each in split.microbatches if (bound := footprint.bound(shapes_in(each.batch)))]
+        assert len(found) == len(split.microbatches)
+        return found
 
     def measure(self, batch: Any, recomputed: int, *, exactly: bool = False) -> float:
         """Measure a microbatch, unless a similar one is known or its activations alone are too large."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial, reduce
+from itertools import pairwise
+from statistics import median
 from typing import Any
 
 import torch
@@ -15,30 +15,27 @@ from torch.optim import Optimizer
 
 from wavelet import schedules
 from wavelet.devices import Device, bytes_of, num_samples, tensors_in
-from wavelet.devices.device import RandomState
 from wavelet.exchange import Exchange
 from wavelet.in_place.budget.fitting import Fitting
-from wavelet.in_place.budget.footprint import Footprint, elements
+from wavelet.in_place.budget.footprint import Footprint, elements, peak_of
+from wavelet.in_place.budget.gating import Gating
 from wavelet.in_place.budget.meter import Meter
 from wavelet.in_place.budget.recompute import recomputable, recomputing
 from wavelet.in_place.budget.resting import Resting
 from wavelet.in_place.chooser import Choice, Chooser
 from wavelet.in_place.model import Model
 from wavelet.memory.available import resident_bytes
-from wavelet.memory.edges import BlockEdges
-from wavelet.memory.gates import NewPath, Passage
 from wavelet.memory.interlock import Interlock, least_budget
 from wavelet.memory.plan import SMALL_BYTES, BudgetError, Plan, at_least, chain_of, one_wave_bytes, predict
 from wavelet.memory.profile import Profile, Timing, model_print, shapes_in
 from wavelet.memory.recorders import BlockBytes
-from wavelet.memory.search import best_interlock
+from wavelet.memory.search import best_interlock, interlock_between
 from wavelet.microbatches.check import Room
+from wavelet.microbatches.cost import largest_first
 from wavelet.microbatches.padding import needed_widths, sample_lengths, trim
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.splitter import Split, Wish
 from wavelet.training.arguments import Options
-from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Event, Watcher
 
 _ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
 """Room, in microbatches: at the first two waves hardly wait for each other, and below the second one wave is faster."""
@@ -53,7 +50,7 @@ class Keeper:
 
     Attributes:
         plan: of the batch that has taken the most memory so far.
-        log: where to write what the waves do, if anybody wants to know.
+        gating: holds each forward to the plan.
         fuses: whether the engine makes the optimizer step, with a fused kernel where it can.
     """
 
@@ -73,14 +70,13 @@ class Keeper:
         self._resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
         self.meter = Meter(model, device, options, options.request.blocks)
         self.plan = self._given
-        self.log: list[Event] | None = None
+        self.gating = Gating(model, device, waves)
         self.fuses = options.tuning.fused
         self._footprints: dict[str, Footprint] = {}
         self._cap = math.inf  # on the bytes for activations, after an allocation has failed
-        self._used = self._num_passages = 0
+        self._used = 0
         self._count, self._min_count = 1, 1  # of microbatches: in the last batch, and since a failed allocation
         self._other_bytes: int | None = None
-        self._measure_path: Any = None
         if model.device.type not in ("cpu", "cuda"):
             raise ValueError(
                 f"memory cannot be measured on {model.device.type!r}: leave the budget out, and pass microbatches=N."
@@ -120,11 +116,13 @@ class Keeper:
             recomputed = fitting.fewest_recomputed(groups)
             for group in groups:
                 fitting.settle(group, recomputed)
+        bounds = fitting.bounds(split, recomputed)
         profile = self._profile(split, fitting, recomputed, resting, held)
         if profile.peak > allowed:
             raise _too_small(profile, resting, split, recomputed)
         schedule = self._chooser.schedule(split, verdict, shares_work=False)
-        if recomputed or (room < _LEAST_FOR_OVERLAP * profile.peak and self._given is None):
+        typical = median(map(peak_of, bounds)) if self._waves == 2 else profile.peak
+        if recomputed or (room < _LEAST_FOR_OVERLAP * typical and self._given is None):
             schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
             if recomputed or not split.is_whole:
                 split.reason += (
@@ -132,18 +130,16 @@ class Keeper:
                     if recomputed
                     else "; the budget has room for one wave"
                 )
-        interlock = self._plan(profile, schedule, resting, allowed)
-        return Choice(split, schedule, verdict, partial(self._watch, split, fitting, recomputed, interlock, []))
+        interlocks = [self._plan(profile, schedule, resting, allowed)] * len(bounds)
+        if schedule.waves == self._waves == 2 and self._given is None:  # small ones need not wait as the largest must
+            chains = [chain_of(replace(profile, bytes=each), 2) for each in bounds]
+            interlocks[1:] = [interlock_between(*pair, self._used) for pair in pairwise(chains)]
+        return Choice(split, schedule, verdict, partial(self.gating.watch, split, fitting, recomputed, interlocks, []))
 
     def shrink(self) -> None:
         """An allocation has failed: plan with half of what the last batch was allowed to hold."""
         if self._used:
             self._cap, self._min_count = min(self._cap, self._used) / 2, 2 * self._count
-
-    def learn_path(self) -> None:
-        """Measure the microbatch whose forward has raised `NewPath`."""
-        measure, self._measure_path = self._measure_path, None
-        measure()
 
     def state_dict(self) -> dict[str, Any]:
         """Return what later plans depend on."""
@@ -209,6 +205,7 @@ class Keeper:
         min_rows = verdict.min_rows if verdict else rows.size if self._model.is_compiled() else 2
         lengths = sample_lengths(rows, sides).sum(1).tolist()
         groups = [sorted(each.rows or range(rows.size), key=lambda row: -lengths[row]) for each in split.microbatches]
+        groups.sort(key=lambda group: -lengths[group[0]])
         return Fitting(self.meter, footprint, blocks, select, min_rows, room, verdict is not None, threads), groups
 
     def _cut(
@@ -231,15 +228,14 @@ class Keeper:
             larger = within(fitting.room)
             smaller = larger if len(smaller) > 3 * len(larger) else smaller
         if len(smaller) > len(groups):
-            split = self._chooser.splitter.split(rows, split.verdict, replace(wish, fixed=smaller))
+            ordered = largest_first(sample_lengths(rows, split.verdict.sides).numpy(), smaller)
+            split = self._chooser.splitter.split(rows, split.verdict, replace(wish, fixed=ordered))
         return split, [] if split.is_whole else smaller
 
     def _profile(self, split: Split, fitting: Fitting, recomputed: int, resting: Resting, held: int) -> Profile:
         """Describe a microbatch that is at every block as large as any of this batch."""
         footprint, shapes = fitting.footprint(recomputed), [shapes_in(each.batch) for each in split.microbatches]
-        bounds = [bound for each in shapes if (bound := footprint.bound(each))]
-        assert len(bounds) == len(shapes)
-        most, middle = reduce(BlockBytes.most, bounds), split.microbatches[len(shapes) // 2]
+        most, middle = reduce(BlockBytes.most, fitting.bounds(split, recomputed)), split.microbatches[len(shapes) // 2]
         return Profile(
             model="",
             device=self._model.device.type,
@@ -296,55 +292,6 @@ class Keeper:
                 baseline or 0,
             )
         return interlock
-
-    @contextmanager
-    def _watch(
-        self,
-        split: Split,
-        fitting: Fitting,
-        recomputed: int,
-        interlock: Interlock,
-        passages: list[Passage],
-        index: int,
-        turns: Turns,
-    ) -> Iterator[Watcher]:
-        """Surround a forward, which waits before each block until the backwards before it have freed enough."""
-        footprint, drawn, blocks = fitting.footprint(recomputed), RandomState(self._device), fitting.blocks[:recomputed]
-        self._num_passages += 1 if index else self._waves - self._num_passages % self._waves  # the first is the tick
-        passages.insert(
-            0, Passage(self._num_passages, 0, interlock, passages[: self._waves - 1], turns, self._device, self.log)
-        )
-        awaited = {position for entry in interlock.entries for position in entry}
-        which = {"blocks": interlock.gates(), "positions": awaited} if self.log is None else {}
-        edges = BlockEdges(
-            self._model.module, footprint.blocks, footprint.paths if any(footprint.paths) else None, **which
-        )
-
-        def measure() -> None:
-            now, known = RandomState(self._device), len(footprint.paths)
-            drawn.restore()
-            try:
-                self.meter.measure(
-                    footprint, split.microbatches[index].batch, blocks, direct=fitting.direct, threads=fitting.threads
-                )
-            finally:
-                now.restore()
-            if len(footprint.paths) == known:  # it cannot be repeated, and must not stop every attempt
-                footprint.paths.append(
-                    {
-                        name: max(footprint.paths[-1].get(name, 0), edges.calls.get(name, 0))
-                        for name in {*footprint.paths[-1], *edges.calls}
-                    }
-                )
-
-        try:
-            with recomputing(blocks), edges.forward(passages[0]):
-                yield passages[0]
-        except NewPath:
-            self._measure_path = measure
-            raise
-        finally:
-            edges.remove()
 
 
 def _too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:

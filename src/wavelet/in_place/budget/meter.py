@@ -92,6 +92,7 @@ class Meter:
             run(clock, _timing(clock, threads))
             footprint.timed = elements(shapes), clock.result()
         footprint.add(shapes, recorder.result(), path)
+        self._device.give_back()  # the profiler's records would stay resident
 
     def _end(self, started: float) -> None:
         self.measuring = False
