@@ -38,7 +38,7 @@ MIB = 2**20
 LIMIT = 3072
 CASES = {
     "distilbert": (320, "1.3GiB", (4, 8, 16, 32, 64)),
-    "lora": (64, "1.75GiB", (1, 2, 4)),
+    "lora": (64, "1.5GiB", (1, 2, 4)),
     "minilm": (320, "420MiB", ()),
 }
 """The batch size, the budget, and the microbatch sizes that are tried by hand."""

@@ -304,3 +304,19 @@ def test_the_arena_under_sanitizers(tmp_path, sanitizers):
     environment = {key: value for key, value in os.environ.items() if key != "LD_PRELOAD"}
     done = subprocess.run([str(program)], env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(allocator.standard_allocator() != "glibc", reason="needs glibc")
+def test_what_glibc_has_kept_is_returned_when_the_pool_takes_over(run):
+    returned = check(run("""
+        import torch
+        from wavelet.devices import allocator
+        from wavelet.memory.available import resident_bytes
+        allocator.find_or_build()
+        blocks = [torch.ones(100_000, dtype=torch.uint8) for _ in range(2000)]
+        del blocks[::2]
+        before = resident_bytes()
+        allocator.install_pool()
+        print(before - resident_bytes())
+    """, LD_PRELOAD=""))  # fmt: skip
+    assert returned > 50e6

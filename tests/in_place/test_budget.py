@@ -12,12 +12,13 @@ from torch import nn
 
 import wavelet
 from wavelet.devices import allocator
+from wavelet.in_place.budget.footprint import Footprint
 from wavelet.memory.available import available_bytes
 
 from .. import models
 from ..models import assert_same
 from .test_executor import failing, sleeping
-from .texts import Text, assert_close, gradients, next_token, texts
+from .texts import Text, assert_close, gradients, joined, next_token, texts
 
 MIB = 2**20
 
@@ -66,6 +67,45 @@ def test_any_batch_fits_with_the_same_gradient(peak, size):
     found = gradients(model)
     next_token(model, batch).backward()
     assert_close(found, gradients(model))
+
+
+def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
+    model, sizes = Text(width=64, depth=4), []
+    batch = joined([texts(0, 24, longest=40), texts(1, 1, longest=190, padding="none")])
+    sleeping(model.layers[0].attention, 1)
+
+    def loss(model, batch):
+        if not engine.checking:
+            sizes.append(batch["ids"].numel())
+        return next_token(model, batch)
+
+    with wavelet.Wavelet(model, None, loss, budget=4 * MIB) as engine:
+        engine.backward(batch)
+    assert 4 * MIB - engine.plan.resting_bytes < 1.2 * engine.plan.one_wave_step_bytes
+    assert engine.schedule.waves == 2
+    assert sizes == sorted(sizes, reverse=True)
+    assert peak() <= 4 * MIB
+    found = gradients(model)
+    next_token(model, batch).backward()
+    assert_close(found, gradients(model))
+
+
+def test_the_bound_from_one_unpadded_text_holds_for_several_padded_ones():
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 72, "intermediate_size": 192, "num_attention_heads": 9, "num_key_value_heads": 3}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=32, num_hidden_layers=4, **sizes))
+
+    def loss(model, batch):
+        return model(batch["ids"], batch["attention_mask"], labels=batch["labels"], use_cache=False).loss
+
+    def profile(batch):
+        with wavelet.Wavelet(model, None, loss, budget="1x", microbatches=1) as engine:
+            engine.backward(batch)
+        return engine.plan.profile
+
+    text = texts(0, 1, longest=100, padding="none")
+    one, padded = profile(text), profile(joined([text, texts(1, 3, longest=99)]))
+    assert 4 * one.peak < padded.peak <= Footprint(measured=[(one.shapes[0], one.bytes)]).peak(padded.shapes[0])
 
 
 def test_a_large_embedding_does_not_make_the_microbatches_smaller(peak):

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from wavelet.memory.interlock import Interlock, least_budget
-from wavelet.memory.search import best_interlock
+from wavelet.memory.search import best_interlock, interlock_between
 from wavelet.memory.seconds import seconds_per_batch
 
 from .chains import chain_of
@@ -16,8 +16,8 @@ small = st.integers(0, 4)
 
 
 @st.composite
-def chains(draw, max_blocks=4):
-    num_blocks = draw(st.integers(1, max_blocks))
+def chains(draw, max_blocks=4, min_blocks=1):
+    num_blocks = draw(st.integers(min_blocks, max_blocks))
 
     def row():
         return tuple(draw(small) for _ in range(num_blocks))
@@ -37,16 +37,17 @@ def chains(draw, max_blocks=4):
     return chain_of(**parts, **seconds), parts
 
 
-def walk(parts, table):
+def walk(parts, table, earlier=None):
     """The most bytes in any state that can be reached, one event at a time, from five batches that have not begun.
 
     A batch's place: 0 to L rising (in that block), then L + 1 + i where i counts what its backward has left, up to
-    2L + 1, and 2L + 2 once its turn is done.
+    2L + 1, and 2L + 2 once its turn is done. With ``earlier`` there are two batches, and the first has those parts.
     """
     num_blocks, waves = len(table), len(table[0]) + 1
-    count = waves + 3
+    batches = [earlier, parts] if earlier else [parts] * (waves + 3)
+    count = len(batches)
 
-    def held(place):
+    def held(parts, place):
         if place <= num_blocks:
             return 0 if place == 0 else sum(parts["saved"][:place]) + parts["forward_transient"][place - 1]
         left = place - num_blocks - 1
@@ -74,7 +75,7 @@ def walk(parts, table):
     seen, waiting, most = {start}, [start], 0
     while waiting:
         places = waiting.pop()
-        most = max(most, sum(map(held, places)))
+        most = max(most, sum(map(held, batches, places)))
         for n in range(count):
             if may_step(places, n):
                 after = (*places[:n], places[n] + 1, *places[n + 1 :])
@@ -191,3 +192,11 @@ def test_a_budget_below_one_batch_is_refused():
 def test_tables_that_make_no_sense_are_refused(entries):
     with pytest.raises(ValueError, match=r"interlock needs|positions must"):
         Interlock(entries)
+
+
+@settings(max_examples=40, deadline=None, derandomize=True)
+@given(chains(3, 3), chains(3, 3), st.sampled_from([1.0, 1.2, 1.5]))
+def test_microbatches_of_different_sizes_wait_as_little_as_the_budget_allows(earlier, later, ratio):
+    budget = int(max(earlier[0].peak, later[0].peak) * ratio)
+    fitting = [each.entries for each in all_tables(3, 2) if walk(later[1], each.entries, earlier[1]) <= budget]
+    assert interlock_between(earlier[0], later[0], budget).entries == min(fitting)
