@@ -103,7 +103,7 @@ def test_the_bound_from_one_unpadded_text_holds_for_several_padded_ones():
             engine.backward(batch)
         return engine.plan.profile
 
-    text = texts(0, 1, longest=100, padding="none")
+    text = texts(0, 1, longest=300, padding="none")
     one, padded = profile(text), profile(joined([text, texts(1, 3, longest=99)]))
     assert 4 * one.peak < padded.peak <= Footprint(measured=[(one.shapes[0], one.bytes)]).peak(padded.shapes[0])
 
