@@ -105,7 +105,20 @@ def test_the_bound_from_one_unpadded_text_holds_for_several_padded_ones():
 
     text = texts(0, 1, longest=300, padding="none")
     one, padded = profile(text), profile(joined([text, texts(1, 3, longest=99)]))
-    assert 4 * one.peak < padded.peak <= Footprint(measured=[(one.shapes[0], one.bytes)]).peak(padded.shapes[0])
+    assert padded.peak <= Footprint(measured=[(one.shapes[0], one.bytes)]).peak(padded.shapes[0])
+
+
+def test_a_model_that_rejects_padding_is_measured_without():
+    def loss(model, batch):
+        assert batch["attention_mask"].all()
+        return next_token(model, batch)
+
+    model, batch = Text(), texts(padding="none")
+    with wavelet.Wavelet(model, None, loss, budget=2 * MIB) as engine:
+        engine.backward(batch)
+    found = gradients(model)
+    loss(model, batch).backward()
+    assert_close(found, gradients(model))
 
 
 def test_a_large_embedding_does_not_make_the_microbatches_smaller(peak):

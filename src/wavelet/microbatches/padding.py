@@ -78,6 +78,18 @@ def trim(batch: Any, sides: Sequence[Side], widths: Sequence[int]) -> tuple[Any,
     return map_fields(batch, lambda name, each: each[:, kept[name]].contiguous() if name in kept else each), tuple(cuts)
 
 
+def with_padding(batch: Any) -> Any:
+    """Return the batch with one token masked in each attention mask that has no padding; itself if there is none."""
+    masks = {
+        name: each.clone(memory_format=torch.contiguous_format)
+        for name, each in fields_of(batch).items()
+        if name.endswith("attention_mask") and each.dim() == 2 and len(each) and each.size(1) > 2 and each.all()
+    }
+    for each in masks.values():
+        each[-1, -1] = 0
+    return map_fields(batch, masks.get) if masks else batch
+
+
 def _row_lengths(batch: Any, sides: Sequence[Side]) -> Tensor:
     fields = fields_of(batch)
     return torch.stack([side.lengths(fields) for side in sides], dim=1)

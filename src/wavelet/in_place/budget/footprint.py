@@ -15,8 +15,6 @@ from wavelet.memory.profile import Shapes
 from wavelet.memory.recorders import BlockBytes, BlockSeconds
 
 _SIMILAR = 1.3
-_MASKED = 1.15
-"""A single text has no padding. With several, attention also keeps a mask, and copies of keys that heads share."""
 
 
 @dataclass
@@ -107,8 +105,7 @@ def elements(shapes: Shapes) -> int:
 def _growth(shapes: Shapes, known: Shapes) -> float:
     if list(map(len, shapes)) != list(map(len, known)):
         return math.inf
-    gains_padding = any(len(old) > 1 and old[0] == 1 < new[0] for new, old in zip(shapes, known, strict=True))
-    return (_MASKED if gains_padding else 1.0) * max(
+    return max(
         (
             math.prod(
                 max(1.0, new / max(1, old)) ** (2 if axis else 1)

@@ -16,10 +16,12 @@ from wavelet.in_place.budget.footprint import Footprint, elements
 from wavelet.in_place.budget.recompute import recomputing
 from wavelet.in_place.gradient import run_loss
 from wavelet.in_place.model import Model, replaced_attributes
+from wavelet.memory.available import is_allocation_failure
 from wavelet.memory.blocks import CallRecorder, find_blocks, order_blocks
 from wavelet.memory.edges import BlockEdges
 from wavelet.memory.profile import shapes_in
 from wavelet.memory.recorders import BytesRecorder, SecondsRecorder
+from wavelet.microbatches.padding import with_padding
 from wavelet.microbatches.sandbox import DroppedActivations, eager, rehearsal
 from wavelet.training.arguments import Options
 from wavelet.waves.backward import Accumulation, Backward
@@ -52,7 +54,23 @@ class Meter:
     def measure(
         self, footprint: Footprint, batch: Any, recomputed: Sequence[nn.Module], *, direct: bool, threads: int
     ) -> None:
-        """Add a measurement; ``direct`` and ``threads`` are as in the real backward."""
+        """Add a measurement; ``direct`` and ``threads`` are as in the real backward.
+
+        Without padding, attention skips its mask and takes less memory. The measurement must bound padded microbatches
+        too, so it gets some padding unless the model rejects that.
+        """
+        padded = with_padding(batch)
+        try:
+            self._measure(footprint, padded, recomputed, direct=direct, threads=threads)
+            return
+        except Exception as error:
+            if padded is batch or is_allocation_failure(error):
+                raise
+        self._measure(footprint, batch, recomputed, direct=direct, threads=threads)
+
+    def _measure(
+        self, footprint: Footprint, batch: Any, recomputed: Sequence[nn.Module], *, direct: bool, threads: int
+    ) -> None:
         module, shapes, is_coarse = self._model.module, shapes_in(batch), bool(recomputed) or self._model.is_compiled()
 
         def run(watcher: Watcher, recording: Any, *, counts_calls: bool = False) -> dict[str, int]:
