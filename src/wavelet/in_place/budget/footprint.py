@@ -65,10 +65,10 @@ class Footprint:
             self.paths.append(path)
         self.measured.append((shapes, found))
 
-    def seconds(self, shapes: Shapes) -> BlockSeconds:
-        """Estimate the seconds of a microbatch."""
+    def seconds(self, size: float) -> BlockSeconds:
+        """Estimate the seconds of a microbatch of ``size`` elements."""
         assert self.timed is not None
-        factor, known = elements(shapes) / self.timed[0], self.timed[1]
+        factor, known = size / self.timed[0], self.timed[1]
         return BlockSeconds(
             tuple(factor * each for each in known.forward), tuple(factor * each for each in known.backward), 0.0
         )

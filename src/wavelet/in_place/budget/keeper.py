@@ -233,17 +233,20 @@ class Keeper:
         return split, [] if split.is_whole else smaller
 
     def _profile(self, split: Split, fitting: Fitting, recomputed: int, resting: Resting, held: int) -> Profile:
-        """Describe a microbatch that is at every block as large as any of this batch."""
+        """Describe a microbatch that holds at every block as much as any of this batch, and has their mean speed."""
         footprint, shapes = fitting.footprint(recomputed), [shapes_in(each.batch) for each in split.microbatches]
-        most, middle = reduce(BlockBytes.most, fitting.bounds(split, recomputed)), split.microbatches[len(shapes) // 2]
+        most = reduce(BlockBytes.most, fitting.bounds(split, recomputed))
+        total = sum(len(each.rows) or num_samples(each.batch) for each in split.microbatches)
+        samples = round(total / len(shapes))
+        seconds = footprint.seconds(sum(map(elements, shapes)) * (samples / total if total else 1))
         return Profile(
             model="",
             device=self._model.device.type,
             blocks=footprint.blocks,
             paths=tuple(filter(None, footprint.paths)),
             bytes=most if self._given else replace(most, turn=max(most.turn, resting.update)),
-            timings={self._waves: Timing(fitting.threads, footprint.seconds(shapes_in(middle.batch)))},
-            samples=len(middle.rows) or num_samples(middle.batch),
+            timings={self._waves: Timing(fitting.threads, seconds)},
+            samples=samples,
             shapes=tuple(dict.fromkeys(shapes)),
             batch_bytes=self._given.profile.batch_bytes if self._given else held,
             parameter_bytes=resting.parameters,
