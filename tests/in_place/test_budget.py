@@ -14,6 +14,7 @@ import wavelet
 from wavelet.devices import allocator
 from wavelet.in_place.budget.footprint import Footprint
 from wavelet.memory.available import available_bytes
+from wavelet.report import timeline
 
 from .. import models
 from ..models import assert_same
@@ -89,6 +90,19 @@ def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
     found = gradients(model)
     next_token(model, batch).backward()
     assert_close(found, gradients(model))
+
+
+def test_the_timeline_draws_each_microbatch_at_its_own_size():
+    batch = joined([texts(0, 24, longest=40), texts(1, 1, longest=190, padding="none")])
+    with wavelet.Wavelet(Text(width=64, depth=4), None, next_token, budget=4 * MIB) as engine:
+        events = engine.runtime.record()
+        engine.backward(batch)
+        engine.runtime.stop_recording()
+    profile = engine.plan.profile
+    spans = timeline.measured_spans(events, num_waves=2, num_blocks=profile.num_blocks)
+    tick, tock = timeline.memory_curve(spans, profile, 2)
+    assert timeline.peak_of([tock]) < 0.7 * timeline.peak_of([tick])
+    assert timeline.peak_of([tick, tock]) <= engine.plan.peak_step_bytes
 
 
 def test_the_bound_from_one_unpadded_text_holds_for_several_padded_ones():

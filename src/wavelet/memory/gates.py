@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from wavelet.devices import Device
-from wavelet.memory.interlock import Interlock
+from wavelet.memory.interlock import Chain, Interlock
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Event, Watcher
 
@@ -33,6 +33,7 @@ class Passage(Watcher):
         turns: where to wait.
         device: whose launches must be ordered as well.
         log: where to write what happens, if anybody wants to know.
+        chain: this batch's own bytes for the log, where batches differ in size.
     """
 
     def __init__(
@@ -44,11 +45,12 @@ class Passage(Watcher):
         turns: Turns,
         device: Device,
         log: list[Event] | None = None,
+        chain: Chain | None = None,
     ) -> None:
         self.position = -1
         self._number, self._wave = number, wave
         self._interlock, self._ahead = interlock, ahead
-        self._turns, self._device, self._log = turns, device, log
+        self._turns, self._device, self._log, self._chain = turns, device, log, chain
         self._done = interlock.num_blocks + 1
         self._wanted: float = _NOBODY
         self._orders: list[tuple[int, object]] = []
@@ -132,4 +134,7 @@ class Passage(Watcher):
 
     def _note(self, what: str, where: int) -> None:
         if self._log is not None:
-            self._log.append(Event(self._device.moment(self._wave), self._number, what, where))
+            held = self._chain and (self._chain.rising if what == "starts" else self._chain.falling)[where]
+            self._log.append(
+                Event(self._device.moment(self._wave), self._number, what, where, None if what == "waits" else held)
+            )

@@ -37,6 +37,7 @@ class Span(NamedTuple):
         block: that runs or is waited for; of a stretch of backward, the first; 0 for the turn and the wait for it.
         start: in seconds from the beginning of the timeline.
         end: likewise.
+        held: the most bytes that the batch holds meanwhile; None if the plan's profile says so.
     """
 
     batch: int
@@ -45,6 +46,7 @@ class Span(NamedTuple):
     block: int
     start: float
     end: float
+    held: int | None = None
 
 
 def measured_spans(events: Iterable[Event], *, num_waves: int, num_blocks: int) -> list[Span]:
@@ -62,7 +64,7 @@ def measured_spans(events: Iterable[Event], *, num_waves: int, num_blocks: int) 
         return []
     origin = min(event.seconds for happened in batches.values() for event in happened)
     return _by_start(
-        Span(batch, batch % num_waves, kind, block, before.seconds - origin, after.seconds - origin)
+        Span(batch, batch % num_waves, kind, block, before.seconds - origin, after.seconds - origin, before.held)
         for batch, happened in batches.items()
         for before, after in pairwise(sorted(happened, key=_when))
         for kind, block in [_after(before, num_blocks)]
@@ -132,7 +134,7 @@ def memory_curve(spans: Iterable[Span], profile: Profile, num_waves: int) -> lis
         if span.block == 0 and span.batch not in updated:
             level = 0  # a synchronous microbatch holds nothing after its backward
         elif span.kind != "wait" or span.block == 0:
-            level = _held(span, profile)
+            level = _held(span, profile) if span.held is None else span.held
         if before == span.start:
             curve[-1] = (before, level)
         elif level != curve[-1][1]:

@@ -16,12 +16,14 @@ class Event(NamedTuple):
         batch: its number.
         what: ``waits`` or ``starts`` (before and after a gate), ``rose``, ``left``, ``fell``, ``updates``, ``turned``.
         where: the block that it waits for or starts, or the position that it reached.
+        held: the most bytes that it holds from then on; None if the plan's profile says so.
     """
 
     seconds: float
     batch: int
     what: str
     where: int
+    held: int | None = None
 
 
 def timed(events: Sequence[Event], device: Device) -> list[Event]:

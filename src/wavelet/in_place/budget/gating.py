@@ -13,7 +13,7 @@ from wavelet.in_place.budget.recompute import recomputing
 from wavelet.in_place.model import Model
 from wavelet.memory.edges import BlockEdges
 from wavelet.memory.gates import NewPath, Passage
-from wavelet.memory.interlock import Interlock
+from wavelet.memory.interlock import Chain, Interlock
 from wavelet.microbatches.splitter import Split
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Event, Watcher
@@ -43,6 +43,7 @@ class Gating:
         split: Split,
         fitting: Fitting,
         recomputed: int,
+        chains: list[Chain],
         interlocks: list[Interlock],
         passages: list[Passage],
         index: int,
@@ -52,8 +53,9 @@ class Gating:
         footprint, drawn, blocks = fitting.footprint(recomputed), RandomState(self._device), fitting.blocks[:recomputed]
         interlock, *later = interlocks[index : index + self._waves]
         self._num_passages += 1 if index else self._waves - self._num_passages % self._waves  # the first is the tick
+        ahead = passages[: self._waves - 1]
         passages.insert(
-            0, Passage(self._num_passages, 0, interlock, passages[: self._waves - 1], turns, self._device, self.log)
+            0, Passage(self._num_passages, 0, interlock, ahead, turns, self._device, self.log, chains[index])
         )
         awaited = {position for each in later for entry in each.entries for position in entry}
         which = {"blocks": interlock.gates(), "positions": awaited} if self.log is None else {}

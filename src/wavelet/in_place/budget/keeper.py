@@ -130,11 +130,13 @@ class Keeper:
                     if recomputed
                     else "; the budget has room for one wave"
                 )
+        chains = [chain_of(replace(profile, bytes=each), self._waves) for each in bounds]
         interlocks = [self._plan(profile, schedule, resting, allowed)] * len(bounds)
         if schedule.waves == self._waves == 2 and self._given is None:  # small ones need not wait as the largest must
-            chains = [chain_of(replace(profile, bytes=each), 2) for each in bounds]
             interlocks[1:] = [interlock_between(*pair, self._used) for pair in pairwise(chains)]
-        return Choice(split, schedule, verdict, partial(self.gating.watch, split, fitting, recomputed, interlocks, []))
+        return Choice(
+            split, schedule, verdict, partial(self.gating.watch, split, fitting, recomputed, chains, interlocks, [])
+        )
 
     def shrink(self) -> None:
         """An allocation has failed: plan with half of what the last batch was allowed to hold."""
