@@ -134,7 +134,7 @@ class Passage(Watcher):
 
     def _note(self, what: str, where: int) -> None:
         if self._log is not None:
-            held = self._chain and (self._chain.rising if what == "starts" else self._chain.falling)[where]
-            self._log.append(
-                Event(self._device.moment(self._wave), self._number, what, where, None if what == "waits" else held)
-            )
+            held = None
+            if self._chain is not None and what != "waits":
+                held = (self._chain.rising if what == "starts" else self._chain.falling)[where]
+            self._log.append(Event(self._device.moment(self._wave), self._number, what, where, held))
