@@ -17,7 +17,7 @@ _UNITS = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12} | {
     "GIB": 2**30,
     "TIB": 2**40,
 }
-_ADVICE = "use a ratio such as '1.25x', or bytes such as '2GiB'"
+_ADVICE = "use 'auto', a ratio such as '1.25x', or bytes such as '2GiB'"
 
 
 @dataclass(frozen=True)

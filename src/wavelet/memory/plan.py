@@ -326,6 +326,7 @@ def plan_table(plan: Plan) -> Table:
     table.row("budget, resting and step", _mib(plan.budget_bytes))
     if plan.baseline_bytes:
         table.row("resident baseline, on top of the budget", _mib(plan.baseline_bytes))
+        table.row("resident memory of the process, at most", _mib(plan.budget_bytes + plan.baseline_bytes))
     table.row("resting memory", _mib(plan.resting_bytes))
     table.row("step memory of one wave alone", _mib(plan.one_wave_step_bytes))
     ratio = plan.peak_step_bytes / plan.one_wave_step_bytes

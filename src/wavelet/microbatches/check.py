@@ -179,7 +179,8 @@ class Check:
         best = min(errors.values(), default=math.inf)
         if best > self._tolerance:
             kind = Coupled if 100 * self._tolerance < best < math.inf and not verdict.sides else Mismatch
-            raise kind(f"the {what} of microbatches differs from the whole batch's by {best:.2g} of its size")
+            hint = " (the loss may couple samples, as a contrastive one does)" * (kind is Coupled)
+            raise kind(f"the {what} of microbatches differs from the whole batch's by {best:.2g} of its size{hint}")
         # Rounding may favour a weighting that is almost right, so all stay that are about as good as the best.
         weightings = [name for name, error in errors.items() if error <= max(2 * best, self._tolerance / 10)]
         try:

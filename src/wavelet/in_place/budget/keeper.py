@@ -301,13 +301,15 @@ class Keeper:
 
 def _too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:
     needed = one_wave_bytes(profile)
+    blocks = f"This is with {recomputed} blocks recomputed" if recomputed else "No block can be recomputed"
     if resting.update >= profile.peak:
-        cause = "The optimizer step takes the most; an optimizer with fused=True needs no temporaries"
+        who, cause = "the optimizer step", "An optimizer with fused=True needs no temporaries"
     elif split.is_whole:
-        cause = f"The batch stays whole because {split.reason}, and {recomputed} blocks are recomputed"
+        who, cause = "one wave alone", f"The batch stays whole because {split.reason}. {blocks}"
     else:
-        cause = f"The microbatches are as small as they may be, and {recomputed} blocks are recomputed"
+        who, cause = "one wave alone", f"The microbatches are as small as they may be. {blocks}"
+    held = "Weights, gradients and optimizer state" if resting.optimizer else "Weights and gradients"
     return BudgetError(
-        f"the budget is too small. Weights, gradients and optimizer state take {at_least(resting.total)}, and one "
-        f"wave alone needs {at_least(needed)}: allow at least {at_least(resting.total + needed)}. {cause}."
+        f"the budget is too small. {held} take {at_least(resting.total)}, and {who} needs {at_least(needed)}: allow at "
+        f"least {at_least(resting.total + needed)}, or more if later samples are longer. {cause}."
     )
