@@ -207,7 +207,7 @@ class Keeper:
         min_rows = verdict.min_rows if verdict else rows.size if self._model.is_compiled() else 2
         lengths = sample_lengths(rows, sides).sum(1).tolist()
         groups = [sorted(each.rows or range(rows.size), key=lambda row: -lengths[row]) for each in split.microbatches]
-        groups.sort(key=lambda group: -lengths[group[0]])
+        groups.sort(key=lambda group: -max((lengths[row] for row in group), default=0))
         return Fitting(self.meter, footprint, blocks, select, min_rows, room, verdict is not None, threads), groups
 
     def _cut(
