@@ -32,7 +32,7 @@ def read(tmp_path):
     ],
 )
 def test_forms_of_one_file(read, content, suffix):
-    assert read(content, suffix) == (TEXTS, ["a", "b"])
+    assert tuple(read(content, suffix)) == (TEXTS, ["a", "b"])
 
 
 def test_a_guessed_encoding_is_reported(read):
@@ -51,9 +51,9 @@ def test_quotes_and_line_breaks(read):
 
 
 def test_choosing_columns(read):
-    assert read("one, two\n\nthree\n", "txt") == (["one, two", "three"], None)
-    assert read(CLEAN, labelled=False) == (TEXTS, None)
-    assert read("Mail Body,Team\nhi,0\n", text_column="mail body", label_column="team") == (["hi"], ["0"])
+    assert tuple(read("one, two\n\nthree\n", "txt")) == (["one, two", "three"], None)
+    assert tuple(read(CLEAN, labelled=False)) == (TEXTS, None)
+    assert tuple(read("Mail Body,Team\nhi,0\n", text_column="mail body", label_column="team")) == (["hi"], ["0"])
 
 
 @pytest.mark.parametrize(

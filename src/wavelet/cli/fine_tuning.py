@@ -12,18 +12,25 @@ from typing import Annotated, Any
 import typer
 
 from wavelet.cli.options import FINE_TUNING, Refusal, is_pretrained, refusing
+from wavelet.cli.ranks import is_first
 from wavelet.jobs import FineTuning, Job
 from wavelet.jobs.pretrained import PretrainedJob
 
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
 _OPTIONS = {
     "data": Annotated[
-        str | None, _option(metavar="FILE", help="CSV, TSV, JSON Lines or text; a folder for the benchmark jobs.")
+        str | None, _option(metavar="FILE", help="CSV, TSV, JSON, Parquet or text; a folder for the benchmark jobs.")
     ],
     "validation": Annotated[str | None, _option(metavar="FILE", help="Data to evaluate on.", show_default="held out")],
-    "task": Annotated[str | None, _option(help="classification or lm.", show_default="by the columns")],
-    "text_column": Annotated[str | None, _option(help="The column of the texts.", show_default="text")],
-    "label_column": Annotated[str | None, _option(help="The column of the classes.", show_default="label")],
+    "task": Annotated[str | None, _option(help="classification, regression or lm.", show_default="by the columns")],
+    "text_column": Annotated[
+        str | None, _option(help="The name or number of the column of texts, prompts or chats.", show_default="text")
+    ],
+    "pair_column": Annotated[str | None, _option(help="The column of a second text.", show_default="by its name")],
+    "label_column": Annotated[str | None, _option(help="The column of the classes or scores.", show_default="label")],
+    "answer_column": Annotated[
+        str | None, _option(help="The column of the texts to generate.", show_default="by its name")
+    ],
     "lora": Annotated[int | None, _option(min=1, max=4096, metavar="RANK", help="Train LoRA adapters of this rank.")],
     "learning_rate": Annotated[
         float | None, _option(help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA")
@@ -73,6 +80,12 @@ def model_folder(job: str, path: Path | None, force: bool) -> Path | None:
     except OSError as error:
         raise Refusal(f"--model {path} must be a folder that can be written ({error.strerror})") from error
     return path
+
+
+def show_data(job: Job) -> None:
+    """Print what a pretrained model is about to train on."""
+    if isinstance(job, PretrainedJob) and job.summary and is_first():
+        print("\n".join(job.summary), flush=True)
 
 
 def save_model(job: Job, folder: Path) -> None:

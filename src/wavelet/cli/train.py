@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from wavelet.bench.loops import Loop, PlainLoop, WavesLoop
-from wavelet.cli.fine_tuning import model_folder, save_model
+from wavelet.cli.fine_tuning import model_folder, save_model, show_data
 from wavelet.cli.options import (
     Accumulate,
     BatchSize,
@@ -132,6 +132,7 @@ def train(
     at = check_saving(save, resume, given(context, "every", "resume", "keep"))
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
+    show_data(loaded)
     seed_rank(seed)
     if plain:
         options |= {"waves": 1, "update": "plain", "resync": None, "trim": False}
@@ -158,8 +159,6 @@ def train(
         _draw(loaded, seed, plan, outcome, page, traced)
     _show(loaded, options, outcome, plan, agreement)
     if isinstance(loop, WavesLoop):
-        if options["schedule"]:
-            print(f"Schedule: {options['schedule']}")
         _show_sending(loop.engine)
     if outcome.failure:
         raise outcome.failure
@@ -299,6 +298,8 @@ def _show(job: Job, options: dict[str, Any], outcome: Outcome, plan: Plan | None
         table.row("validation accuracy", significant(fields["validation_accuracy"]))
     table.row("peak resident MiB", mebibytes(fields["peak_resident_bytes"]))
     show(table)
+    if options["schedule"]:
+        print(f"Schedule: {options['schedule']}")
 
 
 def _show_sending(engine: Wavelet) -> None:

@@ -143,12 +143,18 @@ class Evaluation(NamedTuple):
 
 
 def evaluate(
-    model: nn.Module, loss: Loss, batches: Iterable[Any], *, metric: Metric | None, autocast: torch.dtype | None
+    model: nn.Module,
+    loss: Loss,
+    batches: Iterable[Any],
+    *,
+    metric: Metric | None,
+    autocast: torch.dtype | None,
+    weigh: Callable[[Any], int] | None = None,
 ) -> Evaluation:
     """Mean of `loss` and `metric` over one pass of `batches`, without gradients.
 
-    A batch weighs by the length of its first tensor, so a short last one counts for what it holds. The model runs in
-    eval mode; its modes and all random states are afterwards as they were before.
+    A batch weighs `weigh(batch)`, by default the length of its first tensor, so a short last one counts for what it
+    holds. The model runs in eval mode; its modes and all random states are afterwards as they were before.
 
     Raises:
         ValueError: there is no batch.
@@ -162,7 +168,7 @@ def evaluate(
                 if metric is not None:
                     accuracies.append(float(metric(model, batch)))
             losses.append(float(outcome["loss"] if isinstance(outcome, Mapping) else outcome))
-            weights.append(_num_samples(batch))
+            weights.append((weigh or _num_samples)(batch))
     if not weights:
         raise ValueError("The validation data yielded no batch: pass something that yields some in every pass.")
     return Evaluation(_mean(losses, weights), _mean(accuracies, weights) if accuracies else None)

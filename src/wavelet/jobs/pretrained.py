@@ -1,4 +1,4 @@
-"""A job that fine-tunes a Hugging Face model on texts: classification or causal language modelling."""
+"""A job that fine-tunes a Hugging Face model on texts: classification, regression or causal language modelling."""
 
 from __future__ import annotations
 
@@ -16,16 +16,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, DistributedSampler
 
 from wavelet.jobs.batches import num_ranks, own_rank
 from wavelet.jobs.datafile import Examples, read_examples
-from wavelet.jobs.job import Job, set_seeds
+from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
+from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
 from wavelet.text.warnings import DataWarning, warn
-
-Sample = tuple[list[int], int | None]
-"""The tokens of a text, and its class if it has one."""
 
 _MAX_LENGTH = 512
 _MAX_HELD_OUT = 1000
@@ -42,10 +39,12 @@ class FineTuning:
     Args:
         data: the training file; for a benchmark job, the folder that holds it.
         validation: a file like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
-        task: ``"classification"`` or ``"lm"``; by default the columns decide.
+        task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
         lora: the rank of LoRA adapters; by default all weights train.
         learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA.
         max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
+        pair_column: the second text of a pair, or a text that is appended to the prompt.
+        answer_column: the text to generate, which is all that the loss covers.
     """
 
     data: str | None = None
@@ -56,32 +55,51 @@ class FineTuning:
     lora: int | None = None
     learning_rate: float | None = None
     max_length: int | None = None
+    pair_column: str | None = None
+    answer_column: str | None = None
 
     def __post_init__(self) -> None:
-        if self.task not in (None, "classification", "lm"):
-            raise ValueError(f"--task {self.task} is not known: give classification or lm.")
+        if self.task not in (None, "classification", "regression", "lm"):
+            raise ValueError(f"--task {self.task} is not known: give classification, regression or lm.")
         if self.task == "lm" and self.label_column:
             raise ValueError("--task lm uses no labels: leave out --label-column.")
+        if self.answer_column and (self.label_column or self.task not in (None, "lm")):
+            other = "--label-column" if self.label_column else f"--task {self.task}"
+            raise ValueError(f"--answer-column trains a language model, and {other} does not: leave out one of them.")
         if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
             raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
 
     def read(self, path: str | Path, like: Examples | None = None) -> Examples:
         """Read a data file; with `like`, one for the same task and classes."""
-        labelled = like.labels is not None if like else None if self.task is None else self.task != "lm"
         return read_examples(
             Path(path).expanduser(),
-            labelled=labelled,
+            task=self.task,
             text_column=self.text_column,
+            pair_column=self.pair_column,
             label_column=self.label_column,
-            classes=set(like.labels) if like and like.labels else None,
+            answer_column=self.answer_column,
+            like=like,
         )
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class PretrainedJob(Job):
-    """A job whose model can be saved in the format of transformers. Image models have no `tokenizer`."""
+    """A job whose model can be saved in the format of transformers. Image models have no `tokenizer`.
+
+    Keyword Args:
+        summary: lines that say what was read, for the user to check before training.
+        has_answers: whether the loss covers only answers.
+    """
 
     tokenizer: Any = None
+    summary: Sequence[str] = ()
+    has_answers: bool = False
+
+    def evaluate(self) -> Evaluation:
+        """Return the validation loss and accuracy. With answers, the loss is the mean over all their tokens."""
+        if not self.has_answers or self.validation is None:
+            return super().evaluate()
+        return evaluate(self.model, self.loss, self.validation, metric=None, autocast=self.autocast, weigh=_num_targets)
 
     def save_pretrained(self, folder: Path) -> None:
         """Write the model and its tokenizer. LoRA adapters are merged, so that loading needs no PEFT."""
@@ -107,30 +125,35 @@ def text_job(
     if len(classes) == 1:
         raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
     held_out = settings.read(settings.validation, like=examples) if settings.validation else None
-    config = _configuration(source, classes)
+    has_head = examples.task != "lm"
+    config = _configuration(source, examples.task, classes)
     tokenizer = _tokenizer(source, config, settings.max_length)
-    samples = _tokenize(examples, tokenizer, config, warns=settings.max_length is None)
+    samples = tokenize(examples, tokenizer, config.label2id)
+    limit, first = tokenizer.model_max_length, samples[0]
+    num_cut = sum(len(sample.tokens) == limit for sample in samples)
+    if num_cut and settings.max_length is None:
+        warn(f"{num_cut} of {len(samples)} texts are cut off at {limit} tokens (--max-length).", DataWarning)
     if held_out:
-        validation = _tokenize(held_out, tokenizer, config, warns=False)
+        validation = tokenize(held_out, tokenizer, config.label2id)
     else:
         random.Random(0).shuffle(samples)  # every seed holds out the same examples
         count = min(len(samples) // 10, _MAX_HELD_OUT)
         validation, samples = samples[:count], samples[count:]
-    validation.sort(key=lambda sample: len(sample[0]))
+    validation.sort(key=lambda sample: len(sample.tokens))
 
-    kind = "AutoModelForSequenceClassification" if classes else "AutoModelForCausalLM"
-    model = load_model(kind, source, seed, config=config, ignore_mismatched_sizes=bool(classes))
+    kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
+    model = load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     if settings.lora:
-        model = _with_lora(model, settings.lora, "SEQ_CLS" if classes else "CAUSAL_LM")
-    size = min(batch_size or (32 if classes else 8), len(samples))
+        model = _with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM")
+    size = min(batch_size or (32 if has_head else 8), len(samples))
     loader: Any = functools.partial(
-        DataLoader, batch_size=size, collate_fn=functools.partial(_collate, pad=tokenizer.pad_token_id)
+        DataLoader, batch_size=size, collate_fn=functools.partial(collate, pad=tokenizer.pad_token_id)
     )
     dataset: Any = samples
     return PretrainedJob(
         model,
         adamw(model, settings),
-        classification_loss if classes else _next_token_loss,
+        classification_loss if has_head else _next_token_loss,
         loader(dataset, sampler=DistributedSampler(dataset, num_ranks(), own_rank(), seed=seed)),
         validation=loader(validation) if validation else None,
         metric=_accuracy if classes else None,
@@ -138,7 +161,24 @@ def text_job(
         seed=seed,
         name=Path(source).name or source,
         tokenizer=tokenizer,
+        summary=_summary(examples, samples, validation, num_cut, describe(first, tokenizer, config.id2label)),
+        has_answers=bool(examples.chats),
     )
+
+
+def _summary(
+    examples: Examples,
+    training: Sequence[Sample],
+    validation: Sequence[Sample],
+    num_cut: int,
+    first: Sequence[tuple[str, str]],
+) -> list[str]:
+    lines = [f"Task: {examples.form}" + (f", {len(set(examples.labels))} classes" if examples.labels else "")]
+    if used := ", ".join(f"{name} (--{role}-column)" for role, name in examples.columns._asdict().items() if name):
+        lines += [f"Columns used: {used}", f"Columns ignored: {', '.join(examples.ignored) or 'none'}"]
+    counts = f"Examples: {len(training):,} for training, {len(validation):,} for validation"
+    lines.append(counts + f"; {num_cut:,} reach the length limit" * bool(num_cut))
+    return [*lines, "The first example, as the model sees it:", *(f"  {role}: {text}" for role, text in first)]
 
 
 def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
@@ -170,8 +210,15 @@ def _accuracy(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:
     return torch.eq(model(**batch).logits.argmax(-1), batch["labels"]).float().mean()
 
 
-def _configuration(source: str, classes: Sequence[str]) -> Any:
+def _num_targets(batch: dict[str, Tensor]) -> int:
+    return int((batch["labels"][:, 1:] != IGNORED).sum())
+
+
+def _configuration(source: str, task: str, classes: Sequence[str]) -> Any:
     config = _from_pretrained("AutoConfig", source)
+    if task == "regression":
+        config.id2label, config.label2id, config.problem_type = {0: "score"}, {"score": 0}, "regression"
+        return config
     if classes:
         if set(classes) != set(config.id2label.values()):  # a head trained on these classes keeps its order
             config.id2label = dict(enumerate(classes))
@@ -202,28 +249,6 @@ def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
         raise ValueError(f"--max-length {max_length} is more than {source} takes: give at most {limit}.")
     tokenizer.model_max_length = max_length or min(limit, _MAX_LENGTH)
     return tokenizer
-
-
-def _tokenize(examples: Examples, tokenizer: Any, config: Any, *, warns: bool) -> list[Sample]:
-    end = "" if examples.labels else tokenizer.eos_token or ""
-    tokens: list[list[int]] = []
-    for start in range(0, len(examples.texts), 256):  # the tokenizer's own records are far larger than the tokens
-        tokens += tokenizer([text + end for text in examples.texts[start : start + 256]], truncation=True)["input_ids"]
-    limit = tokenizer.model_max_length
-    if warns and (count := sum(len(row) == limit for row in tokens)):
-        warn(f"{count} of {len(tokens)} texts are cut off at {limit} tokens (--max-length).", DataWarning)
-    if examples.labels is None:
-        return [(row, None) for row in tokens]
-    return [(row, config.label2id[label]) for row, label in zip(tokens, examples.labels, strict=True)]
-
-
-def _collate(samples: Sequence[Sample], pad: int) -> dict[str, Tensor]:
-    rows = [torch.tensor(tokens, dtype=torch.long) for tokens, _ in samples]
-    classes = [label for _, label in samples]
-    tokens = pad_sequence(rows, batch_first=True, padding_value=pad)
-    mask = pad_sequence([torch.ones_like(row) for row in rows], batch_first=True)
-    labels = tokens.masked_fill(mask == 0, -100) if classes[0] is None else torch.tensor(classes)
-    return {"input_ids": tokens, "attention_mask": mask, "labels": labels}
 
 
 def _with_lora(model: Any, rank: int, task: str) -> Any:

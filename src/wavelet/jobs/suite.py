@@ -39,12 +39,14 @@ DEMO = "minilm-docstrings"
 JOBS = {
     "minilm": Entry("MiniLM on Banking77", _MINILM, _BANKING, steps=3),
     "distilbert": Entry("DistilBERT on Banking77", _DISTILBERT, _BANKING),
-    "distilgpt2": Entry("DistilGPT-2 on GSM8K questions", "distilbert/distilgpt2", _GSM8K, FineTuning(task="lm")),
+    "distilgpt2": Entry(
+        "DistilGPT-2 on GSM8K questions", "distilbert/distilgpt2", _GSM8K, FineTuning(task="lm", text_column="question")
+    ),
     "lora": Entry(
         "SmolLM2-135M with LoRA on GSM8K questions",
         "HuggingFaceTB/SmolLM2-135M-Instruct",
         _GSM8K,
-        FineTuning(task="lm", lora=8),
+        FineTuning(task="lm", text_column="question", lora=8),
     ),
     "resnet50": Entry("ResNet-50 on noise images of 128 pixels", "microsoft/resnet-50"),
     "distilbert-unpadded": Entry(

@@ -1,0 +1,93 @@
+"""Reads a file as text within the size limits, whatever its compression, encoding and line endings."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import re
+import zlib
+from pathlib import Path
+
+from wavelet.text.warnings import DataWarning, warn
+
+MAX_LINE_BYTES = 16 * 2**20
+MAX_FILE_BYTES = 2**30
+
+_ARRAY = re.compile(rb"[\s\0\xef\xbb\xbf\xfe\xff]*\[")  # after a byte order mark, in any encoding
+
+
+def read_text(path: Path, *, is_json: bool) -> str:
+    """Return the text with ``\\n`` as its line ending. A JSON array may be on one line of any length.
+
+    Raises:
+        ValueError: the file exceeds a limit, or is not text.
+    """
+    try:
+        raw = _read_bytes(path, is_json)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise ValueError(f"it is not a complete gzip file ({error}): download or compress it again") from error
+    return _decode(raw, path).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def too_long(place: str) -> ValueError:
+    """The error for an example beyond `MAX_LINE_BYTES`."""
+    return ValueError(f"{place} is longer than the limit of {MAX_LINE_BYTES >> 20} MiB: split it into several examples")
+
+
+def too_large(place: str | None = None) -> ValueError:
+    """The error for a file that exceeds `MAX_FILE_BYTES`, at `place` if that is known."""
+    return ValueError(
+        f"it exceeds the limit of {MAX_FILE_BYTES >> 20:,} MiB{f' at {place}' if place else ''}: "
+        "train on a part of it, or stream it from a job file"
+    )
+
+
+def _read_bytes(path: Path, is_json: bool) -> bytearray:
+    if path.stat().st_size > MAX_FILE_BYTES:
+        raise too_large()
+    raw, line_start = bytearray(), 0
+    with gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb") as file:
+        while chunk := file.read(MAX_LINE_BYTES):  # so only a line that began in an earlier chunk can be too long
+            start = len(raw)
+            raw += chunk
+            ends = [index for end in (b"\n", b"\r") if (index := raw.find(end, start)) >= 0]
+            if min(ends, default=len(raw)) - line_start > MAX_LINE_BYTES and not (is_json and _ARRAY.match(raw)):
+                raise too_long(_line_at(raw, line_start))
+            if len(raw) > MAX_FILE_BYTES:
+                raise too_large(_line_at(raw, MAX_FILE_BYTES))
+            if ends:
+                line_start = max(raw.rfind(b"\n", start), raw.rfind(b"\r", start)) + 1
+    return raw
+
+
+def _line_at(raw: bytearray, offset: int) -> str:
+    num_ends = raw.count(b"\n", 0, offset) or raw.count(b"\r", 0, offset)
+    return f"line {num_ends + 1}"
+
+
+def _decode(raw: bytearray, path: Path) -> str:
+    encoding = "utf-8"
+    if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        encoding = "utf-32"
+    elif raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        encoding = "utf-16"
+    elif raw.count(0) > len(raw) / 4:
+        encoding = "utf-16-le" if raw[1::2].count(0) > raw[::2].count(0) else "utf-16-be"
+    try:
+        text = raw.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = raw[: error.start].decode(encoding, "replace").count("\n") + 1
+        text = raw.decode("cp1252", "replace")
+        if encoding != "utf-8" or _is_mostly_utf8(raw) or "\ufffd" in text or "\0" in text:
+            raise ValueError(f"line {line} is not valid {encoding.upper()}: save the file as UTF-8 text") from error
+        warn(f"{path}: line {line} is not UTF-8, so the file is read as Windows-1252.", DataWarning)
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise ValueError(f"line {line} has a NUL character: save the file as UTF-8 text")
+    return text.replace("\ufeff", "").removesuffix("\x1a")
+
+
+def _is_mostly_utf8(raw: bytearray) -> bool:
+    """Whether valid multibyte characters are at least as many as invalid bytes. Windows-1252 has a few by chance."""
+    valid = raw.decode("utf-8", "ignore")
+    return len(valid) - len(valid.encode("ascii", "ignore")) >= len(raw) - len(valid.encode())

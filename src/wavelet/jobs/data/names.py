@@ -1,0 +1,70 @@
+"""The column names that are recognized, and the options with which a user overrides them."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import unicodedata
+from collections.abc import Sequence
+from typing import NamedTuple
+
+TEXT_COLUMNS = ("text", "sentence", "content", "question", "review")
+LABEL_COLUMNS = ("label", "labels", "category", "class", "intent", "sentiment")
+SCORE_COLUMNS = ("score", "similarity_score", "relatedness_score")
+CHAT_COLUMNS = ("messages", "conversations", "conversation")
+PAIRS = (
+    ("text", "text_pair"),
+    ("sentence1", "sentence2"),
+    ("sentence_1", "sentence_2"),
+    ("sentence_a", "sentence_b"),
+    ("text1", "text2"),
+    ("text_a", "text_b"),
+    ("question1", "question2"),
+    ("premise", "hypothesis"),
+    ("question", "passage"),
+    ("question", "sentence"),
+    ("query", "passage"),
+)
+PROMPT_COLUMNS = ("instruction", "prompt", "question", "input")
+CONTEXT_COLUMNS = ("input", "context")
+ANSWER_COLUMNS = ("completion", "answer", "output", "response")
+
+_MAX_NAME_LENGTH = 1000
+
+
+class Columns(NamedTuple):
+    """The column in each role. None leaves the role out, or, in a request, to the recognized names."""
+
+    text: str | None = None
+    pair: str | None = None
+    label: str | None = None
+    answer: str | None = None
+
+    def names(self) -> list[str]:
+        """Return the columns that have a role."""
+        return [name for name in self if name]
+
+    def flags(self) -> str:
+        """Return the command-line options that choose these columns."""
+        return " ".join(f"--{role}-column {shlex.quote(name)}" for role, name in self._asdict().items() if name)
+
+
+def normalize(name: str) -> str:
+    """Return a column name without differences of case and spacing. A long text is no name, and stays as it is."""
+    if len(name) > _MAX_NAME_LENGTH:
+        return name
+    return re.sub(r"[\s_-]+", "_", unicodedata.normalize("NFC", name).strip()).casefold()
+
+
+def column_names(cells: Sequence[str], place: str) -> list[str]:
+    """Normalize a header.
+
+    Raises:
+        ValueError: two columns have the same name.
+    """
+    names, seen = list(map(normalize, cells)), set()
+    for name in filter(None, names):
+        if name in seen:
+            raise ValueError(f"{place} has two columns named {name!r}: rename one")
+        seen.add(name)
+    return names

@@ -1,0 +1,185 @@
+"""Tokenizes examples for a Hugging Face model, and pads them into batches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
+
+from wavelet.jobs.data.chats import Chat
+from wavelet.jobs.datafile import Examples
+from wavelet.text.warnings import DataWarning, warn
+
+IGNORED = -100
+"""The label of a token that the loss leaves out."""
+
+_CHUNK = 64  # examples at a time: the tokenizer's own records are far larger than the tokens
+_CHARACTERS_PER_TOKEN = 64  # far more than any text averages
+_Spans = list[tuple[int, int]]
+
+
+class Sample(NamedTuple):
+    """One tokenized example.
+
+    Args:
+        target: a class, a score, a label for each token, or None to predict every token.
+        segments: the token types of a pair, if the model takes them.
+    """
+
+    tokens: list[int]
+    target: int | float | list[int] | None
+    segments: list[int] | None = None
+
+
+def tokenize(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -> list[Sample]:
+    """Tokenize and truncate. Examples that lose their whole answer are left out with a warning.
+
+    Raises:
+        ValueError: the tokenizer cannot render the chats, or no answer is within its length.
+    """
+    if not examples.chats:
+        return list(_text_samples(examples, tokenizer, class_ids))
+    samples = list(_chat_samples(examples.chats, tokenizer))
+    if num_lost := len(examples.chats) - len(samples):
+        cause = f"their answers begin after {tokenizer.model_max_length} tokens"
+        if not samples:
+            raise ValueError(f"No example can be used, because {cause}: raise --max-length, or shorten the prompts.")
+        warn(f"{num_lost} of {len(examples.chats)} examples are left out, because {cause} (--max-length).", DataWarning)
+    return samples
+
+
+def collate(samples: Sequence[Sample], pad: int) -> dict[str, Tensor]:
+    """Pad a batch to its longest sample."""
+
+    def padded(rows: Sequence[Any], value: int) -> Tensor:
+        tensors = [torch.tensor(row, dtype=torch.long) for row in rows]
+        return pad_sequence(tensors, batch_first=True, padding_value=value)
+
+    rows, targets, segments = zip(*samples, strict=True)
+    batch = {"input_ids": padded(rows, pad), "attention_mask": padded([[1] * len(row) for row in rows], 0)}
+    if segments[0] is not None:
+        batch["token_type_ids"] = padded(segments, 0)
+    if targets[0] is None or isinstance(targets[0], list):
+        return {**batch, "labels": padded(rows if targets[0] is None else targets, IGNORED)}
+    return {**batch, "labels": torch.tensor(targets)}
+
+
+def describe(sample: Sample, tokenizer: Any, classes: Mapping[int, str]) -> list[tuple[str, str]]:
+    """Return the parts of a sample as the model sees them, each with its role."""
+
+    def text(tokens: Sequence[int]) -> str:
+        decoded = tokenizer.decode(tokens)
+        return repr(decoded if len(decoded) <= 400 else f"{decoded[:200]} […] {decoded[-200:]}")
+
+    tokens, target, _ = sample
+    if target is None:
+        return [("text", text(tokens))]
+    if isinstance(target, list):
+        runs = groupby(zip(tokens, target, strict=True), key=lambda pair: pair[1] != IGNORED)
+        return [("answer" if counts else "prompt", text([token for token, _ in run])) for counts, run in runs]
+    return [("text", text(tokens)), ("class", classes[target]) if isinstance(target, int) else ("score", str(target))]
+
+
+def _shortened(texts: Sequence[str], tokenizer: Any) -> list[str]:
+    """Cut what truncation would drop anyway: a tokenizer needs hundreds of bytes for each character."""
+    bound = _CHARACTERS_PER_TOKEN * max(tokenizer.model_max_length, 512)
+    return [text[-bound:] if tokenizer.truncation_side == "left" else text[:bound] for text in texts]
+
+
+def _text_samples(examples: Examples, tokenizer: Any, class_ids: Mapping[str, int]) -> Iterator[Sample]:
+    end = (tokenizer.eos_token or "") if examples.task == "lm" else ""
+    targets: Sequence[int | float | None] = examples.scores or [None] * len(examples.texts)
+    if examples.labels:
+        targets = [class_ids[label] for label in examples.labels]
+    for start in range(0, len(targets), _CHUNK):
+        chunk = slice(start, start + _CHUNK)
+        texts = _shortened([text + end for text in examples.texts[chunk]], tokenizer)
+        pairs = _shortened(examples.pairs[chunk], tokenizer) if examples.pairs else None
+        encoded = tokenizer(texts, pairs, truncation=True)
+        segments = (encoded.get("token_type_ids") if pairs else None) or [None] * len(texts)
+        yield from map(Sample, encoded["input_ids"], targets[chunk], segments)
+
+
+def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample]:
+    if not tokenizer.is_fast:
+        raise ValueError(
+            "This tokenizer cannot locate the answers among its tokens: use a model with a tokenizer.json."
+        )
+    tokenizer.truncation_side = "right"  # the answers are located from the start of the text
+    has_template = bool(tokenizer.chat_template)
+    for start in range(0, len(chats), _CHUNK):
+        rendered = [
+            (_templated if has_template else _joined)(chat, tokenizer) for chat in chats[start : start + _CHUNK]
+        ]
+        encoded = tokenizer(
+            _shortened([text for text, _ in rendered], tokenizer),
+            truncation=True,
+            add_special_tokens=not has_template,  # a template writes its own
+            return_offsets_mapping=True,
+        )
+        for tokens, offsets, (_, spans) in zip(encoded["input_ids"], encoded["offset_mapping"], rendered, strict=True):
+            labels = [
+                token if any(first < end and begin < last for begin, end in spans) else IGNORED
+                for token, (first, last) in zip(tokens, offsets, strict=True)
+            ]
+            if any(label != IGNORED for label in labels[1:]):
+                yield Sample(tokens, labels)
+
+
+def _joined(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
+    """A prompt and its answer as plain text, and where the answer is."""
+    *prompts, answer = chat
+    if [message.role for message in prompts] not in (["user"], ["system", "user"]):
+        raise ValueError(
+            f"The tokenizer of {tokenizer.name_or_path} has no chat template, which chats of several turns need: "
+            "use an instruction-tuned model, such as HuggingFaceTB/SmolLM2-135M-Instruct."
+        )
+    prompt = "\n\n".join(message.content for message in prompts)
+    prompt += "" if prompt[-1:].isspace() or answer.content[0].isspace() else "\n"
+    text = prompt + answer.content + (tokenizer.eos_token or "")
+    return text, [(len(prompt), len(text))]
+
+
+def _templated(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:
+    """A chat in the tokenizer's template, and where each answer is, with the marker that ends its turn."""
+    from jinja2 import TemplateError
+
+    messages = [{"role": message.role, "content": message.content} for message in chat]
+
+    def render(count: int, *, prompts: bool = False) -> str:
+        try:
+            return str(tokenizer.apply_chat_template(messages[:count], tokenize=False, add_generation_prompt=prompts))
+        except TemplateError as error:
+            raise ValueError(
+                f"The chat template refuses the chat that begins {chat[0].content[:60]!r} ({error}): "
+                "change that chat, or use another model."
+            ) from error
+
+    text, spans = render(len(chat)), list[tuple[int, int]]()
+    for index, message in enumerate(chat):
+        if not (message.is_answer and index):
+            continue
+        before, through = render(index, prompts=True), render(index + 1)
+        if through.startswith(before) and text.startswith(through):
+            spans.append((len(before), len(through)))
+            continue
+        # Some templates write a turn differently once another follows, for example without its reasoning.
+        content = message.content.strip()
+        begin = text.find(content, max(_num_alike(before, text), spans[-1][1] if spans else 0))
+        if begin < 0:
+            raise ValueError(
+                f"The chat template rewrites the answer {content[:60]!r}, so the loss cannot find it: "
+                "end each example with its only answer."
+            )
+        spans.append((begin, begin + len(content) + 1))  # one more character reaches the token that ends the turn
+    return text, spans
+
+
+def _num_alike(one: str, other: str) -> int:
+    """The length of the common beginning."""
+    differences = (index for index, (mine, theirs) in enumerate(zip(one, other, strict=False)) if mine != theirs)
+    return next(differences, min(len(one), len(other)))
