@@ -4,7 +4,11 @@ import json
 import subprocess
 import sys
 
+import pytest
+
+from wavelet.cli import doctor
 from wavelet.cli.options import Rule
+from wavelet.devices import allocator
 from wavelet.updates import RULES
 
 NAMES = ["char-lstm", "char-gpt", "digits-cnn", "digits-mobile", "mlp-small-ops"]
@@ -57,3 +61,19 @@ def test_import_needs_torch_and_numpy_alone():
     code = "import sys, wavelet; print([n for n in ('rich', 'typer', 'sklearn', 'transformers') if n in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
+
+
+def test_short_help(wavelet):
+    assert "--steps" in wavelet("train", "-h").stdout
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the pool is for Linux")
+def test_doctor_says_why_the_pool_cannot_be_built(monkeypatch, tmp_path):
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
+    monkeypatch.delenv(allocator.VARIABLE, raising=False)
+    monkeypatch.setattr(allocator, "_prebuilt", lambda: iter(()))
+    monkeypatch.setattr(doctor, "allocator_in_use", allocator.standard_allocator)
+    check = doctor._allocator()
+    assert check.status == "advice"
+    assert ("XDG_CACHE_HOME" if allocator.find_compiler() else "install g++") in check.sentence

@@ -7,6 +7,10 @@ import pytest
 from wavelet import Plan, Profile
 from wavelet.cli.advise import judge
 from wavelet.planning import ShardingPlan
+from wavelet.schedules import Schedule
+from wavelet.text.tables import significant
+
+from .conftest import write_job
 
 
 def test_profile_prints_the_chain_and_writes_it(wavelet, tiny, tmp_path):
@@ -38,6 +42,8 @@ def test_advise_says_what_to_use(wavelet, tiny, tmp_path):
     document = json.loads((tmp_path / "a.json").read_text())
     assert document["advice"] in done.stdout
     assert [system["system"] for system in document["systems"]] == ["ordinary loop", "one wave", "two waves"]
+    assert document["systems"][2]["schedule"].startswith("whole batches, 1 wave")
+    assert (document["use"], document["pays_from"]) == ("plain", None)
     rates = document["learning_rates"]["largest"]
     assert rates["synchronous"][0] >= rates["predicted"][0] >= rates["neighbour"][0] >= rates["delayed"][0] > 0
 
@@ -71,6 +77,34 @@ def test_the_advice(rates, use, words):
     assert found == use
     assert words in sentence
     assert gain == (1.0 if use == "plain" else max(rates[2], rates[1]) / 100 if use == 2 else rates[1] / 100)
+
+
+def test_timings_of_one_schedule_give_no_advice_on_waves():
+    rates, whole = {"plain": 100, 1: 120, 2: 150}, Schedule("serial", reason="the model is small")
+    use, gain, sentence = judge(rates, {1: whole, 2: whole})
+    assert (use, gain) == ("plain", 1.0)
+    assert "the model is small" in sentence
+    split = Schedule("serial", microbatches=4, reason="there is one core")
+    assert judge(rates, {1: split, 2: split})[2].startswith("Use the default: it ran one wave")
+
+
+@pytest.mark.parametrize("rule", ["synchronous", "predicted"])
+def test_a_report_leaves_the_run_unchanged(wavelet, tmp_path, rule):
+    job = write_job(
+        tmp_path / "noisy.py", loss="mse_loss(torch.dropout(model(batch[0]), 0.5, model.training), batch[1])"
+    )
+    runs = []
+    for name, more in (("a.json", ()), ("b.json", ("--report", "t.html", "--trace", "t.trace"))):
+        done = wavelet("train", job, "--steps", 30, "--threads", 1, "--update", rule, "--json", name, *more)
+        assert done.returncode == 0, done.stderr
+        runs.append(json.loads((tmp_path / name).read_text()))
+    assert runs[0]["losses"] == runs[1]["losses"]
+    assert runs[0]["schedule"] == runs[1]["schedule"]
+    assert json.loads((tmp_path / "t.trace").read_text())["traceEvents"]
+    tiles = (tmp_path / "t.html").read_text().partition('<ul class="numbers">')[2].partition("</ul>")[0].split("<li>")
+    assert significant(runs[1]["samples_per_second"]) in tiles[1]
+    assert significant(runs[1]["validation_loss"]) in tiles[3]
+    assert runs[1]["schedule"].partition(":")[0] in tiles[4]
 
 
 def test_train_under_a_budget_with_pictures(wavelet, tiny, tmp_path):

@@ -62,7 +62,7 @@ def test_a_saved_language_model_has_the_reported_loss():
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("train encoder", "with --data"),
+        ("train encoder", "needs --data"),
         ("train encoder --data a.txt", "not a causal language model"),
         ("train encoder --data a.csv --model decoder", "--force"),
         ("train encoder --data a.csv --model a.txt", "must be a folder"),

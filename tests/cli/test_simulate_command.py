@@ -11,6 +11,7 @@ pytest.importorskip("tomllib", reason="TOML needs Python 3.11")
 CLUSTER = '[cluster]\nhosts = 4\nbandwidth = "100mbit"\nlatency = "1ms"\n'
 MODEL = '[model]\nname = "net"\nforward = [0.1, 0.2]\nbackward = [0.2, 0.4]\nbytes = [4e6, 8e6]\nsamples = 8\n'
 NAMES = ["naive", "DDP", "Wavelet (K=2)", "local SGD (H=2)", "DreamDDP (H=2)"]
+SHOWN = [*NAMES[:2], "predicted (K=2)", *NAMES[3:]]
 
 
 @pytest.fixture
@@ -28,7 +29,7 @@ def test_a_file_alone(wavelet, described, tmp_path):
     done = wavelet("simulate", described, "--period", 2, "--ranks", "1,4,16", *files)
     assert (done.returncode, done.stderr) == (0, "")
     assert max(map(len, done.stdout.partition("Of those")[0].splitlines())) <= 80
-    for words in ("net on 4 hosts, 100 Mbit/s, ring", "Efficiency over ranks", "is the fastest", *NAMES):
+    for words in ("net on 4 hosts, 100 Mbit/s, ring", "Efficiency over ranks", "is the fastest", *SHOWN):
         assert words in done.stdout
     document = json.loads((tmp_path / "s.json").read_text())
     assert document["command"] == "simulate"
@@ -90,7 +91,7 @@ def test_over_bandwidths(wavelet, described, tmp_path):
     table = done.stdout.partition("Samples/s over bandwidths")[2]
     assert max(map(len, table.partition("Take ")[0].splitlines())) <= 80
     assert "100 Gbit/s" in table
-    assert "DDP at 100 Gbit/s: the first in the table's order" in table
+    assert "DDP at 100 Gbit/s: at each bandwidth" in table
     document = json.loads((tmp_path / "s.json").read_text())
     found = document["over_bandwidths"]
     assert [entry["bytes_per_second"] for entry in found[::5]] == [1.25e6, 12.5e6, 12.5e9]
@@ -177,7 +178,7 @@ def test_the_page_says_where_the_example_takes_what(wavelet, tmp_path, monkeypat
     assert (done.returncode, done.stderr) == (0, "")
     advice = done.stdout.partition("Take ")[2].partition(":")[0]
     assert advice == (
-        "local SGD (H=10) at 10 Mbit/s, DreamDDP (H=10) from 20 Mbit/s to 1 Gbit/s, Wavelet (K=2) at 2 Gbit/s, "
+        "local SGD (H=10) at 10 Mbit/s, DreamDDP (H=10) from 20 Mbit/s to 1 Gbit/s, predicted (K=2) at 2 Gbit/s, "
         "DDP from 5 Gbit/s to 100 Gbit/s"
     )
     described = " ".join(page.partition("![")[2].partition("]")[0].split())

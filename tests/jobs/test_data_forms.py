@@ -174,9 +174,10 @@ def test_validation_data_has_the_form_of_the_training_data(read):
         ("text,label", "parquet", "cannot be read as Parquet"),
         (lines({"messages": MESSAGES}, {"messages": MESSAGES[:1]}), "jsonl", "line 2 has no answer"),
         (lines({"messages": [{"role": "assistant", "tool_calls": [{}]}]}), "jsonl", "calls a tool"),
+        (lines({"messages": [*MESSAGES, {"role": "asistant", "content": "Yes."}]}), "jsonl", "the role 'asistant'"),
         ('text,score\nfine,"1,234"\n', "csv", "line 2 .* ambiguous"),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_errors_name_the_cause(read, content, suffix, message):
     with pytest.raises(ValueError, match=message):

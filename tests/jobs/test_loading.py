@@ -98,7 +98,9 @@ def test_a_path_relative_to_the_working_folder(write, monkeypatch, tmp_path):
      ("mine:job", "name one of")],
 )  # fmt: skip
 def test_an_unknown_job(spec, hint):
-    with pytest.raises(ValueError, match=rf"^There is no job '{spec}'.*{hint}".replace("?", r"\?")):
+    with pytest.raises(
+        ValueError, match=rf"^A Hugging Face model needs --data FILE. If '{spec}'.*{hint}".replace("?", r"\?")
+    ):
         load(spec)
 
 

@@ -56,7 +56,7 @@ def test_each_section_is_there(text):
     for figure in figures.values():
         assert set(figure) == {"light", "dark"}
     lines = figures["bandwidth"]["light"]["data"]
-    assert [line["name"] for line in lines] == [strategy.name for strategy in STRATEGIES]
+    assert [line["name"] for line in lines] == [each.name.replace("Wavelet", "predicted") for each in STRATEGIES]
     assert len({line["line"]["color"] for line in lines}) == len(STRATEGIES), "each has a colour of its own"
 
 
@@ -95,15 +95,15 @@ def test_names_are_escaped():
 def test_tables_and_verdict():
     shown = page()
     first, second = outcome_table("t", shown.outcomes).sections
-    assert [row[0] for row in first] == [s.name for s in STRATEGIES[:5]]
+    assert [row[0] for row in first] == [s.name.replace("Wavelet", "predicted") for s in STRATEGIES[:5]]
     assert [row[0] for row in second] == ["local SGD (H=2)", "DreamDDP (H=2)"]
     assert first[0][1:4] == ("24000", "11000", "2000")
     assert efficiency_table(shown.over_ranks).columns == ("strategy", "1", "2", "4")
     every, seldom = verdict(shown.outcomes)
-    assert every.startswith("Of those that exchange every gradient, Wavelet (K=")
+    assert every.startswith("Of those that exchange every gradient, predicted (K=")
     assert seldom.startswith("Exchanging weights less often gains nothing here: DreamDDP (H=2)")
     without = [outcome for outcome in shown.outcomes if not outcome.strategy.startswith("Wavelet")]
-    assert "DreamDDP (H=2) is: 11000 ms an iteration" in verdict(without)[1]
+    assert "DreamDDP (H=2) is the fastest: 11000 ms an iteration" in verdict(without)[1]
 
 
 def test_rates_as_people_write_them():
@@ -114,3 +114,12 @@ def test_rates_as_people_write_them():
         "15.6 Mbit/s",
         "8 kbit/s",
     ]
+
+
+def test_two_bandwidths_both_get_a_label():
+    from wavelet.report.simulation import bandwidth_figure
+    from wavelet.report.style import DARK
+
+    outcomes = page().outcomes
+    figure = bandwidth_figure([(1.25e6, outcomes), (1.25e8, outcomes)], 1.25e6, DARK)
+    assert list(figure["layout"]["xaxis"]["ticktext"]) == ["10 Mbit/s", "1 Gbit/s"]

@@ -1,9 +1,12 @@
-"""`wavelet advise`: measures the ordinary loop, one wave and two, and says what to use and what it gains."""
+"""`wavelet advise`: measures the plain loop, one wave and two, and says what to use and what it gains."""
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -32,8 +35,11 @@ from wavelet.text.tables import Table, ratio, show, significant
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job
+    from wavelet.schedules import Schedule
 
 NAMES = {"plain": "ordinary loop", 1: "one wave", 2: "two waves"}
+"""The systems, as the JSON names them."""
+_ROWS = {"plain": "plain loop", 1: "one wave", 2: "default"}
 WORTH_IT = 1.03
 """Less than this is within what such a short comparison can tell."""
 
@@ -71,8 +77,8 @@ def advise(
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
     from wavelet.cli.tradeoff import measure_tradeoff, tradeoff_table
 
-    rates = _measure(loaded, seconds)
-    use, gain, sentence = judge(rates)
+    rates, schedules = _measure(loaded, seconds)
+    use, gain, sentence = judge(rates, schedules)
     pays_from: int | None = loaded.samples_per_batch
     if use != 2:
 
@@ -84,14 +90,19 @@ def advise(
     borne, title = _largest_rates(loaded)
     tradeoff = measure_tradeoff(loaded, first_batches(loaded, 1)[0])
     if target:
-        systems = [{"system": NAMES[system], "samples_per_second": rate} for system, rate in rates.items()]
+        ran = {system: str(schedule) for system, schedule in schedules.items()}
+        systems = [
+            {"system": NAMES[system], "samples_per_second": rate, "schedule": ran.get(system)}
+            for system, rate in rates.items()
+        ]
         advice = {"systems": systems, "advice": sentence, "use": str(use), "gain": gain, "pays_from": pays_from}
         advice["learning_rates"] = {"of": title, "largest": borne}
         advice["budgets"] = [each.to_json() for each in tradeoff]
         target.write({"command": "advise", **about(loaded, seed), **advice})
-    table = Table(loaded.name, ("", "samples/s", "× ordinary"), numbers=("samples/s", "× ordinary"))
+    table = Table(loaded.name, ("", "samples/s", "× plain", "schedule"), numbers=("samples/s", "× plain"))
     for system, rate in rates.items():
-        table.row(NAMES[system], significant(rate), ratio(rate / rates["plain"]))
+        schedule = str(schedules.get(system, "whole batches")).partition(":")[0]
+        table.row(_ROWS[system], significant(rate), ratio(rate / rates["plain"]), schedule)
     show(table)
     print(sentence)
     show(tradeoff_table(tradeoff))
@@ -99,6 +110,10 @@ def advise(
     for rule, largest in borne.items():
         table.row(rule, *(significant(rate, 2) for rate in largest))
     show(table)
+    print(
+        "This table matters only if you choose an optional asynchronous rule with --update. Those rules use older "
+        "weights, so they may need a lower learning rate. The default, synchronous, keeps the plain loop's."
+    )
 
 
 def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
@@ -119,40 +134,66 @@ def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
         more = {"dampening": group.get("dampening", 0.0), "nesterov": group.get("nesterov", False)}
         return largest_stable(rule, waves, momentum=momentum, **more)
 
-    unit, title = 1 / largest("synchronous", 1), "The largest learning rate, of the plain loop's"
+    unit, title = 1 / largest("synchronous", 1), "Stable learning rate, relative to the plain loop"
     if isinstance(job.optimizer, torch.optim.SGD):
         (batch,) = first_batches(job, 1)
         steepness = rate_times_curvature(job.model, job.optimizer, job.loss, batch, job.autocast)
         if steepness > 0:
-            unit, title = group["lr"] / steepness, "The largest learning rate, by the curvature along the first step"
+            unit, title = group["lr"] / steepness, "Stable learning rate, estimated from the first step's curvature"
     return {rule.value: [unit * largest(rule.value, waves) for waves in (2, 3)] for rule in Rule}, title
 
 
-def judge(rates: dict[Any, float]) -> tuple[Any, float, str]:
-    """What to use, what it gains over the ordinary loop, and the sentence that says so."""
+def judge(rates: dict[Any, float], schedules: dict[Any, Schedule] | None = None) -> tuple[Any, float, str]:
+    """What to use, what it gains over the plain loop, and the sentence that says so.
+
+    Args:
+        schedules: what the engines ran. Without them, the default is taken to have run two waves.
+    """
+    if schedules and schedules[2].waves == 1:
+        return _judge_one_wave(rates[2] / rates["plain"], schedules[2])
     plain = rates["plain"]
     use = max(rates, key=lambda system: rates[system])
     gain = rates[use] / plain
-    two = f"two waves reach {rates[2] / plain:.2f} × the speed of the ordinary loop"
+    two = f"two waves reach {rates[2] / plain:.2f} × the speed of the plain loop"
     if use == "plain" or gain < WORTH_IT:
-        return "plain", 1.0, f"Waves do not pay here: {two}; keep the ordinary loop."
+        return "plain", 1.0, f"Waves do not pay here: {two}; keep the plain loop."
     one = rates[1] / plain
     if one >= WORTH_IT and rates[2] < WORTH_IT * rates[1]:
         options = ", ".join(f"{name}={value!r}" for name, value in ENGINE_OPTIONS["one-wave"].items())
         return 1, one, f"A second wave does not pay here: {two}, one wave {one:.2f} ×; use {options}."
-    return 2, gain, f"Use two waves: they train at {gain:.2f} × the speed of the ordinary loop."
+    return 2, gain, f"Use two waves: they train at {gain:.2f} × the speed of the plain loop."
 
 
-def _measure(job: Job, seconds: float, systems: Sequence[Any] = tuple(NAMES)) -> dict[Any, float]:
-    """Samples a second of each."""
+def _judge_one_wave(gain: float, schedule: Schedule) -> tuple[Any, float, str]:
+    """The advice where the default ran no second wave, so that no timing says anything about two."""
+    if schedule.microbatches == 1 and not schedule.trimmed:
+        return (
+            "plain",
+            1.0,
+            (
+                f"Waves do not apply here, and all rows ran whole batches: {schedule.reason}. "
+                "The differences in speed do not come from the schedule; keep the plain loop."
+            ),
+        )
+    ran = f"it ran one wave ({schedule.reason}), at {gain:.2f} × the speed of the plain loop"
+    if gain < WORTH_IT:
+        return "plain", 1.0, f"The default does not pay here: {ran}; keep the plain loop."
+    return 2, gain, f"Use the default: {ran}."
+
+
+def _measure(
+    job: Job, seconds: float, systems: Sequence[Any] = tuple(NAMES)
+) -> tuple[dict[Any, float], dict[Any, Schedule]]:
+    """Samples a second of each, and the schedule of each engine's last batch."""
     from wavelet.engine.autotune import ROUNDS, compare
 
     done = itertools.count(1)
-    making = {system: make for system, make in _systems(job).items() if system in systems}
+    schedules: dict[Any, Schedule] = {}
+    making = {system: make for system, make in _systems(job, schedules).items() if system in systems}
     with Bar(f"measuring {job.name}, {job.samples_per_batch} samples a batch", ROUNDS * len(making)) as bar:
         batches = first_batches(job, 16)
         found = compare(making, job.model, job.optimizer, None, batches, seconds, lambda: bar.update(next(done)))
-    return {system: rate * job.samples_per_batch for system, rate in found.items()}
+    return {system: rate * job.samples_per_batch for system, rate in found.items()}, schedules
 
 
 def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) -> tuple[int | None, str]:
@@ -163,25 +204,31 @@ def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) ->
     tried = 0
     for size in (2 * job.samples_per_batch, 4 * job.samples_per_batch, 8 * job.samples_per_batch):
         try:
-            rates = _measure(load(size), seconds, ("plain", 2))
+            rates, schedules = _measure(load(size), seconds, ("plain", 2))
         except Refusal:
             break
         tried, gain = size, rates[2] / rates["plain"]
-        if gain >= WORTH_IT:
-            return size, f" With batches of {size} samples two waves pay: {gain:.2f} × the ordinary loop's speed."
+        if gain >= WORTH_IT and schedules[2].waves > 1:
+            return size, f" With batches of {size} samples two waves pay: {gain:.2f} × the plain loop's speed."
     return None, f" Nor do two waves pay with batches of {tried} samples." if tried else ""
 
 
-def _systems(job: Job) -> dict[Any, Any]:
-    import dataclasses
+def _systems(job: Job, schedules: dict[Any, Schedule]) -> dict[Any, Any]:
+    """What makes each system's loop. An engine leaves its schedule in `schedules` when it ends."""
 
     from wavelet.bench.loops import PlainLoop, WavesLoop
 
     def on(model: Any, optimizer: Any) -> Job:
         return dataclasses.replace(job, model=model, optimizer=optimizer, scheduler=None)
 
+    @contextmanager
+    def engine(system: int, model: Any, optimizer: Any, **options: Any) -> Iterator[WavesLoop]:
+        with WavesLoop(on(model, optimizer), **options) as loop:
+            yield loop
+            schedules[system] = loop.engine.schedule
+
     return {
         "plain": lambda model, optimizer: PlainLoop(on(model, optimizer)),
-        1: lambda model, optimizer: WavesLoop(on(model, optimizer), **ENGINE_OPTIONS["one-wave"]),
-        2: lambda model, optimizer: WavesLoop(on(model, optimizer)),
+        1: partial(engine, 1, **ENGINE_OPTIONS["one-wave"]),
+        2: partial(engine, 2),
     }

@@ -32,7 +32,9 @@ from wavelet.text.warnings import WaveletWarning
 # typer may carry a click of its own, so click's error for wrong usage is reached through typer.
 UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 
-app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+app = typer.Typer(
+    add_completion=False, pretty_exceptions_enable=False, context_settings={"help_option_names": ["-h", "--help"]}
+)
 for command in (jobs, train, profile, plan, advise, simulate, bench, doctor):
     app.command()(with_fine_tuning(command))
 

@@ -13,8 +13,10 @@ from wavelet.cli.options import Force, Json, json_file
 from wavelet.devices.allocator import (
     INSTALL_TCMALLOC,
     VARIABLE,
+    PoolUnavailable,
     allocator_in_use,
     find_compiler,
+    find_or_build,
     find_tcmalloc,
     install_from_environment,
     standard_allocator,
@@ -88,7 +90,12 @@ def _allocator() -> Check:
     if used != standard_allocator():
         return Check("allocator", "good", f"{used} is in use.")
     advice = [f"{used} is in use; tcmalloc is often faster: {_how_to_preload()}"]
-    if sys.platform.startswith("linux") and find_compiler():
+    if sys.platform.startswith("linux"):
+        try:
+            find_or_build()
+        except PoolUnavailable as error:
+            cache = " XDG_CACHE_HOME chooses the folder in which it is built." if find_compiler() else ""
+            return Check("allocator", "advice", f"The engine's pool is not used, because {error}.{cache} {advice[0]}")
         if VARIABLE not in os.environ:
             return Check("allocator", "good", f"{used} is in use, and the default engine builds and uses its own pool.")
         advice.append(f"Or one heap for all waves, in less memory: set {VARIABLE}=pool")
@@ -104,7 +111,11 @@ def _compiler() -> Check:
     compiler = find_compiler()
     if compiler:
         return Check("compiler", "good", f"{compiler[0]} is there, so --compile can work.")
-    return Check("compiler", "advice", "No C++ compiler: --compile will fail on the CPU; install g++.")
+    return Check(
+        "compiler",
+        "advice",
+        "No C++ compiler: the pool allocator cannot be built, and --compile will fail on the CPU; install g++.",
+    )
 
 
 def _cuda() -> Check:

@@ -20,7 +20,7 @@ from wavelet.memory.profile import Profile
 from wavelet.replicas.recompute import blocks_of
 from wavelet.report.frontier import Point
 from wavelet.report.machine import machine, versions
-from wavelet.report.page import Page, render_page
+from wavelet.report.page import Page, Run, render_page
 from wavelet.report.progress import Bar
 from wavelet.report.timeline import Span, predicted_spans
 from wavelet.simulation.recorder import record_workloads
@@ -43,29 +43,18 @@ def page_of_profile(job: Job, seed: int, found: Profile, batch: Any) -> str:
     return render_page(page)
 
 
-def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[Span], batch: Any, samples_per_second: float) -> str:
-    """The page of a run under a plan; one wave and other plans are predicted from a profile made for it."""
-    run = Point(
-        f"this run, {plan.waves} wave" + "s" * (plan.waves > 1),
-        "plan",
-        plan.peak_step_bytes,
-        samples_per_second,
-        measured=True,
-    )
-    if plan.update == "synchronous":
-        sentence = (
-            f"{significant(samples_per_second)} samples/s measured, {significant(plan.samples_per_second)} predicted."
-        )
-        points = [*_frontier(job, plan.profile, batch, plan), run]
-        return render_page(Page(job.name, plan, spans, True, points, _about(job, seed), [sentence]))
-    found = profile_job(job, batch)
-    alone = make_plan(found, "1x", 1).samples_per_second
-    sentence = (
-        f"{significant(samples_per_second)} samples/s measured, {significant(plan.samples_per_second)} predicted; "
-        f"one wave alone is predicted to reach {significant(alone)}."
-    )
-    points = [*_frontier(job, found, batch, plan), run]
-    return render_page(Page(job.name, plan, spans, True, points, _about(job, seed), [sentence]))
+def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[Span], batch: Any, run: Run) -> str:
+    """The page of a run; one wave and other plans are measured on copies, or predicted from a profile made for it."""
+    found, sentences = plan.profile, [f"Schedule: {run.schedule}."]
+    if plan.update != "synchronous":
+        found = profile_job(job, batch)
+        alone = make_plan(found, "1x", 1).samples_per_second
+        sentences.append(f"One wave alone is predicted to reach {significant(alone)} samples/s.")
+    points = _frontier(job, found, batch, plan)
+    if not run.is_replayed:  # otherwise the run's own memory is not known
+        name = f"this run, {plan.waves} wave" + "s" * (plan.waves > 1)
+        points.append(Point(name, "plan", plan.peak_step_bytes, run.samples_per_second, measured=True))
+    return render_page(Page(job.name, plan, spans, True, points, _about(job, seed), sentences, run))
 
 
 def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:

@@ -160,10 +160,13 @@ def simulate(
 
 
 def _legend(model: Model) -> str:
-    rules = "Rows with K are the asynchronous rules, on whole batches."
+    rules = 'Rows with K simulate K waves under the optional asynchronous rule update="predicted", on whole batches.'
     if model.workloads:
         return f"The default runs {model.workloads['default'].schedule}. {rules}"
-    return f"{rules} The default's schedule depends on the data: for its row, give a JOB or a new profile of it."
+    return (
+        f"{rules} Wavelet's default has no row, because its schedule depends on the model and its data. "
+        "To add it, name a JOB after the cluster file."
+    )
 
 
 def _divided(

@@ -33,7 +33,7 @@ class Tried(NamedTuple):
     def point(self) -> Point:
         """Return its point on the report's plot."""
         return Point(
-            self.name,
+            self.name if self.name == PLAIN else f"budget {self.name}",
             "plain loop" if self.name == PLAIN else "plan",
             self.plan.peak_step_bytes,
             self.samples_per_second,

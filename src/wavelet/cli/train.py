@@ -35,7 +35,7 @@ from wavelet.cli.options import (
 )
 from wavelet.cli.ranks import is_first, num_ranks, seed_rank
 from wavelet.cli.saving import Every, Keep, Resume, Save, Saver, check_saving, make_saver
-from wavelet.cli.training import NUM_FINAL_LOSSES, Outcome, run
+from wavelet.cli.training import NUM_FINAL_LOSSES, Outcome, replay, run
 from wavelet.exchange.parsing import complete_choice_of
 from wavelet.memory.plan import BudgetError
 from wavelet.report.outputfile import OutputFile
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from wavelet import Wavelet
     from wavelet.exchange import Choice
     from wavelet.jobs import Job
-    from wavelet.memory.plan import Plan
 
 MAX_MICROBATCHES = 65_536
 
@@ -117,7 +116,9 @@ def train(
         "microbatches": None if microbatches is None else _count("--microbatches", microbatches, MAX_MICROBATCHES),
         "trim": not no_trim,
     }
-    options["budget"] = _budget(budget, options["waves"], pictures=bool(page or traced))
+    options["budget"] = _budget(
+        budget, options["waves"], pictures=bool(page or traced) and update not in (None, Rule.synchronous)
+    )
     typed = given(context, "waves", "update", "microbatches", "no_trim", "resync", "budget", "report", "trace", "save")
     _check(typed, options, plain, steps, epochs)
     choice = _exchange(
@@ -156,10 +157,9 @@ def train(
         result |= {"exchange": agreement, **outcome.fields}
         target.write({**result, "plan": plan.to_json() if plan else None})
     if page or traced:
-        _draw(loaded, seed, plan, outcome, page, traced)
-    _show(loaded, options, outcome, plan, agreement)
-    if isinstance(loop, WavesLoop):
-        _show_sending(loop.engine)
+        assert isinstance(loop, WavesLoop)  # --plain knows neither
+        _draw(loaded, loop.engine, outcome, page, traced)
+    _show(loaded, loop, options, outcome, agreement)
     if outcome.failure:
         raise outcome.failure
 
@@ -169,7 +169,7 @@ def _decided(loop: Loop, outcome: Outcome) -> dict[str, Any]:
     if not isinstance(loop, WavesLoop):
         return {"schedule": None}
     engine = loop.engine
-    schedule = str(engine.schedule) if outcome.fields["steps"] else None
+    schedule = str(outcome.schedule) if outcome.schedule else None
     return {"waves": (engine.plan or engine).waves, "update": engine.update, "schedule": schedule}
 
 
@@ -184,20 +184,33 @@ def _write_model(job: Job, file: OutputFile | Path) -> None:
     file.write_with(lambda path: path.write_bytes(data.getbuffer()))
 
 
-def _draw(
-    job: Job, seed: int, plan: Plan | None, outcome: Outcome, page: OutputFile | None, traced: OutputFile | None
-) -> None:
-    if plan is None or not outcome.spans:
-        raise Refusal("the run was too short for a report or a trace: give more --steps")
+def _draw(job: Job, engine: Wavelet, outcome: Outcome, page: OutputFile | None, traced: OutputFile | None) -> None:
+    from wavelet.cli.reports import page_of_run
+    from wavelet.report.page import Run
+    from wavelet.report.trace import trace_events
+
+    plan, spans, fields, schedule = engine.plan, outcome.spans, outcome.fields, outcome.schedule
+    (batch,) = first_batches(job, 1)
+    if plan is None and schedule and engine.update == "synchronous":
+        try:
+            plan, spans = replay(job, batch, schedule)
+        except ValueError as error:
+            raise Refusal(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
+        print("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
+    if plan is None or schedule is None or not spans:
+        remedy = "give more --steps" if plan or engine.update == "synchronous" else "give more --steps, and --budget 2x"
+        raise Refusal(f"the run recorded too little for a report or a trace: {remedy}")
     if traced:
-        from wavelet.report.trace import trace_events
-
-        traced.write_text(json_format.dumps(trace_events(outcome.spans, plan.profile, plan.waves)) + "\n")
+        traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
     if page:
-        from wavelet.cli.reports import page_of_run
-
-        (batch,) = first_batches(job, 1)
-        page.write_text(page_of_run(job, seed, plan, outcome.spans, batch, outcome.fields["samples_per_second"]))
+        ran = Run(
+            fields["samples_per_second"],
+            fields["training_loss"],
+            fields["validation_loss"],
+            schedule,
+            is_replayed=engine.plan is None,
+        )
+        page.write_text(page_of_run(job, job.seed, plan, spans, batch, ran))
 
 
 def _count(option: str, text: str, limit: int) -> int | str:
@@ -210,7 +223,7 @@ def _count(option: str, text: str, limit: int) -> int | str:
 
 
 def _budget(text: str | None, waves: int | str, *, pictures: bool) -> int | str | None:
-    """The engine's `budget` from what was typed; for pictures one that nobody has to wait for."""
+    """The engine's `budget` from what was typed; for `pictures` of an asynchronous rule, one that changes nothing."""
     if text is None:
         return (f"{2 if waves == 'auto' else waves}x") if pictures else None
     from wavelet.memory.budget import Budget
@@ -278,8 +291,10 @@ def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | N
     return PlainLoop(job, accumulate=options["accumulate"], compile=compile)
 
 
-def _show(job: Job, options: dict[str, Any], outcome: Outcome, plan: Plan | None, agreement: str | None) -> None:
-    num_waves, fields = options["waves"], outcome.fields
+def _show(job: Job, loop: Loop, options: dict[str, Any], outcome: Outcome, agreement: str | None) -> None:
+    engine = loop.engine if isinstance(loop, WavesLoop) else None
+    plan, fields = engine.plan if engine else None, outcome.fields
+    num_waves = outcome.schedule.waves if outcome.schedule else options["waves"]
     ranks = f" on {num_ranks()} ranks, {agreement}" if agreement else ""
     how = "plain loop" if options["update"] == "plain" else f"{num_waves} waves, {options['update']}"
     table = Table(f"{job.name}: {how.replace('1 waves', '1 wave')}{ranks}", ("", "value"), numbers=("value",))
@@ -300,6 +315,8 @@ def _show(job: Job, options: dict[str, Any], outcome: Outcome, plan: Plan | None
     show(table)
     if options["schedule"]:
         print(f"Schedule: {options['schedule']}")
+    if engine:
+        _show_sending(engine)
 
 
 def _show_sending(engine: Wavelet) -> None:

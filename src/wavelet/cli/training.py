@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from wavelet.bench.loops import Loop, WavesLoop, drive
 from wavelet.bench.systems import warmup_batches
 from wavelet.cli.ranks import all_began_alike, is_first, noted, num_ranks
+from wavelet.engine.autotune import copies, untouched
+from wavelet.exchange import Alone
 from wavelet.jobs.position import LoaderPosition
 from wavelet.report.machine import peak_resident_bytes
 from wavelet.report.progress import Bar
@@ -19,11 +23,14 @@ from wavelet.text.tables import significant
 if TYPE_CHECKING:
     from wavelet.cli.saving import Saver
     from wavelet.jobs import Job
+    from wavelet.memory.plan import Plan
     from wavelet.report.timeline import Span
+    from wavelet.schedules import Schedule
 
 NUM_FINAL_LOSSES = 10
 NUM_RECORDED = 24
 """Batches that a report or a trace shows."""
+NUM_REPLAYED = 4
 
 _ALIKE = (
     "wavelet: all ranks began with the same batch, so together they learn no more than one: let the job's loader give "
@@ -39,11 +46,13 @@ class Outcome:
         fields: of the JSON.
         spans: of the batches that were recorded.
         failure: what the validation raised, which must not lose the rest.
+        schedule: the one that most batches ran, since a short last batch may run another; None without an engine.
     """
 
     fields: dict[str, Any]
     spans: list[Span]
     failure: Exception | None
+    schedule: Schedule | None = None
 
 
 def run(
@@ -58,6 +67,9 @@ def run(
 ) -> Outcome:
     """Train and evaluate. The clock runs from the end of the warm-up, and of the batches that are recorded."""
     source = noted(saver.batches() if saver else LoaderPosition(job.loader, None if steps else epochs or 1))
+    schedules: Counter[Schedule] = Counter()
+    if isinstance(loop, WavesLoop):
+        source = _counting(source, loop, schedules)
     before = saver.num_batches if saver else 0
     left = max(0, steps - before) if steps else None
     total = steps or ((epochs or 1) * len(job.loader) if isinstance(job.loader, Sized) else None)
@@ -108,7 +120,34 @@ def run(
         "losses": losses,
         "resumed_from": before or None,
     }
-    return Outcome(fields, spans, failure)
+    if losses and isinstance(loop, WavesLoop) and len(losses) > schedules.total():
+        schedules[loop.engine.schedule] += 1
+    return Outcome(fields, spans, failure, max(reversed(schedules), key=schedules.__getitem__, default=None))
+
+
+def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedule]) -> Iterator[Any]:
+    """Hand out the batches, and count each one's schedule when the next is asked for."""
+    for batch in source:
+        yield batch
+        schedules[loop.engine.schedule] += 1
+
+
+def replay(job: Job, batch: Any, schedule: Schedule) -> tuple[Plan, list[Span]]:
+    """Record a copy of the job on one batch, with a finished run's numbers of microbatches and waves.
+
+    Only an engine with a budget records its blocks, and a budget can change how batches are split. So a run without
+    one is never given one: its copy is, and a budget so large that no wave waits.
+    """
+    options = {"waves": schedule.waves, "microbatches": schedule.microbatches, "trim": schedule.trimmed}
+    budget = f"{schedule.waves + 1}x"
+    with untouched(job.model), Bar("recording a copy", None):
+        model, optimizer = copies(job.model, job.optimizer, None)
+        copy = replace(job, model=model, optimizer=optimizer, scheduler=None)
+        with WavesLoop(copy, exchange=Alone(), budget=budget, **options) as loop:
+            drive(loop, repeat(batch), 2)  # the first batches are measured and checked
+            spans, _ = _record(loop, repeat(batch), NUM_REPLAYED, lambda *_: None)
+    assert loop.engine.plan is not None
+    return loop.engine.plan, spans
 
 
 def _record(loop: WavesLoop, source: Iterator[Any], left: int | None, on_loss: Any) -> tuple[list[Span], int]:

@@ -112,9 +112,12 @@ def _on(device: str, job: Job) -> Job:
 def _split(spec: str) -> tuple[Path, str]:
     path, name = (spec, "job") if spec.endswith(".py") else spec.rpartition(":")[::2]
     if not path.endswith(".py"):
-        nearest = "".join(f" (did you mean {near}?)" for near in get_close_matches(spec, [*names(), *JOBS], n=1))
-        allowed = f"{', '.join(names())}, or a file as path.py or path.py:function, or a Hugging Face model with --data"
-        raise ValueError(f"There is no job {spec!r}{nearest}: name one of {allowed}.")
+        nearest = get_close_matches(spec, [*names(), *JOBS], n=1)
+        hint = f" (did you mean {nearest[0]}?)" if nearest else ""
+        raise ValueError(
+            f"A Hugging Face model needs --data FILE. If {spec!r} is not one{hint}, name one of {', '.join(names())}, "
+            "or a file as path.py or path.py:function."
+        )
     return Path(path), name
 
 

@@ -18,9 +18,24 @@ from wavelet.text.tables import significant
 
 if TYPE_CHECKING:
     from wavelet.memory.plan import Plan
+    from wavelet.schedules import Schedule
 
 UNITS = {"saved": "MiB", "grads": "MiB", "peak fwd": "MiB", "peak bwd": "MiB", "fwd": "ms", "bwd": "ms"}
 """Of the columns of the block table."""
+
+
+class Run(NamedTuple):
+    """What a finished run measured.
+
+    Args:
+        is_replayed: whether the page's plan and timeline are those of a copy that ran afterwards.
+    """
+
+    samples_per_second: float
+    training_loss: float | None
+    validation_loss: float | None
+    schedule: Schedule
+    is_replayed: bool
 
 
 @dataclass(frozen=True)
@@ -35,6 +50,7 @@ class Page:
         points: marks of the frontier.
         about: machine, versions, command and the like.
         sentences: the verdict, for the top of the page.
+        run: the results of the run that the page reports, if there was one.
     """
 
     title: str
@@ -44,6 +60,7 @@ class Page:
     points: Sequence[Point] = ()
     about: dict[str, str] = field(default_factory=dict)
     sentences: Sequence[str] = ()
+    run: Run | None = None
 
 
 class Number(NamedTuple):
@@ -105,6 +122,21 @@ def _renumbered(spans: Sequence[Span]) -> list[Span]:
 
 
 def _numbers(page: Page) -> list[Number]:
+    run = page.run
+    if run is None:
+        return _numbers_of_plan(page)
+    predicted = "" if run.is_replayed else f", {significant(page.plan.samples_per_second)} predicted"
+    losses = {"training loss, last batches": run.training_loss, "validation loss": run.validation_loss}
+    waves = run.schedule.waves
+    return [
+        Number(significant(run.samples_per_second), "samples/s", f"measured{predicted}"),
+        *(Number(significant(loss), "", name) for name, loss in losses.items() if loss is not None),
+        Number(str(waves), "wave" + "s" * (waves > 1), str(run.schedule).partition(":")[0]),
+        *(() if run.is_replayed else _numbers_of_plan(page)[1:]),
+    ]
+
+
+def _numbers_of_plan(page: Page) -> list[Number]:
     plan = page.plan
     rate = _rate(page)
     predicted = f"{significant(plan.samples_per_second)} predicted"

@@ -20,6 +20,11 @@ from wavelet.text.tables import Table, significant
 _COLUMNS = ("strategy", "ms", "exposed", "waiting", "MB sent", "samples/s", "efficiency")
 
 
+def display_name(strategy: str) -> str:
+    """A strategy's name for readers. The rows with K waves simulate an asynchronous rule, and not the default."""
+    return strategy.replace("Wavelet (K=", "predicted (K=")
+
+
 def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
     """One row a strategy: those that exchange every iteration, then those that do not."""
     table = Table(title, _COLUMNS, numbers=_COLUMNS[1:])
@@ -29,7 +34,7 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
         for outcome in chosen:
             seconds = (outcome.seconds, outcome.exposed_seconds, outcome.waiting_seconds)
             table.row(
-                outcome.strategy,
+                display_name(outcome.strategy),
                 *map(_ms, seconds),
                 significant(outcome.sent_bytes / 1e6),
                 significant(outcome.samples_per_second),
@@ -47,7 +52,7 @@ def efficiency_table(rows: Sequence[Sequence[Outcome]]) -> Table:
     numbers = [str(row[0].num_ranks) for row in rows]
     table = Table("Efficiency over ranks", ("strategy", *numbers), numbers=numbers)
     for column in zip(*rows, strict=True):
-        table.row(column[0].strategy, *(f"{outcome.efficiency:.2f}" for outcome in column))
+        table.row(display_name(column[0].strategy), *(f"{outcome.efficiency:.2f}" for outcome in column))
     return table
 
 
@@ -60,7 +65,7 @@ def bandwidth_table(rows: Sequence[tuple[float, Sequence[Outcome]]]) -> Table:
     rates = [rate_text(rate) for rate, _ in rows]
     table = Table("Samples/s over bandwidths", ("strategy", *rates), numbers=rates)
     for column in zip(*(row for _, row in rows), strict=True):
-        table.row(column[0].strategy, *(significant(outcome.samples_per_second) for outcome in column))
+        table.row(display_name(column[0].strategy), *(significant(outcome.samples_per_second) for outcome in column))
     return table
 
 
@@ -69,12 +74,11 @@ def areas_sentence(areas: Sequence[Area]) -> str:
     parts = []
     for area in areas:
         first, last = rate_text(area.first), rate_text(area.last)
-        parts.append(
-            f"{area.strategy} at {first}" if area.first == area.last else f"{area.strategy} from {first} to {last}"
-        )
+        where = f"at {first}" if area.first == area.last else f"from {first} to {last}"
+        parts.append(f"{display_name(area.strategy)} {where}")
     return (
-        f"Take {', '.join(parts)}: the first in the table's order that is at most {NEARLY - 1:.0%} slower than the "
-        "fastest, since those after it change the training more."
+        f"Take {', '.join(parts)}: at each bandwidth, this is the strategy that changes the training least among those "
+        f"within {NEARLY - 1:.0%} of the fastest."
     )
 
 
@@ -100,9 +104,9 @@ def verdict(outcomes: Sequence[Outcome]) -> list[str]:
     kept_up = [outcome for outcome in outcomes if outcome.late == 1]
     every, seldom = (min(chosen, key=lambda outcome: outcome.seconds) for chosen in _divided(kept_up))
     sentences = [
-        f"Of those that exchange every gradient, {every.strategy} is the fastest: {_speed(every)}.",
-        f"Of those that exchange weights less often, {seldom.strategy} is: {_speed(seldom)}. Its ranks take local "
-        "steps in between, so compare the losses too.",
+        f"Of those that exchange every gradient, {display_name(every.strategy)} is the fastest: {_speed(every)}.",
+        f"Of those that exchange weights less often, {seldom.strategy} is the fastest: {_speed(seldom)}. "
+        "Its ranks take local steps in between, so compare the losses too.",
     ]
     if seldom.seconds >= every.seconds:
         sentences[1] = f"Exchanging weights less often gains nothing here: {seldom.strategy} has {_speed(seldom)}."
@@ -164,11 +168,11 @@ def parts_figure(outcomes: Sequence[Outcome], colours: Colours) -> dict[str, Any
     from plotly import graph_objects as go
 
     figure = go.Figure()
-    names = [_label(outcome.strategy) for outcome in outcomes]
+    names = [_label(display_name(outcome.strategy)) for outcome in outcomes]
     for (part, measure), role in zip(_PARTS, _PART_ROLES, strict=True):
         values = [rounded(getattr(outcome, measure) * 1e3) for outcome in outcomes]
         hover = [
-            f"{html.escape(outcome.strategy)}<br>{part}: {significant(value)} ms of "
+            f"{html.escape(display_name(outcome.strategy))}<br>{part}: {significant(value)} ms of "
             f"{significant(outcome.seconds * 1e3)} ms"
             for outcome, value in zip(outcomes, values, strict=True)
         ]
@@ -236,7 +240,10 @@ def bandwidth_figure(rows: Sequence[tuple[float, Sequence[Outcome]]], own: float
         fill = {"fillcolor": own_colours[area.strategy], "opacity": 0.16, "line_width": 0, "layer": "below"}
         figure.add_vrect(x0=first, x1=last, **fill)
     figure.add_vline(x=own * 8 / 1e6, line={"color": colours.soft, "width": 1, "dash": "dot"})
-    shown = [(rate, rate_text(bytes_)) for rate, (bytes_, _) in list(zip(rates, rows, strict=True))[::3]]
+    shown = [
+        (rate, rate_text(bytes_))
+        for rate, (bytes_, _) in list(zip(rates, rows, strict=True))[:: math.ceil(len(rates) / 5)]
+    ]
     ends = [math.log10(rates[0]), math.log10(rates[-1])] if len(rates) > 1 else None
     log = {"type": "log", "range": ends, "ticklabeloverflow": "allow"}
     ticks = {"tickvals": [rate for rate, _ in shown], "ticktext": [text for _, text in shown]}
@@ -276,11 +283,11 @@ def _lines(
                 x=list(xs),
                 y=[row[index] for row in values],
                 mode="lines+markers",
-                name=html.escape(outcome.strategy, quote=False),
+                name=html.escape(display_name(outcome.strategy), quote=False),
                 line={"color": colour, "width": 2, "dash": _DASHES.get(start, "solid")},
                 marker={"color": colour, "size": 7, "symbol": _SYMBOLS.get(start, _OTHERS[index % len(_OTHERS)])},
                 hoverinfo="text",
-                hovertext=[f"{html.escape(outcome.strategy)}<br>{row[index]}" for row in hover],
+                hovertext=[f"{html.escape(display_name(outcome.strategy))}<br>{row[index]}" for row in hover],
             )
         )
     figure.update_layout(layout(colours, height=400), dragmode=False)
@@ -318,7 +325,7 @@ def render_simulation(page: SimulationPage) -> str:
         "simulation",
         {"strategy": lambda colours: [colours_of(names, colours)[name] for name in names]},
         page=page,
-        names=names,
+        names=list(map(display_name, names)),
         own=rate_text(own),
         advice=areas_sentence(areas(page.over_bandwidths)),
         figures={

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-_ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant"}
+from wavelet.jobs.data.names import normalize
+
+_ROLES = ("system", "developer", "user", "assistant", "tool")
+_SYNONYMS = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant"}
 
 
 class Message(NamedTuple):
@@ -38,7 +41,9 @@ def read_messages(value: Any, place: str, *, answers: bool = True) -> Chat:
             raise ValueError(f"message {number} of {place} calls a tool: train on such chats with a job file")
         if not isinstance(role, str) or not isinstance(content, str):
             raise ValueError(f"message {number} of {place} needs a role and a text as its content: add what it lacks")
-        role = _ROLES.get(role.lower(), role.lower())
+        role = _SYNONYMS.get(normalize(role), normalize(role))
+        if role not in _ROLES:  # a misspelt assistant would be left out of the loss
+            raise ValueError(f"message {number} of {place} has the role {role!r}: use system, user or assistant")
         chat.append(Message(role, content, answers and role == "assistant" and message.get("weight") != 0))
     return chat
 
