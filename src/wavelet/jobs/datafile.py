@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import re
 import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -59,6 +61,19 @@ class Examples:
         return f"{self.task} of {'text pairs' if self.pairs else 'texts'}"
 
 
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Records form no cycles, and the collector's passes over them would make large files slower per line."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@_without_collections()
 def read_examples(
     path: Path,
     *,
@@ -103,7 +118,8 @@ def read_examples(
             raise ValueError(f"it is for {examples.form}, and the training data for {like.form}: give the same columns")
         if examples.labels:
             _check_labels(path, records, examples.labels, classes)
-        used = [*columns, "system"] if columns.answer else columns
+        has_system = columns.answer and not isinstance(records[0][1].get(columns.text or ""), list)
+        used = [*columns, "system"] if has_system else columns
         return replace(examples, columns=columns, ignored=tuple(name for name in present if name not in used))
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}.") from error

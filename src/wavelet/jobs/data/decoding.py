@@ -47,7 +47,7 @@ def _read_bytes(path: Path, is_json: bool) -> bytearray:
         raise too_large()
     raw, line_start = bytearray(), 0
     with gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb") as file:
-        while chunk := file.read(MAX_LINE_BYTES):  # so only a line that began in an earlier chunk can be too long
+        while chunk := file.read(MAX_LINE_BYTES // 64):  # only a line from an earlier chunk can be too long
             start = len(raw)
             raw += chunk
             ends = [index for end in (b"\n", b"\r") if (index := raw.find(end, start)) >= 0]
