@@ -153,7 +153,7 @@ def test_own_loop_differs_from_the_plain_loop_in_few_lines():
 def test_the_job_file_trains_and_its_fields_are_documented(tmp_path):
     job = [EXAMPLES / "my_job.py", "--steps", 20, "--json", "run.json"]
     text = printed(completed(command_line, "train", *map(str, job), cwd=tmp_path))
-    assert "my_job: 2 waves, synchronous" in text
+    assert "my_job: 1 wave, synchronous" in text
     assert "validation accuracy" in text
     document = json.loads((tmp_path / "run.json").read_text(encoding="utf-8"))
     fields = {*document, *document["machine"], *document["versions"]}
