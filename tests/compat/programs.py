@@ -26,7 +26,7 @@ class Program:
     scaler: bool = False
     scheduler: bool = False
     flush: bool = False
-    only: str | None = None  # the one release that can run it
+    only: tuple = ()  # the releases that can run it, if not all
 
 
 SYNCHRONOUS = {"update": "synchronous"}
@@ -44,6 +44,8 @@ ONE_RANK = {
     "synchronous-clipped": Program({**SYNCHRONOUS, "clip_grad_norm": 0.3}, scheduler=True),
     "synchronous-scaler": Program({**SYNCHRONOUS, "accumulate": 2}, scaler=True),
     "synchronous-batch-norm": Program(SYNCHRONOUS, batch_norm=True),
+    "microbatches": Program({"microbatches": 3}, only=("f827f5d",)),
+    "microbatches-predicted": Program({"microbatches": 2, "update": "predicted"}, only=("f827f5d",)),
 }
 TWO_RANKS = {
     "all-reduce": Program({}, ("AllReduce", {})),
@@ -51,8 +53,8 @@ TWO_RANKS = {
     "all-reduce-synchronous-accumulate-2": Program({**SYNCHRONOUS, "accumulate": 2}, ("AllReduce", {})),
     "bf16": Program({}, ("AllReduce", {"compress": "bf16"})),
     "bf16-synchronous": Program(SYNCHRONOUS, ("AllReduce", {"compress": "bf16"})),
-    "powersgd": Program({}, ("AllReduce", {"compress": "powersgd"}), saved_at=13, only="ef82622"),
-    "powersgd-warming-up": Program({}, ("AllReduce", {"compress": "powersgd"}), only="ef82622"),
+    "powersgd": Program({}, ("AllReduce", {"compress": "powersgd"}), saved_at=13, only=("ef82622",)),
+    "powersgd-warming-up": Program({}, ("AllReduce", {"compress": "powersgd"}), only=("ef82622",)),
     "local-sgd": Program({}, ("LocalSGD", {"period": 3, "weights": "samples"}), batch_norm=True),
     "local-sgd-synchronous": Program(SYNCHRONOUS, ("LocalSGD", {"period": 2})),
     "local-sgd-warming-up": Program({}, ("LocalSGD", {"period": 2, "warmup": 5})),
@@ -62,7 +64,7 @@ TWO_RANKS = {
     "celgc": Program({}, ("CELGC", {"period": 3, "max_norm": 0.005}), plain_sgd=True),
     "biased": Program({}, ("BiasedLocalSGD", {"period": 3, "periods": [3, 3]})),
     "dream-ddp": Program({}, ("DreamDDP", {"period": 3, "measure": False})),
-    "diloco": Program({}, ("DiLoCo", {"period": 3}), only="cfec9d5"),
+    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("cfec9d5", "f827f5d")),
 }
 TRAIN_FLAGS = {"default": [], "synchronous": ["--update", "synchronous"]}
 JSON_COMMANDS = {
@@ -73,8 +75,8 @@ JSON_COMMANDS = {
 }
 
 
-def two_rank_names(release):
-    return [name for name, program in TWO_RANKS.items() if program.only in (None, release)]
+def names(programs, release):
+    return [name for name, program in programs.items() if not program.only or release in program.only]
 
 
 def train_command(name, folder, steps):

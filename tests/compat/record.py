@@ -38,7 +38,7 @@ def record_program(program, folder, rank=0):
 
 def record_rank(rank, commit, root):
     dist.init_process_group("gloo", init_method=f"file://{root}/store", rank=rank, world_size=2)
-    for name in programs.two_rank_names(commit):
+    for name in programs.names(programs.TWO_RANKS, commit):
         record_program(programs.TWO_RANKS[name], root / "out/two-ranks" / name, rank)
     dist.destroy_process_group()
 
@@ -59,8 +59,8 @@ def record(commit, root):
     assert root in Path(wavelet.__file__).parents
     out = root / "out"
     torch.multiprocessing.start_processes(record_rank, (commit, root), 2, start_method="fork")
-    for name, program in programs.ONE_RANK.items():
-        record_program(program, out / "one-rank" / name)
+    for name in programs.names(programs.ONE_RANK, commit):
+        record_program(programs.ONE_RANK[name], out / "one-rank" / name)
     for name in programs.TRAIN_FLAGS:
         assert run(programs.train_command(name, out / "train" / name, 7)) == 0
         copy = shutil.copytree(out / "train" / name, root / name)

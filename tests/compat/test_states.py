@@ -7,8 +7,12 @@ import wavelet
 
 from ..exchange import ranks
 from . import programs
+from .conftest import RELEASES
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+one_rank = pytest.mark.parametrize(
+    ("commit", "name"), [(commit, name) for commit in RELEASES for name in programs.names(programs.ONE_RANK, commit)]
+)
 
 
 def assert_continues(folder, loaded, continued, rank=0):
@@ -24,15 +28,15 @@ def resume(rank, size, program, folder):
         return train(0), train(programs.MORE_STEPS)
 
 
-@pytest.mark.parametrize("name", programs.ONE_RANK)
-def test_a_checkpoint_continues(release, name):
-    folder = release / "one-rank" / name
+@one_rank
+def test_a_checkpoint_continues(recordings, commit, name):
+    folder = recordings / commit / "one-rank" / name
     assert_continues(folder, *resume(0, 1, programs.ONE_RANK[name], folder))
 
 
-@pytest.mark.parametrize("name", programs.ONE_RANK)
-def test_a_state_dict_continues_and_survives_another_save(release, name):
-    folder = release / "one-rank" / name
+@one_rank
+def test_a_state_dict_continues_and_survives_another_save(recordings, commit, name):
+    folder = recordings / commit / "one-rank" / name
     states, seen = torch.load(folder / "state.pt"), []
     for steps in (4, programs.MORE_STEPS - 4):
         with programs.running(programs.ONE_RANK[name], seed=steps) as (parts, train):
@@ -46,7 +50,8 @@ def test_a_state_dict_continues_and_survives_another_save(release, name):
 @pytest.mark.distributed
 @pytest.mark.parametrize("rule", ["synchronous", None])
 def test_checkpoints_of_two_ranks_continue(release, rule):
-    cases = [(programs.TWO_RANKS[name], release / "two-ranks" / name) for name in programs.two_rank_names(release.name)]
+    names = programs.names(programs.TWO_RANKS, release.name)
+    cases = [(programs.TWO_RANKS[name], release / "two-ranks" / name) for name in names]
     cases = [(program, folder) for program, folder in cases if program.options.get("update") == rule]
     for (_, folder), results in zip(cases, ranks.run_all(resume, 2, cases), strict=True):
         for rank, result in enumerate(results):
