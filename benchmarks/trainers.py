@@ -26,6 +26,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import transformers
@@ -37,7 +38,6 @@ from wavelet.text.tables import Table, as_text
 MINILM, SMOLLM = "sentence-transformers/all-MiniLM-L6-v2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 GPT2, T5 = "distilbert/distilgpt2", "google-t5/t5-small"
 BANKING, GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
-SIDES = "unmodified", "wavelet"
 
 
 @dataclass
@@ -66,6 +66,7 @@ class Side:
             report = {"seconds": seconds, "loss": loss, "peak_bytes": peak_resident_bytes()}
             if engine is not None:
                 report |= {"schedule": str(engine.schedule), "checks": engine.runtime.num_checks}
+                report["check_seconds"] = engine.runtime.check_seconds
             self.wait(report)
 
     def rows(self, name: str) -> list[Any]:
@@ -257,38 +258,57 @@ CASES: dict[str, tuple[str, Callable[[Side], None], int]] = {
 """The title, the training function and the steps per round of each case."""
 
 
-def work(case: str, side: Side) -> None:
+def work(train: Callable[[Side], None], side: Side) -> None:
     with Path(f"{side.folder}.log").open("w", encoding="utf-8") as log:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(log.fileno(), stream.fileno())
     transformers.set_seed(0)
-    CASES[case][1](side)
+    train(side)
 
 
-def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
-    """Run both sides in alternating order. If one fails, return its output as ``error``."""
-    context, (title, _, per_round) = multiprocessing.get_context("spawn"), CASES[case]
+def take_turns(
+    train: Callable[[Side], None], sources: dict[str, str | None], data: Path, turns: int, per_round: int
+) -> dict[str, list[Any]]:
+    """Run a process for each side in alternating order, and return their reports.
+
+    ``sources`` gives each side the folder that it imports Wavelet from: "" for this tree, None to train without it.
+
+    Raises:
+        RuntimeError: a side has failed; the message is its output.
+    """
+    context = multiprocessing.get_context("spawn")
     pipes: dict[str, Connection] = {}
-    reports: dict[str, list[Any]] = {name: [] for name in SIDES}
+    reports: dict[str, list[Any]] = {name: [] for name in sources}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        for name in SIDES:
+        for name, source in sources.items():
             pipes[name], theirs = context.Pipe()
-            side = Side(name == "wavelet", data, f"{folder}/{name}", (rounds + 1) * per_round, per_round, theirs)
-            process = context.Process(target=work, args=(case, side))
-            process.start()
+            side = Side(source is not None, data, f"{folder}/{name}", turns * per_round, per_round, theirs)
+            process = context.Process(target=work, args=(train, side))
+            with mock.patch.object(sys, "path", [source, *sys.path] if source else sys.path):
+                process.start()
             theirs.close()
             stack.callback(process.join)
             stack.callback(process.kill)  # Lightning catches SIGTERM
         try:
-            for name in SIDES:
+            for name in sources:
                 pipes[name].recv()
-            for number in range(rounds + 1):
-                for name in SIDES[:: (-1) ** number]:
+            for number in range(turns):
+                for name in list(sources)[:: (-1) ** number]:
                     time.sleep(0.05)  # until the other side's OpenMP threads stop spinning
                     pipes[name].send(None)
                     reports[name].append(pipes[name].recv())
         except (EOFError, ConnectionError):
-            return {"title": title, "error": f"{name}: {Path(folder, f'{name}.log').read_text('utf-8')[-2000:]}"}
+            raise RuntimeError(f"{name}: {Path(folder, f'{name}.log').read_text('utf-8')[-2000:]}") from None
+    return reports
+
+
+def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
+    """Compare a case without and with Wavelet. If a side fails, return its output as ``error``."""
+    title, train, per_round = CASES[case]
+    try:
+        reports = take_turns(train, {"unmodified": None, "wavelet": ""}, data, rounds + 1, per_round)
+    except RuntimeError as error:
+        return {"title": title, "error": str(error)}
     plain, waves = reports.values()
     first, *speeds = (one["seconds"] / other["seconds"] for one, other in zip(plain, waves, strict=True))
     return {

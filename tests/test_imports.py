@@ -12,7 +12,7 @@ SOURCE = Path(__file__).parents[1] / "src"
 LAYERS = [
     *("_version", "_moved", "_torch", "text", "formats", "devices", "schedules", "exchange", "updates", "waves"),
     *("memory", "training", "microbatches", "in_place", "replicas", "engine", "integrations", "simulation"),
-    *("planning", "jobs", "checkpoints", "__init__", "report", "bench", "cli", "__main__"),
+    *("planning", "jobs", "checkpoints", "testing", "__init__", "report", "bench", "cli", "__main__"),
 ]
 """Each may import only from those before it."""
 

@@ -21,7 +21,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 from typing import Any
-from unittest import mock
 
 import torch
 from torch import Tensor, nn
@@ -112,11 +111,6 @@ def autocasting(family: Family) -> Any:
     """As the engine would."""
     dtype = family.options.get("autocast")
     return nullcontext() if dtype is None else torch.autocast("cpu", dtype=dtype)
-
-
-def as_if_large() -> Any:
-    """Inside, the engine schedules these small models as it would schedule large ones, in up to four microbatches."""
-    return mock.patch.multiple("wavelet.microbatches.cost", MIN_WORK=0, MAX_MICROBATCHES=4)
 
 
 def without_dropout(model: nn.Module) -> None:
@@ -220,7 +214,7 @@ def study(family: Family, seconds: float, rounds: int, *, memory: bool) -> Row:
     batches = [family.batch(4 * NUM_SAMPLES) for _ in range(8)]
     error, schedule = gradient_error(family, batches[0])
     times = step_times(family, batches, seconds, rounds)
-    with as_if_large():
+    with wavelet.testing.as_large_model():
         large = gradient_error(family, batches[0])
         same = reproducible(family, batches[:2])
     held = budget_kept(family, batches) if memory else None

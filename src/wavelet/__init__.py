@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from wavelet import _moved, exchange
+from wavelet import _moved, exchange, testing
 from wavelet._version import __version__
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.engine import Wavelet
@@ -55,6 +55,7 @@ __all__ = [
     "exchange",
     "plan",
     "profile",
+    "testing",
 ]
 
 _moved.install()

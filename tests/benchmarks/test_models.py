@@ -7,15 +7,17 @@ from pathlib import Path
 import pytest
 import torch
 
+from wavelet.testing import as_large_model
+
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
 from models.families import NUM_SAMPLES, families
-from models.run import as_if_large, gradient_error, reproducible
+from models.run import gradient_error, reproducible
 
 
 @pytest.mark.parametrize("family", list(families()), ids=lambda family: family.name)
 def test_each_trains_as_the_plain_loop_does(family):
-    with warnings.catch_warnings(), as_if_large():
+    with warnings.catch_warnings(), as_large_model():
         warnings.simplefilter("ignore")
         torch.manual_seed(2)
         batches = [family.batch(NUM_SAMPLES) for _ in range(3)]

@@ -1,13 +1,13 @@
 import pytest
 
 from wavelet._torch.autograd import SHOWS_SAVED_HOOKS
-from wavelet.microbatches import cost
+from wavelet.testing import as_large_model
 
 
 @pytest.fixture(autouse=True)
-def _large(monkeypatch):
+def _large():
     """The tiny models of these tests are scheduled as large ones are."""
     if not SHOWS_SAVED_HOOKS:
         pytest.skip("on this version of torch the default rule runs one wave")
-    monkeypatch.setattr(cost, "MIN_WORK", 0)
-    monkeypatch.setattr(cost, "MAX_MICROBATCHES", 4)
+    with as_large_model():
+        yield

@@ -28,8 +28,8 @@ def sleeping(model, seed):
     return model
 
 
-def failing(engines, where, at, error):
-    """A loss that raises in the forward or the backward of the microbatch with this number."""
+def failing(engines, where, at, error, whole=False):
+    """A loss that raises in the forward or the backward of the microbatch with this number, and then if ``whole``."""
     calls = []
 
     def fail(*_):
@@ -37,7 +37,8 @@ def failing(engines, where, at, error):
 
     def loss(model, batch):
         calls.extend([None] * (not engines[0].checking))
-        if engines[0].checking or len(calls) != at + 1:
+        is_repeated = whole and len(calls) > at >= 0 and len(batch["ids"]) == 12
+        if engines[0].checking or not (len(calls) == at + 1 or is_repeated):
             return next_token(model, batch)
         hook = fail if where == "forward" else lambda module, _, output: output.register_hook(fail) and None
         with model.layers[0].register_forward_hook(hook):
@@ -84,7 +85,7 @@ def test_an_error_reaches_the_caller_and_loses_nothing_else(where, microbatch):
         model, engines, error = Text(dropout=0.2), [], KeyError("mine")
         optimizer = torch.optim.Adam(model.parameters())
         with wavelet.Wavelet(
-            model, optimizer, failing(engines, where, at, error), microbatches=4, accumulate=2
+            model, optimizer, failing(engines, where, at, error, whole=True), microbatches=4, accumulate=2
         ) as engine:
             engines.append(engine)
             engine.step(texts(0))

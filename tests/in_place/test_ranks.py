@@ -18,6 +18,7 @@ from wavelet.microbatches import cost
 
 from ..exchange.ranks import run, run_all
 from ..models import assert_same, trained_weights
+from .test_every_batch import distance_over_padding, needs_labels, partly_labelled
 from .test_executor import failing
 from .texts import Text, assert_close, classify, gradients, joined, masked_mean, next_token, schedule_as_large, texts
 
@@ -98,6 +99,35 @@ def test_ranks_train_as_one_process(size, cases):
         assert_close(*([a - b for a, b in zip(side, start, strict=True)] for side in (first, wanted)))
         for each in others:
             assert_same(each, first)
+
+
+def fail_on_one_rank(rank, size, how):
+    """Returns the gradients of the engine and of the plain loop, averaged over the ranks, and the schedules."""
+    schedule_as_large()
+    model, plain, start = Text(), Text(), Text().requires_grad_(False)
+    loss = distance_over_padding(start) if "padding" in how else needs_labels
+    wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True) if "DDP" in how else model
+    schedules = []
+    with wavelet.Wavelet(wrapped, None, loss) as engine:
+        for step in range(5):
+            batch = partly_labelled(1) if (rank, step, loss) == (1, 1, needs_labels) else texts(step + rank, longest=40)
+            start.layers[0].out.bias.add_(0.1 * (step == 3))
+            engine.backward(batch)
+            (loss(plain, batch) / size).backward()
+            schedules.append(engine.schedule)
+    wanted = gradients(plain)
+    for each in (each for each in wanted if each is not None):
+        dist.all_reduce(each)
+    assert_close(gradients(model), wanted)
+    return [each.microbatches > 1 for each in schedules], schedules[0].trimmed
+
+
+def test_ranks_stay_in_step_when_one_repeats_its_batch_whole():
+    """A term that is still zero is not trimmed, since a gradient that has been sent cannot be taken back."""
+    cases = ["raises", "raises under DDP", "padding", "padding under DDP"]
+    for how, (first, second) in zip(cases, run_all(fail_on_one_rank, 2, [(each,) for each in cases]), strict=True):
+        assert first == ([True] * 5, "raises" in how)
+        assert second[0] == [True, "raises" not in how, True, True, True]
 
 
 def weigh_by_hand(rank, size):

@@ -108,7 +108,7 @@ def test_a_number_splits_batch_norm_with_a_warning():
 
 
 def resume(rank, size, update, folder):
-    found = []
+    found, checks = [], []
     for start in (0, 3):
         with (
             make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3) as engine,
@@ -120,9 +120,13 @@ def resume(rank, size, update, folder):
                 engine.step(texts(10 * step + rank, 12 + 2 * rank))
                 if step == 2:
                     checkpoints.save(3, engine=engine)
-        assert engine.schedule.trimmed and bool(engine.runtime.num_checks) == (not start)
+                    checks.append(engine.runtime.num_checks)
+        assert engine.schedule.trimmed
+        checks.append(engine.runtime.num_checks)
         found.append(models.trained_weights(model))
     models.assert_same(*found)
+    until_saved, in_all, resumed = checks
+    assert until_saved and resumed == in_all - until_saved
 
 
 @pytest.mark.parametrize("update", RULES)

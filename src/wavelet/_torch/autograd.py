@@ -42,6 +42,18 @@ def saved(node: Any, name: str) -> Any:
     return getattr(node, f"_saved_{name}")
 
 
+def shape_of(node: Any, output: int = 0) -> tuple[int, ...]:
+    """Return the shape of a tensor that a node's forward made. A nested tensor has none, and counts as empty."""
+    metadata = node._input_metadata[output]
+    return (0,) if metadata.is_nested_tensor else tuple(metadata.shape)
+
+
+def is_recomputed(node: Any, name: str) -> bool:
+    """Return whether reading a saved value would run a checkpointed forward again."""
+    hook = getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None)
+    return getattr(hook, "__module__", None) == checkpoint.__name__
+
+
 def is_in_backward() -> bool:
     """Return whether this thread is running a backward."""
     return torch._C._current_graph_task_id() != -1

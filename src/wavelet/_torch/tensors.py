@@ -11,6 +11,7 @@ from torch.utils import _python_dispatch, _pytree
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
 tree_leaves = _pytree.tree_leaves
+_BYTE = torch.zeros((), dtype=torch.int8, device="cpu")
 
 
 def sparse_parts(tensor: Tensor) -> list[Tensor]:
@@ -31,6 +32,11 @@ def base_of(tensor: Tensor) -> Tensor | None:
 def storage_id(tensor: Tensor) -> int:
     """Return a number that identifies a strided tensor's storage, even an empty one."""
     return int(tensor.untyped_storage()._cdata)
+
+
+def is_python_integer(scalar: Tensor) -> bool:
+    """Return whether torch has wrapped a Python integer in this tensor, which then takes any other's dtype."""
+    return scalar.dtype == torch.int64 and torch.result_type(scalar, _BYTE) == torch.int8
 
 
 def schema_of(operator: Any) -> Any:

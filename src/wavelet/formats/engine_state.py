@@ -1,6 +1,7 @@
 """The versions of an engine's state.
 
 Version 3 gave whole batches to the waves, and version 4 divides them. Version 5 adds the optional key "in_place".
+Version 6 adds the terms of the loss to each verdict of the gradient check; a verdict without them is checked again.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any
 
 from wavelet.formats.versions import refuse_newer
 
-VERSION = 5
+VERSION = 6
 
 
 def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -23,7 +24,7 @@ def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
     refuse_newer("the engine's state", version, VERSION)
     if version == 3:
         state = _from_version_3(state)
-    return {**state, "version": VERSION} if version in (3, 4) else state
+    return {**state, "version": VERSION} if version in (3, 4, 5) else state
 
 
 def _from_version_3(old: dict[str, Any]) -> dict[str, Any]:

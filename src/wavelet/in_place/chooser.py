@@ -19,6 +19,7 @@ from wavelet.microbatches.padding import padding_ids_of
 from wavelet.microbatches.rows import Rows, structure_of
 from wavelet.microbatches.splitter import NOT_FASTER, TOO_SMALL, Split, Splitter, Wish
 from wavelet.microbatches.verdict import Verdict
+from wavelet.microbatches.verification import Retry
 from wavelet.schedules import Schedule
 from wavelet.schedules.builders import Tail
 from wavelet.text.warnings import ScheduleWarning, warn
@@ -62,6 +63,7 @@ class Chooser:
         verdicts: for each kind of batch, which is its structure together with the model's modes.
         shortcuts: for a structure, how many more batches up to how many elements run as in the plain loop, and why.
         overlapped_bytes: returns how much the ranks can send during the last backward of the current batch.
+        can_repeat: whether a batch can be repeated after its last backward.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
@@ -69,10 +71,11 @@ class Chooser:
         self._is_cpu = isinstance(device, Cpu)
         # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
         self.may_join = options.tuning.microbatches == "auto" and options.request is None
-        self.splitter = Splitter(model.module, options.loss, device)
+        self.splitter = Splitter(model.module, options.loss, device, model.others)
         self.verdicts: dict[str, Verdict] = {}
         self.shortcuts: dict[str, tuple[int, int, str]] = {}
         self.overlapped_bytes: Callable[[], int] = int
+        self.can_repeat = not model.wrappers
 
     def shortcut(self, batch: Any) -> Choice | None:
         """Return the plain loop's way if the batch needs no closer look, which would cost a small model too much."""
@@ -87,12 +90,13 @@ class Chooser:
             self.shortcuts[key] = left - 1, largest, reason
         return Choice(Split.whole(batch, reason), schedules.serial(1, torch.get_num_threads()))
 
-    def choose(self, batch: Any, refusal: str = "") -> Choice:
-        """Choose for a batch; ``refusal`` is a reason that is already known for keeping it whole."""
-        split, verdict = self.split(batch, self.wish(), refusal)
+    def choose(self, batch: Any, retry: Retry) -> Choice:
+        """Choose for a batch, given what its earlier attempts have shown."""
+        split, verdict = self.split(batch, self.wish(), retry)
         schedule = self.schedule(split, verdict)
         # Other reasons depend on the data of one batch, or on a check that must be repeated.
         lasts = verdict is None or not verdict.due or split.reason in (TOO_SMALL, NOT_FASTER)
+        lasts &= not retry.refusal
         if split.is_whole and schedule.waves == 1 and lasts and len(self.shortcuts) < MAX_KINDS:
             self.shortcuts[str(structure_of(batch))] = _SHORTCUT_BATCHES, elements_of(batch), split.reason
         return Choice(split, schedule, verdict)
@@ -107,13 +111,14 @@ class Chooser:
             threads=max(1, threads // 2) if self._is_cpu else cost.GPU_THREADS,
             overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
             padding_ids=padding_ids_of(self._model.modules),
+            can_repeat=self.can_repeat,
         )
 
     def kind(self, batch: Any) -> str:
         """Return the key of a batch in `verdicts`."""
         return f"{structure_of(batch):08x}{self._model.modes():08x}"
 
-    def split(self, batch: Any, wish: Wish, refusal: str) -> tuple[Split, Verdict | None]:
+    def split(self, batch: Any, wish: Wish, retry: Retry) -> tuple[Split, Verdict | None]:
         """Split a batch as far as that is known to be right, or as the user has asked."""
         plain, kind = self._model.needs_plain_backward(may_join=self.may_join), self.kind(batch)
         if not wish.count and self._model.is_compiled():
@@ -121,9 +126,10 @@ class Chooser:
         if kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
             plain = plain or f"more than {MAX_KINDS} differently structured batches have been checked"
         verdict = None if plain else self.verdicts.setdefault(kind, Verdict())
-        refusal = (
-            "the options ask for whole batches" if wish.count == 1 else plain or refusal or self._model.batch_norm()
-        )
+        if retry.is_final:
+            return Split.whole(batch, retry.refusal), verdict
+        refusal = plain or retry.refusal or self._model.batch_norm()
+        refusal = "the options ask for whole batches" if wish.count == 1 else refusal
         if refusal and wish.count in (None, 1):
             return Split.whole(batch, refusal), verdict
         rows = Rows.of(batch, self._options.tuning.split)

@@ -14,11 +14,13 @@ from torch import Tensor, nn
 from wavelet._torch.wrappers import pass_through_ddp
 from wavelet.devices import move
 from wavelet.devices.device import autocasting
+from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.chooser import Choice, obstacle_to_split_backward
 from wavelet.in_place.model import Model
-from wavelet.microbatches.microbatch import Result, Unchecked
+from wavelet.microbatches.microbatch import Result, StaysWhole
 from wavelet.microbatches.outputs import merge_outputs
-from wavelet.microbatches.weighting import total_of, weighted
+from wavelet.microbatches.verification import Verification
+from wavelet.microbatches.weighting import count_of, total_of, weighted
 from wavelet.training.arguments import Options
 from wavelet.training.loss import num_targets, split_result
 from wavelet.updates.gradients import add_, multiply_
@@ -41,6 +43,7 @@ class Demand:
         on_complete: as for `wavelet.waves.executor.Work`.
         counts_targets: whether ``factor`` needs the targets of a whole batch too.
         inspect: called with the loss before the last backward.
+        sends: whether other ranks get the gradient from the last backward on.
     """
 
     factor: Callable[[float | None, float | None], float]
@@ -50,20 +53,30 @@ class Demand:
     on_complete: Callable[[Tensor], None] | None = None
     counts_targets: bool = False
     inspect: Callable[[Tensor], None] | None = None
+    sends: bool = False
 
 
 class BatchGradient:
     """The work that the executor runs for one batch.
 
     While microbatches accumulate, the earlier gradients are set aside, so that an error loses only this batch. A
-    whole batch adds to them directly, as the plain loop does, unless ``recoverable`` is set.
+    whole batch adds to them directly, as the plain loop does, unless it is ``recoverable`` or ``is_repeated`` after a
+    split that failed.
 
     Attributes:
         is_spoiled: whether a backward has begun to add to the earlier gradients.
+        is_shared: whether other ranks have begun to get the gradient, so that the batch cannot be repeated.
     """
 
     def __init__(
-        self, model: Model, options: Options, choice: Choice, demand: Demand, *, recoverable: bool = False
+        self,
+        model: Model,
+        options: Options,
+        choice: Choice,
+        demand: Demand,
+        *,
+        recoverable: bool = False,
+        is_repeated: bool = False,
     ) -> None:
         self._model, self._options = model, options
         self._choice, self._split, self._demand = choice, choice.split, demand
@@ -71,10 +84,14 @@ class BatchGradient:
         self.direct = (choice.schedule.waves > 1 or choice.split.verdict is not None) and not model.wrappers
         self._communicates = model.communicates and choice.split.verdict is None  # in each microbatch's backward
         self._skipped: list[tuple[nn.Module, bool]] = []
-        self.is_spoiled = False
+        self.is_spoiled, self.is_shared = False, self._communicates
+        self._verification: Verification | None = None
+        if recoverable or not self._split.is_whole:
+            others, verdict = list(model.others.values()), self._split.verdict
+            self._verification = Verification(model.module, others, verdict, is_compiled=model.is_compiled())
         self.outputs: Mapping[str, Any] = {}
         self._is_recoverable = recoverable
-        self._keeps_apart = recoverable or not self._split.is_whole
+        self._keeps_apart = recoverable or not self._split.is_whole or (is_repeated and not model.communicates)
         self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}
         self._results: list[Result] = []
         self._given: list[float | None] = []
@@ -100,23 +117,25 @@ class BatchGradient:
         batch = move(microbatch.batch, None, copy=True) if self._is_recoverable else microbatch.batch
         self._skipped.clear()
         bypass = self._model.without_ddp(self._skipped) if is_rehearsed else nullcontext()
-        with self._choice.watch(index, turns) as watcher, bypass:
+        watched = nullcontext() if self._verification is None else self._verification.forward()
+        with self._choice.watch(index, turns) as watcher, bypass, watched:
             loss, given, outputs = run_loss(self._model, self._options, batch)
-        is_counted = given is None and (split.reported or self._demand.counts_targets)
-        reported = num_targets(loss, scaled=split.reported) if is_counted else given
+        is_counted = given is None and (split.weighting == REPORTED or self._demand.counts_targets)
+        reported = num_targets(loss, scaled=split.weighting == REPORTED) if is_counted else given
         if given is None and reported and not split.counts_targets:
             reported = len(microbatch.rows)
-        self._results.append(Result(microbatch, loss.detach(), reported, outputs))
-        self._given.append(given)
+        result = Result(microbatch, loss.detach(), reported, outputs)
         graph = None if split.is_whole and not self.direct and self.on_complete is None else Graph(loss)
+        if is_rehearsed and graph is not None and self._verification is not None:
+            result = self._verification.after_forward(result, loss, graph, is_last=index == len(split.microbatches) - 1)
+        self._results.append(result)
+        self._given.append(given)
         if split.is_whole:
             self._shares, self.outputs, factor = [1.0], outputs, self._demand.factor(given, reported)
         else:
             assert graph is not None
-            if split.verdict is not None:
-                split.verdict.require_checked(graph)
             self._set_aside(graph.leaves.values())
-            factor = self._weigh(index, reported)
+            factor = self._weigh(index, result)
         if not is_rehearsed and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
         # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
@@ -131,6 +150,7 @@ class BatchGradient:
         """Return what the last backward starts from. DDP sees the joined microbatches here, as one forward."""
         if self._demand.inspect is not None:
             self._demand.inspect(loss)
+        self.is_shared |= bool(self._model.wrappers)
         if self._skipped:  # DDP reduces all of .grad during the backward, so it must be final by then
             loss, self._keeps_apart = loss * self._correction, False
             self.discard()
@@ -141,11 +161,23 @@ class BatchGradient:
         return loss
 
     def last_backward(self) -> AbstractContextManager[Any]:
-        """Surround the last backward."""
+        """Surround the last backward. Under a budget nothing is sent before it has succeeded."""
+        self.is_shared |= self._demand.sends and not self._is_recoverable
         if not self._keeps_apart:
             self.complete()
             self.is_spoiled = True
         return self._demand.last_backward(self)
+
+    def verify(self) -> None:
+        """Raise `Unchecked` if the backwards have shown that the gradient is wrong, and the batch can be repeated."""
+        if self._verification is not None:
+            self._verification.after_backwards(can_repeat=not (self.is_shared or self._demand.sends))
+
+    def undo(self) -> None:
+        """Abandon the attempt."""
+        self.discard()
+        if self._verification is not None:
+            self._verification.undo()
 
     def complete(self, tensors: Iterable[Tensor] | None = None) -> None:
         """Bring this batch's gradients to their final scale and add them to the earlier ones; by default all."""
@@ -169,7 +201,7 @@ class BatchGradient:
         ]
         return torch.stack(terms).sum() if terms else self._results[0].loss
 
-    def _weigh(self, index: int, reported: float | None) -> float:
+    def _weigh(self, index: int, result: Result) -> float:
         """Return the factor of a microbatch's loss. Counts that the loss reports are known only one by one."""
         split, estimate = self._split, self._demand.estimate or 1.0
         share = split.shares[index]
@@ -177,16 +209,14 @@ class BatchGradient:
             self._shares.append(share)
             self.outputs = merge_outputs(self._results, None)
             return share * self._demand.factor(None, None)
-        if split.reported and reported is None and split.verdict is not None:
-            raise Unchecked("the loss has changed since it was checked, and no longer tells what it is a mean over")
-        if split.reported and reported is not None:
-            self._unit = self._unit or reported / (share or 1.0)
-            share = reported / self._unit if reported else 0.0
+        if split.weighting and (count := count_of(result, split.weighting)) is not None:
+            self._unit = self._unit or count / (share or 1.0)
+            share = count / self._unit if count else 0.0
         self._shares.append(share)
         if index == len(split.microbatches) - 1:
-            total = sum(self._shares) if split.reported else 1.0
+            total = sum(self._shares) if split.weighting else 1.0
             if not total and split.verdict is not None:
-                raise Unchecked("the batch has no targets")
+                raise StaysWhole("the batch has no targets")
             self._shares = [each / (total or 1.0) for each in self._shares]
             self.outputs = merge_outputs(self._results, split.verdict.outputs if split.verdict else None)
             weight, targets = total_of(self._given), total_of([each.reported for each in self._results])

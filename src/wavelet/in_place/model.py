@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 from torch import nn
@@ -18,7 +18,7 @@ from wavelet._torch.autograd import has_gradient_hooks
 from wavelet._torch.modules import BatchNorm, has_backward_hooks
 from wavelet._torch.wrappers import gathered, is_plain_ddp
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
-from wavelet.waves.compiling import compiled_forward, is_compiled
+from wavelet.waves.compiling import compiled_forward, has_compiled_parts
 from wavelet.waves.model_state import BufferSlots
 
 
@@ -30,6 +30,7 @@ class Model:
         ever_trained: the ids of those that have required a gradient at some time.
         wrappers: the DDP modules in it.
         size: the number of elements in all parameters.
+        others: the modules outside it that checks have seen the loss call, by their ids.
 
     Raises:
         ValueError: there is nothing to train.
@@ -38,6 +39,7 @@ class Model:
     def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
         self.module, self._optimizer = module, optimizer
         self.ever_trained: set[int] = set()
+        self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
         self.is_sharded, self._is_gathered = is_sharded(module), False
         self.refresh()
         if not any(each.requires_grad for each in self.parameters):
@@ -105,7 +107,7 @@ class Model:
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""
-        return self._compiled is not None or ("torch._dynamo" in sys.modules and is_compiled(self.module))
+        return self._compiled is not None or has_compiled_parts(self.module)
 
     def batch_norm(self) -> str:
         """Name a BatchNorm layer that is in training mode; empty without one."""

@@ -25,8 +25,9 @@ from wavelet.in_place.model import Model
 from wavelet.in_place.released import ReleasedSplit
 from wavelet.memory import NewPath
 from wavelet.memory.available import is_allocation_failure
-from wavelet.microbatches.microbatch import Unchecked
-from wavelet.microbatches.verdict import Recheck, Verdict
+from wavelet.memory.plan import BudgetError
+from wavelet.microbatches.verdict import Verdict
+from wavelet.microbatches.verification import Retry, may_be_due_to_splitting
 from wavelet.schedules import Schedule
 from wavelet.training.arguments import Options
 from wavelet.waves.executor import Executor
@@ -65,7 +66,7 @@ class Runner:
         self._buffers: list[Tensor | None] = []
         self._counters: set[Slot] = set()
         self._num_runs = self._num_failures = 0
-        self._is_last = self._accumulates = False
+        self._is_last = self._accumulates = self._can_repeat = False
 
     def choose(self, batch: Any, *, is_last: bool, accumulates: bool) -> Choice:
         """Choose how a batch runs, which may run the gradient check and measure memory.
@@ -78,28 +79,28 @@ class Runner:
         self._is_last, self._accumulates, self._num_failures = is_last, accumulates, 0
         if self.chooser.may_join and len(self._model.wrappers) == 1:  # microbatches pass DDP only after their forwards
             broadcast_buffers_early(self._model.wrappers[0])
-        return self._choose(batch)
+        return self._choose(batch, Retry())
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
-        """Run a batch. If the loss does something unchecked, check again; if it still does, run the batch whole."""
-        recheck = Recheck()
+        """Run a batch. A split that fails or raises is undone, and the batch is checked again or runs whole."""
+        retry = Retry(is_bounded=self.keeper is not None)
         while True:
-            is_new_path = False
+            is_new_path = self._can_repeat = False
             try:
-                return self._attempt(choice, demand)
-            except Unchecked as error:
-                _forget(error)
-                recheck.after(error, choice.verdict)
+                return self._attempt(choice, demand, is_repeated=bool(retry.refusal))
             except NewPath as error:
                 _forget(error)
                 is_new_path = True
             except Exception as error:
-                if not self._may_retry(error):
+                if self._can_repeat and may_be_due_to_splitting(error):
+                    _forget(error)
+                    retry.after(error, choice.split.verdict)
+                elif not self._may_retry(error):
                     raise
             self._release()
             if is_new_path and self.keeper is not None:
                 self.keeper.gating.learn_path()
-            choice = self._choose(batch, recheck.refusal)
+            choice = self._choose(batch, retry)
 
     def close(self) -> None:
         """End the threads, and stop keeping freed memory."""
@@ -133,25 +134,34 @@ class Runner:
         keeps_split = own["released"] and not self._options.tuning.is_explicit
         self.released = ReleasedSplit(**own["released"]) if keeps_split else None
 
-    def _choose(self, batch: Any, refusal: str = "") -> Choice:
+    def _choose(self, batch: Any, retry: Retry) -> Choice:
         if self._model.is_stale():
             self._model.refresh()
-        released = self.released and self.released.choose(self._model, batch, is_last=self._is_last)
+        splitter = None if retry.is_final else self.released
+        released = splitter and splitter.choose(self._model, batch, is_last=self._is_last)
         if plain := self.chooser.shortcut(batch):
             return released or plain
         self._model.refresh()
         if self._model.device.type == "cpu":
             self._reuse.start(self._model.parameters)
         if self.keeper is None:
-            return released or self.chooser.choose(batch, refusal)
+            return released or self.chooser.choose(batch, retry)
         while True:
             try:
                 choice = self.keeper.choose(
-                    batch, refusal, accumulates=self._accumulates, split=released.split if released else None
+                    batch, retry, accumulates=self._accumulates, split=released.split if released else None
                 )
                 return choice._replace(prepare=released.prepare) if released else choice
+            except BudgetError as error:
+                # An undecided check must come due again, although this batch does not run.
+                self.chooser.verdicts.get(self.chooser.kind(batch), Verdict()).count(was_split=False)
+                raise error from retry.cause
             except Exception as error:
-                if not self._may_retry(error):
+                if may_be_due_to_splitting(error) and not retry.is_final:  # it has measured a microbatch
+                    _forget(error)
+                    retry.after(error, None)
+                    released = None
+                elif not self._may_retry(error):
                     raise
             self._release()
 
@@ -177,7 +187,7 @@ class Runner:
         gc.collect()
         self._device.give_back()
 
-    def _attempt(self, choice: Choice, demand: Demand) -> BatchGradient:
+    def _attempt(self, choice: Choice, demand: Demand, *, is_repeated: bool) -> BatchGradient:
         model, random_state, counters = self._model, RandomState(self._device), self._counted()
         may_write = choice.split.verdict is None and not model.is_lazy
         if may_write and len(model.buffers):
@@ -185,12 +195,16 @@ class Runner:
                 self._buffers = [None] * len(model.buffers)
             model.buffers.save(self._buffers)
         look = Look(model.modules) if may_write and self._num_runs < 2 else None
-        gradient = BatchGradient(model, self._options, choice, demand, recoverable=self._options.request is not None)
+        gradient = BatchGradient(
+            model, self._options, choice, demand, recoverable=self.keeper is not None, is_repeated=is_repeated
+        )
         try:
             obstacle = self._executor.run(choice.schedule, gradient)
+            gradient.verify()
         except BaseException as error:
-            gradient.discard()
+            gradient.undo()
             self.is_spoiled = gradient.is_spoiled
+            self._can_repeat = not (choice.split.is_whole or gradient.is_spoiled or gradient.is_shared)
             random_state.restore()
             write(counters | (look.changed() if look else {}), model.modules)
             if may_write and len(model.buffers):
@@ -211,7 +225,7 @@ class Runner:
         split, schedule, verdict = choice.split, choice.schedule, choice.verdict
         reason = split.reason
         if verdict is not None:
-            verdict.seen += 1
+            verdict.count(was_split=split.verdict is not None)
             if schedule.microbatches == 1:
                 verdict.obstacle = verdict.obstacle or obstacle
         if obstacle:

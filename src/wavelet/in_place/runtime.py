@@ -77,6 +77,7 @@ class InPlaceRuntime(Runtime):
         self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
         runner = ShardedRunner if self._model.is_sharded else Runner
         self._runner = runner(self._model, optimizer, self._device, self.exchange, options, waves)
+        self._runner.chooser.can_repeat &= self._ranks is None
 
     @property
     def schedule(self) -> Schedule:
@@ -292,10 +293,12 @@ class InPlaceRuntime(Runtime):
         self._is_exchanging = True
         ranks.before_forward()
         demand.last_backward, demand.on_complete = last_backward, ranks.on_complete if sends else None
+        demand.sends = sends
         return self._runner.run(batch, choice, demand)
 
     def _expect(self, *, sends: bool) -> None:
-        """Tell the chooser whether the ranks reduce the gradient during the next batch."""
+        """Tell the chooser which batch is next, and whether the ranks reduce the gradient during it."""
+        self._runner.chooser.splitter.number = self._num_batches
         if self._ranks is not None:
             self._runner.chooser.overlapped_bytes = self._ranks.overlapped_bytes if sends else int
 

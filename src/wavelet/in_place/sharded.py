@@ -22,6 +22,7 @@ from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.runner import Runner
 from wavelet.microbatches.check import elements_of
 from wavelet.microbatches.splitter import Split
+from wavelet.microbatches.verification import Retry
 from wavelet.waves.graph import Graph
 
 _TOO_LARGE = "FSDP's gathered weights would take more memory than microbatches save"
@@ -75,7 +76,7 @@ class ShardedRunner(Runner):
             known.wait -= 1
         elif is_asked or self._agree("" if self._fits((1 - _SAVED) * known.largest) else _TOO_LARGE):
             with self._model.gathered():
-                choice = self.chooser.choose(batch)
+                choice = self.chooser.choose(batch, Retry())
                 if is_asked or self._agree(self._objection(choice)):
                     known.failures, gradient = 0, super().run(batch, choice, demand)
                     reduce_gathered(self._model.module)

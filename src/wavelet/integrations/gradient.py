@@ -15,10 +15,7 @@ from wavelet.devices import map_tensors
 from wavelet.engine import Wavelet
 from wavelet.exchange import AllReduce
 from wavelet.integrations.recording import Recording
-from wavelet.memory import NewPath
-from wavelet.memory.available import is_allocation_failure
-from wavelet.microbatches.check import Inconclusive
-from wavelet.microbatches.microbatch import Unchecked
+from wavelet.microbatches.microbatch import Inconclusive
 from wavelet.microbatches.sandbox import Sandbox
 from wavelet.training.step import Step
 
@@ -94,13 +91,7 @@ class ToolGradient:
             forwards.append(compute(whole, None))
             return _loss_in(forwards[-1])
         recording, may_refuse = Recording(), checking or not self.is_forced
-        try:
-            result = compute(batch, recording)
-        except Exception as error:
-            if checking or not may_refuse or isinstance(error, (Unchecked, NewPath)) or is_allocation_failure(error):
-                raise
-            # It may come from a postponed call. If not, the whole batch raises it again.
-            raise Unchecked(f"the step raised {type(error).__name__} on a microbatch") from error
+        result = compute(batch, recording)
         refusal = "the step returned no loss" if result is None else recording.refusal
         if refusal and may_refuse and not self.is_measuring:
             raise Inconclusive(refusal)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from wavelet.devices import map_tensors
 from wavelet.microbatches.microbatch import Unchecked
+from wavelet.microbatches.outputs import is_cache
 
 
 class Pending:
@@ -77,6 +78,8 @@ class Recording:
         def take(call: str, layout: list[Any], value: Any) -> Any:
             if value is loss:
                 return _Output("loss", value)
+            if is_cache(value):
+                return None
             if isinstance(value, (Pending, nn.Module)) or callable(value):
                 return value
             if value is None or isinstance(value, (str, bool)):

@@ -19,7 +19,7 @@ from wavelet.integrations import trl
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import replaced, scale_of
-from wavelet.microbatches.sandbox import ModuleState
+from wavelet.microbatches.module_state import ModuleState
 
 _LOGGING = ("log", "track_loss_components", "store_metrics")
 """The methods through which losses log, in transformers, sentence-transformers and TRL."""

@@ -18,7 +18,24 @@ from wavelet.microbatches.microbatch import Microbatch, Result, Unchecked
 from wavelet.microbatches.weighting import all_shares
 
 Ways = dict[str, list[list[str]]]
-"""For each output and each value inside it, the ways of merging that have always matched."""
+"""For each output and each value inside it, the ways of merging that have always matched.
+
+A way for rows may end in ``=`` and the value that the whole batch has where padding is trimmed.
+"""
+
+
+def is_cache(value: Any) -> bool:
+    """Whether an output is a model's cache for generation, such as its attention keys and values."""
+    return any(kind.__name__.endswith("Cache") for kind in type(value).__mro__)
+
+
+def without_caches(outputs: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop the caches, which training does not use and microbatches cannot put together. A nested one becomes None."""
+    return {
+        name: map_tensors(value, lambda each: None if is_cache(each) else each, opens=lambda each: not is_cache(each))
+        for name, value in outputs.items()
+        if name != "past_key_values" and not is_cache(value)
+    }
 
 
 def learn_ways(whole: Mapping[str, Any], parts: Sequence[Result], known: Ways | None, tolerance: float) -> Ways:
@@ -34,7 +51,7 @@ def learn_ways(whole: Mapping[str, Any], parts: Sequence[Result], known: Ways | 
         candidates = (known or {}).get(name) or [list(_candidates(each, shares, microbatches)) for each in wanted]
         ways[name] = [
             [
-                way
+                _with_fill(way, leaf, column, microbatches)
                 for way, found in _merges(tried, column, microbatches, shares)
                 if _is_close(found, _visible(way, leaf, column, microbatches), tolerance)
             ]
@@ -100,7 +117,7 @@ def _merges(
             elif way == "list":
                 if isinstance(values[0], (list, tuple)):
                     yield way, joined(values, [each.rows for each in microbatches])
-            elif way.split()[0] == "rows":
+            elif way.startswith("rows"):
                 yield way, _restored(way, values, microbatches)
             elif len({getattr(each, "shape", ()) for each in values}) == 1:
                 yield (
@@ -112,7 +129,8 @@ def _merges(
 
 
 def _restored(way: str, values: Sequence[Tensor], microbatches: Sequence[Microbatch]) -> Tensor:
-    """Return the rows in their original order, with zeros where padding was trimmed."""
+    """Return the rows in their original order, with the way's value, or else zeros, where padding was trimmed."""
+    way, _, fill = way.partition("=")
     cuts = [[(0, 0) if side == "-" else each.cuts[int(side)] for side in way.split()[1:]] for each in microbatches]
     (shape,) = {
         tuple(size + sum(cut) for size, cut in zip(value.shape[1:], own, strict=True))
@@ -120,7 +138,7 @@ def _restored(way: str, values: Sequence[Tensor], microbatches: Sequence[Microba
     }
     if any(len(value) != len(each.rows) for value, each in zip(values, microbatches, strict=True)):
         raise ValueError("the value has no entry per sample")
-    whole = values[0].new_zeros((sum(map(len, values)), *shape))
+    whole = values[0].new_full((sum(map(len, values)), *shape), float(fill or 0))
     for value, each, own in zip(values, microbatches, cuts, strict=True):
         place: Any = (each.rows, *(slice(left, size - right) for size, (left, right) in zip(shape, own, strict=True)))
         whole[place] = value
@@ -128,11 +146,26 @@ def _restored(way: str, values: Sequence[Tensor], microbatches: Sequence[Microba
 
 
 def _visible(way: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Any:
-    """Return the whole batch's value with zeros where the microbatches have none."""
-    if way.split(maxsplit=1)[0] != "rows":
-        return whole
-    kept = _restored(way, [torch.ones_like(each, dtype=torch.bool) for each in values], microbatches)
-    return whole.masked_fill(~kept, 0) if kept.shape == whole.shape else whole
+    """Return the whole batch's value with the way's fill where the microbatches have none."""
+    trimmed = _trimmed(way, whole, values, microbatches)
+    return whole if trimmed is None else whole.masked_fill(trimmed, float(way.partition("=")[2] or 0))
+
+
+def _with_fill(way: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> str:
+    """Name the value that an output has at all of its trimmed padding, as labels and masks do."""
+    trimmed, plain = _trimmed(way, whole, values, microbatches), way.partition("=")[0]
+    if trimmed is None or whole.is_complex() or not trimmed.any():
+        return way
+    first = whole.flatten()[trimmed.flatten().view(torch.uint8).argmax()]
+    return f"{plain}={float(first)}" if first != 0 and bool(((whole == first) | ~trimmed).all()) else plain
+
+
+def _trimmed(way: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Tensor | None:
+    if not way.startswith("rows"):
+        return None
+    kept = [torch.ones_like(each, dtype=torch.bool) for each in values]
+    trimmed = ~_restored(way.partition("=")[0], kept, microbatches)
+    return trimmed if trimmed.shape == whole.shape else None
 
 
 def _is_close(found: Any, wanted: Any, tolerance: float) -> bool:

@@ -1,7 +1,12 @@
-"""Finding the padding of a batch, and trimming it. What is found here is a guess until the gradient check passes."""
+"""Finding the padding of a batch, and trimming it.
+
+What is found here is a guess until the gradient check passes. A column is removed only if every tensor holds its
+padding there, which is verified for each batch.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -11,17 +16,22 @@ from torch import Tensor, nn
 from wavelet.microbatches.rows import Rows, fields_of, map_fields
 from wavelet.microbatches.weighting import IGNORED
 
+MASKED = "masked"
+"""The fill of token ids that are arbitrary where their own attention mask calls them padding."""
+Fill = float | str | None
+
 
 class Side(NamedTuple):
     """Tensors that are padded to one width along their second dimension, such as the inputs of an encoder.
 
     Args:
-        fills: for each tensor's path, the value of its padding; None where that is not constant, as in positions.
+        fills: for each tensor's path, the value of its padding; None for positions, which count on or repeat; or
+            `MASKED`.
         left: whether the padding comes first.
         min_width: the width below which nothing is trimmed, since a model may need a few columns.
     """
 
-    fills: dict[str, float | None]
+    fills: dict[str, Fill]
     left: bool
     min_width: int = 2
 
@@ -32,9 +42,20 @@ class Side(NamedTuple):
 
     def lengths(self, fields: Mapping[str, Tensor]) -> Tensor:
         """Return how many columns each row needs: all up to the last at which any tensor differs from its padding."""
-        real = torch.stack([fields[name].cpu() != fill for name, fill in self.fills.items() if fill is not None]).any(0)
+        real = torch.stack([_is_real(fields[name], fill, self.left) for name, fill in self.fills.items()]).any(0)
         # On the left one column of padding stays, since a language model predicts the first token from it.
         return (_lengths(real, self.left) + self.left).clamp(min=self.min_width).clamp(max=real.size(1))
+
+    def unpadded(self, fields: Mapping[str, Tensor]) -> list[str]:
+        """Name the tensors that go on to the end of the padded rows, as noise under a mask does."""
+        edge = 0 if self.left else -1
+        ends = {name: _is_real(fields[name], fill, self.left)[:, edge] for name, fill in self.fills.items()}
+        padded = max(int((~ends[name]).sum()) for name, fill in self.fills.items() if fill != MASKED)
+        return [name for name, each in ends.items() if (~each).sum() <= 1 < padded]
+
+    def padding(self, fields: Mapping[str, Tensor]) -> Tensor:
+        """Return where all tensors hold padding, with shape (rows, width)."""
+        return _beyond(self._replace(min_width=0).lengths(fields), self.width(fields) or 0, self.left)
 
 
 def padding_ids_of(modules: Sequence[nn.Module]) -> list[int]:
@@ -47,7 +68,7 @@ def find_sides(batch: Any, padding_ids: Sequence[int]) -> list[Side]:
     """Group the tensors by shape, and return the groups in which a mask, labels or token ids show padding."""
     groups: dict[torch.Size, dict[str, Tensor]] = {}
     for name, tensor in fields_of(batch).items():
-        if tensor.dim() > 1 and tensor.size(1) > 2 and tensor.layout == torch.strided:
+        if tensor.dim() > 1 and tensor.size(1) > 2 and tensor.numel() and tensor.layout == torch.strided:
             groups.setdefault(tensor.shape[:2], {})[name] = tensor
     sides = [side for group in groups.values() if (side := _find_side(group, padding_ids))]
     return sorted(sides, key=lambda side: not any("mask" in name for name in side.fills))
@@ -111,16 +132,44 @@ def _find_side(group: Mapping[str, Tensor], padding_ids: Sequence[int]) -> Side 
             # Without a name that says so, a few zeros at the ends of rows are more likely data than padding.
             is_padding = bool(named) or (torch.equal(lengths, real.sum(1)) and bool(lengths.all()))
             if is_padding and int(lengths.min()) < real.size(1):
-                padded = torch.arange(real.size(1), device="cpu") >= lengths[:, None]
-                values = {
-                    name: each[padded.flip(1) if left else padded].unique().tolist() for name, each in flat.items()
-                }
-                fills = {
-                    name: each[0] if len(each) == 1 else IGNORED if IGNORED in each else None
-                    for name, each in values.items()
-                }
-                return Side({name: fills.get(name) for name in group}, left)
+                padded = _beyond(lengths, real.size(1), left)
+                fills: dict[str, Fill] = {name: _find_fill(each.cpu(), padded, left) for name, each in group.items()}
+                for ids in {name.replace("attention_mask", "input_ids") for name in named} & group.keys():
+                    if _is_real(group[ids], fills[ids], left)[padded].any():
+                        fills[ids] = MASKED
+                return Side(fills, left)
     return None
+
+
+def _find_fill(field: Tensor, padded: Tensor, left: bool) -> float | None:
+    """Return what a field is padded with. It may be longer than ``padded`` says, as a target beside its source is."""
+    outermost = field[:, 0 if left else -1][padded.any(1)].flatten()
+    outermost = outermost.real if outermost.is_complex() else outermost
+    if outermost.is_floating_point() and outermost.isnan().any():
+        return math.nan
+    values, counts = outermost.float().unique(return_counts=True)
+    fill = IGNORED if IGNORED in values else outermost[outermost.float() == values[counts.argmax()]][0].item()
+    may_count = field.dim() == 2 and not field.is_floating_point() and _is_real(field, fill, left)[padded].any()
+    return None if may_count and not _is_real(field, None, left)[padded].any() else fill
+
+
+def _is_real(field: Tensor, fill: Fill, left: bool) -> Tensor:
+    """Return where a field differs from its padding, with shape (rows, width)."""
+    field = field.cpu()
+    if isinstance(fill, str):
+        return torch.zeros(field.shape[:2], dtype=torch.bool, device="cpu")
+    if fill is not None:
+        differs = ~field.isnan() if math.isnan(fill) else field != fill
+    else:  # padded positions follow from their neighbour on the inner side
+        steps, edge = field.double().diff(dim=1), torch.ones_like(field[:, :1], dtype=torch.bool)
+        jumps = (steps != 0) & (steps != 1)
+        differs = torch.cat([jumps, edge] if left else [edge, jumps], 1)
+    return differs.flatten(2).any(2) if differs.dim() > 2 else differs
+
+
+def _beyond(lengths: Tensor, width: int, left: bool) -> Tensor:
+    padded = torch.arange(width, device="cpu") >= lengths[:, None]
+    return padded.flip(1) if left else padded
 
 
 def _lengths(real: Tensor, left: bool) -> Tensor:

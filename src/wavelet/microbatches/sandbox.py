@@ -1,13 +1,10 @@
-"""Running the loss function on the user's model so that it leaves no trace."""
+"""Running the loss function for a check: without dropout, side effects or kept activations."""
 
 from __future__ import annotations
 
 import sys
-import warnings
 import weakref
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -15,77 +12,11 @@ from torch import Tensor, nn
 
 from wavelet._torch.autograd import is_in_backward
 from wavelet._torch.tensors import TorchDispatchMode, schema_of, storage_id
-from wavelet.devices.device import Device, RandomState
 from wavelet.microbatches.cost import PER_ELEMENT
 from wavelet.microbatches.microbatch import Unchecked
-from wavelet.updates.gradients import give_gradients, take_gradients
 
-_CONTAINERS = (dict, OrderedDict, defaultdict, list, set, deque)
-
-
-class ModuleState:
-    """A shallow snapshot of the modules: their attributes, what their containers hold, and where their tensors lie."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._containers = [
-            (f"{path}.{name}".strip("."), held, held.copy())
-            for path, module in model.named_modules()
-            for name, held in (("", vars(module)), *vars(module).items())
-            if type(held) in _CONTAINERS
-        ]
-        self._tensors = [
-            (name, each, each.data, each.requires_grad)
-            for name, each in (*model.named_parameters(), *model.named_buffers())
-        ]
-
-    def changed(self) -> str:
-        """Return the name of something that has changed, or an empty string."""
-        for name, now, before in self._containers:
-            if isinstance(now, dict):
-                for key in {**before, **now}:
-                    if not _is_same(now.get(key), before.get(key)):
-                        return f"{name}.{key}".replace("_buffers.", "").strip(".")
-            elif len(now) != len(before) or (
-                now != before if isinstance(now, set) else not all(map(_is_same, now, before))
-            ):
-                return name
-        return next(
-            (
-                name
-                for name, now, data, trained in self._tensors
-                if _place(now) != _place(data) or now.requires_grad != trained
-            ),
-            "",
-        )
-
-    def restore(self) -> None:
-        """Undo the changes."""
-        for _, now, before in self._containers:
-            if now or before:
-                now.clear()
-                (now.update if isinstance(now, (dict, set)) else now.extend)(before)
-        for _, now, data, trained in self._tensors:
-            if _place(now) != _place(data):
-                now.data = data
-            if now.requires_grad != trained and now.is_leaf:
-                now.requires_grad_(trained)
-
-
-@contextmanager
-def rehearsal(model: nn.Module, device: Device) -> Iterator[ModuleState]:
-    """Set the gradients aside, and afterwards restore them, the random state and the modules' attributes."""
-    parameters, state, random_state = list(model.parameters()), ModuleState(model), RandomState(device)
-    gradients = take_gradients(parameters)
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            yield state
-    finally:
-        if state.changed():
-            state.restore()
-        give_gradients(parameters, gradients)
-        random_state.restore()
-        torch.clear_autocast_cache()
+_HALVES = (torch.bfloat16, torch.float16)
+_COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embedding", "_to_copy", "copy_", "lift_fresh")
 
 
 def eager() -> Any:
@@ -122,7 +53,7 @@ class Sandbox(TorchDispatchMode):
     Attributes:
         refusal: the side effect that was stopped, in case the loss function has caught the exception.
         freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
-        is_rough: whether anything was computed in 16 bits.
+        has_rounded: whether anything was computed in 16 bits.
         largest: the bytes of the largest tensor that was made.
     """
 
@@ -130,9 +61,11 @@ class Sandbox(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self._model = model
         self._own: set[int] = set()
+        self._rough: set[int] = set()
+        self.has_rounded = False
         self._trained = [each for each in model.parameters() if each.requires_grad]
         self.in_forward, self.freezes = True, False
-        self.refusal, self.is_rough = "", False
+        self.refusal = ""
         self.work = self.operators = self.weights = self.largest = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -149,14 +82,30 @@ class Sandbox(TorchDispatchMode):
         is_new = name == "lift_fresh" or not (func.is_view or schema.is_mutable)
         made = _tensors(result) if is_new else []
         self._own.update(map(_place, made))
-        self.is_rough |= any(each.dtype in (torch.bfloat16, torch.float16) for each in made)
         if self.in_forward:
+            self._follow_rounding(name, given, made, _tensors(result) if schema.is_mutable else [])
             self._count(name, args, made)
         return result
 
     def has_made(self, tensor: Tensor) -> bool:
         """Whether the tensor was allocated inside the sandbox."""
         return tensor.layout == torch.strided and _place(tensor) in self._own
+
+    def is_rough(self, tensor: Tensor) -> bool:
+        """Whether arithmetic in 16 bits has reached the tensor."""
+        return _place(tensor) in self._rough
+
+    def _follow_rounding(self, name: str, given: dict[str, Any], made: list[Tensor], written: list[Tensor]) -> None:
+        rounds = any(each.dtype in _HALVES for each in (*made, *written))
+        if not rounds and not self._rough:
+            return
+        inputs = [each for value in given.values() for each in _tensors(value)]
+        rounds &= bool(inputs) and (name not in _COPIES or any(each.dtype == torch.float32 for each in inputs))
+        self.has_rounded |= rounds
+        if rounds or any(map(self.is_rough, inputs)):
+            self._rough.update(map(_place, (*made, *written)))
+        else:
+            self._rough.difference_update(map(_place, made))  # a new tensor may get the place of a freed one
 
     def _side_effect(self, func: Any, name: str, given: dict[str, Any]) -> str:
         if "c10d" in func.namespace:
@@ -218,9 +167,3 @@ def _tensors(value: Any) -> list[Tensor]:
 
 def _place(tensor: Tensor) -> int:
     return storage_id(tensor) if tensor.layout == torch.strided else 0
-
-
-def _is_same(now: Any, before: Any) -> bool:
-    return now is before or (
-        type(now) is type(before) and isinstance(now, (int, float, str, torch.Size)) and now == before
-    )

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -14,17 +15,24 @@ from wavelet.devices import Device
 from wavelet.exchange.counts import REPORTED
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches import cost
-from wavelet.microbatches.check import Check, Coupled, Inconclusive, Mismatch, Room, elements_of, make_microbatch
-from wavelet.microbatches.microbatch import Microbatch, Unchecked
-from wavelet.microbatches.padding import find_sides, sample_lengths
+from wavelet.microbatches.check import Check, Room, elements_of, make_microbatch
+from wavelet.microbatches.leaks import READS_PADDING
+from wavelet.microbatches.microbatch import Coupled, Inconclusive, Microbatch, Mismatch, Unchecked, describe
+from wavelet.microbatches.module_state import rehearsal
+from wavelet.microbatches.padding import Side, find_sides, sample_lengths
 from wavelet.microbatches.rows import Rows, fields_of
-from wavelet.microbatches.sandbox import eager, rehearsal
+from wavelet.microbatches.sandbox import eager
 from wavelet.microbatches.verdict import Verdict
-from wavelet.microbatches.weighting import SUM, agreed_shares
+from wavelet.microbatches.weighting import DIVISOR, SUM, agreed_shares
+from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.waves.executor import without_autocast
 
 NOT_FASTER = "microbatches would not be faster"
 TOO_SMALL = "the model and the batch are too small to gain from microbatches"
+_UNDECIDED = "the check could not tell what the loss is a mean over"
+_IN_CHECK = " in the gradient check"
+_WIDER = 1.5
+"""How many times as wide as any checked batch a batch must be to be checked."""
 
 
 @dataclass
@@ -34,8 +42,8 @@ class Split:
     Args:
         microbatches: in the order of their forwards.
         reason: for ``engine.schedule``.
-        shares: of each in the loss; only an estimate if ``reported``.
-        reported: whether the loss itself tells how much each counts.
+        shares: of each in the loss; only an estimate if there is a ``weighting``.
+        weighting: what counts instead of ``shares``, if only the forwards tell it: `REPORTED` or `DIVISOR`.
         verdict: the check that allows this split; None for a whole batch and for a split that the user forced.
         is_whole: whether the one microbatch is the user's batch itself.
         counts_targets: whether a cross-entropy reports its targets, or only whether it has any.
@@ -44,7 +52,7 @@ class Split:
     microbatches: list[Microbatch]
     reason: str
     shares: Sequence[float] = (1.0,)
-    reported: bool = False
+    weighting: str = ""
     verdict: Verdict | None = None
     is_whole: bool = False
     counts_targets: bool = True
@@ -63,7 +71,7 @@ class Split:
     def unchecked(cls, rows: Rows, groups: Sequence[list[int]], reason: str) -> Split:
         """Split without a check, taking the loss for a mean over what it reports, or else over samples."""
         microbatches = [Microbatch(rows.select(each), each, {}) for each in groups]
-        return cls(microbatches, reason, [len(each) / rows.size for each in groups], reported=True)
+        return cls(microbatches, reason, [len(each) / rows.size for each in groups], REPORTED)
 
 
 @dataclass
@@ -79,6 +87,7 @@ class Wish:
         padding_ids: the token ids that may mean padding.
         room: what a check may take, under a budget.
         fixed: the samples of each microbatch, where a budget has chosen them.
+        can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
     """
 
     count: int | None
@@ -89,6 +98,7 @@ class Wish:
     padding_ids: Sequence[int]
     room: Room | None = None
     fixed: list[list[int]] | None = None
+    can_repeat: bool = True
 
     def is_worthwhile(self, rows: Rows, verdict: Verdict) -> bool:
         """Whether the batch would be split at all."""
@@ -101,8 +111,11 @@ class Wish:
     def groups(self, rows: Rows, verdict: Verdict) -> list[list[int]]:
         """Return the samples of each microbatch."""
         lengths = sample_lengths(rows, verdict.sides).numpy()
+        # For a single sample, a count of the samples cannot be told from a count of zero that is clamped to one.
+        has_pairs = verdict.form and verdict.form.counts_samples and rows.size >= 2 * (self.count or self.min_count)
+        min_rows = 2 if has_pairs else verdict.min_rows
         if self.count or verdict.cost is None:
-            return cost.group(lengths, self.count or self.min_count, verdict.min_rows)
+            return cost.group(lengths, self.count or self.min_count, min_rows)
         fields = fields_of(rows.batch)
         per_token = (
             max(1, elements_of(rows.batch)) / rows.size / max(1, sum(side.width(fields) or 0 for side in verdict.sides))
@@ -110,9 +123,14 @@ class Wish:
         most = max(2, verdict.cost.max_microbatches(lengths.sum() * per_token, self.threads))
         overhead = verdict.cost.overhead(self.threads) / per_token
         groups = cost.best_groups(
-            lengths, most, verdict.min_rows, overhead, overlaps=self.overlaps and not verdict.cost.is_serial
+            lengths, most, min_rows, overhead, overlaps=self.overlaps and not verdict.cost.is_serial
         )
-        return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, verdict.min_rows)
+        return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, min_rows)
+
+    def checked_groups(self, rows: Rows, verdict: Verdict) -> list[list[int]]:
+        """Return the microbatches for a check, which needs at least two."""
+        groups = self.groups(rows, verdict)
+        return groups if len(groups) > 1 else replace(self, count=2).groups(rows, verdict)
 
     def split(self, rows: Rows, verdict: Verdict, groups: Sequence[list[int]]) -> Split | None:
         """Make the microbatches; None if the weightings that have matched so far disagree about them."""
@@ -120,28 +138,40 @@ class Wish:
         if len(groups) == 1 and not any(map(any, microbatches[0].cuts)):
             return Split.whole(rows.batch, NOT_FASTER)
         first = verdict.weightings[0]
-        shares = agreed_shares(microbatches, [name for name in verdict.weightings if name != REPORTED])
-        if shares is None and first != REPORTED:
+        shares = agreed_shares(microbatches, [name for name in verdict.weightings if name not in (REPORTED, DIVISOR)])
+        told = first if first in (REPORTED, DIVISOR) else ""
+        if shares is None and not told:
             return None
         reason = "the gradient check passed with losses " + ("summed" if first == SUM else f"weighted by {first}")
         if verdict.untrimmed:
             reason += f"; padding stays because with trimming {verdict.untrimmed}"
-        return Split(
-            microbatches, reason, shares or [len(each) / rows.size for each in groups], first == REPORTED, verdict
-        )
+        return Split(microbatches, reason, shares or [len(each) / rows.size for each in groups], told, verdict)
 
 
 class Splitter:
     """Splits batches as far as the gradient check allows.
 
+    Args:
+        model, loss, device: the engine's.
+        others: where to note the modules outside the model that the loss calls, by their ids.
+
     Attributes:
         checking: whether the loss function is being called for a check.
         num_checks, seconds: how many checks have run, and how long they took together.
+        number: of the current batch, for warnings.
     """
 
-    def __init__(self, model: nn.Module, loss: Callable[[nn.Module, Any], Any], device: Device) -> None:
-        self._model, self._loss, self._device = model, loss, device
-        self.checking, self.num_checks, self.seconds = False, 0, 0.0
+    def __init__(
+        self,
+        model: nn.Module,
+        loss: Callable[[nn.Module, Any], Any],
+        device: Device,
+        others: MutableMapping[int, nn.Module],
+    ) -> None:
+        self._model, self._loss, self._device, self._others = model, loss, device, others
+        self.checking, self.num_checks, self.seconds, self.number = False, 0, 0.0, 0
+        if isinstance(owner := getattr(loss, "__self__", None), nn.Module):  # its method is no call of the module
+            others[id(owner)] = owner
 
     def split(self, rows: Rows, verdict: Verdict, wish: Wish) -> Split:
         """Split a batch, after a check if ``verdict`` does not cover it. The check updates ``verdict``."""
@@ -149,23 +179,36 @@ class Splitter:
             return Split.whole(rows.batch, "the batch has too few samples to split")
         if not wish.is_worthwhile(rows, verdict):
             return Split.whole(rows.batch, TOO_SMALL)
-        is_due = verdict.seen >= verdict.due or not (verdict.refusal or _covers(verdict, rows, wish))
+        if verdict.seen < verdict.pause and not (wish.count or wish.room):
+            return Split.whole(rows.batch, verdict.setback)
+        is_due = verdict.seen >= verdict.due or not (
+            verdict.refusal or (_covers(verdict, rows, wish) and not _is_wider(rows, verdict))
+        )
         if is_due or not (verdict.refusal or rows.size in verdict.sizes):
             self._check(rows, verdict, wish, gradients=is_due)
-        while verdict.weightings:
+        for is_last_try in (is_due, True):
+            if not verdict.weightings:
+                break
             if split := wish.split(rows, verdict, wish.fixed or wish.groups(rows, verdict)):
+                verdict.retries = 0
                 return split
-            if is_due:
-                return Split.whole(rows.batch, "the check could not tell what the loss is a mean over")
-            is_due = True
-            self._check(rows, verdict, wish, gradients=True)
+            if is_last_try:
+                verdict.refusal, verdict.weightings = _UNDECIDED, []
+                _back_off(verdict)
+            else:
+                self._check(rows, verdict, wish, gradients=True, is_thorough=True)
         return Split.whole(rows.batch, verdict.refusal or TOO_SMALL)
 
-    def _check(self, rows: Rows, verdict: Verdict, wish: Wish, *, gradients: bool) -> None:
+    def _check(self, rows: Rows, verdict: Verdict, wish: Wish, *, gradients: bool, is_thorough: bool = False) -> None:
         started, self.checking = time.perf_counter(), True
-        due = verdict.next_due()
+        is_known = verdict.weightings and rows.size in verdict.sizes and _covers(verdict, rows, wish)
+        failure: type[Exception] | None = None
         try:
-            with rehearsal(self._model, self._device) as state, eager(), without_autocast(self._device.device):
+            with (
+                rehearsal(self._model, self._device, list(self._others.values())) as state,
+                eager(),
+                without_autocast(self._device.device),
+            ):
                 check = Check(
                     self._model,
                     self._loss,
@@ -174,25 +217,74 @@ class Splitter:
                     wish.padding_ids,
                     needs_outputs=not wish.count,
                     room=wish.room,
+                    is_repeat=bool(is_known) and not is_thorough,
+                    is_wider=bool(verdict.widths) and _is_wider(rows, verdict),
                 )
-                found = (
-                    _first_match(check, rows, verdict, wish)
-                    if gradients
-                    else check.compare_losses(rows, verdict, wish.groups)
-                )
+                try:
+                    found = (
+                        _first_match(check, rows, verdict, wish)
+                        if gradients
+                        else check.compare_losses(rows, verdict, wish.checked_groups)
+                    )
+                finally:
+                    self._others.update((id(each), each) for each in state.called)
         except Exception as error:
             if wish.room and is_allocation_failure(error):
                 raise
             found = replace(verdict, refusal=_reason(error), weightings=[])
-            if isinstance(error, Coupled):
-                due = sys.maxsize
-            elif not verdict.refusal and (isinstance(error, Inconclusive) or not isinstance(error, Unchecked)):
-                due = verdict.seen + 1  # this batch may be the odd one
+            failure = type(error) if isinstance(error, Unchecked) else Inconclusive
         finally:
             self.checking = False
             self.num_checks += 1
             self.seconds += time.perf_counter() - started
-        vars(verdict).update(vars(found), due=due)
+        self._conclude(rows, verdict, found, failure, gradients=gradients)
+
+    def _conclude(
+        self, rows: Rows, verdict: Verdict, found: Verdict, failure: type[Exception] | None, *, gradients: bool
+    ) -> None:
+        """Take over what a check has found, say when the next is due, and warn if it has withdrawn a pass."""
+        since, keeps_padding = verdict.passed_at, found.untrimmed and len(found.sides) < len(verdict.sides)
+        vars(verdict).update(vars(found))
+        if failure is Inconclusive:  # this batch may be the odd one
+            _back_off(verdict)
+            return
+        verdict.due = sys.maxsize if failure is Coupled else verdict.next_due()
+        if failure is not None:
+            verdict.passed_at = None
+        elif gradients and verdict.weightings:
+            verdict.passed_at = self.number
+            verdict.widths |= {key: max(each, verdict.widths.get(key, 0)) for key, each in _widths(rows).items()}
+        if since is not None and (failure or keeps_padding):
+            now = f"run whole, because {verdict.refusal}" if failure else f"keep padding, because {verdict.untrimmed}"
+            warn(
+                f"the gradient check passed at batch {since} but fails at batch {self.number}, counting from 0. "
+                f"Gradients since batch {since} may differ from the plain loop's. Batches now {now}. To keep them "
+                "whole from the start, pass microbatches=1.",
+                ScheduleWarning,
+            )
+
+
+def _back_off(verdict: Verdict) -> None:
+    verdict.due = min(verdict.next_due(), verdict.seen + 4**verdict.retries)
+    verdict.retries += 1
+
+
+def _widths(rows: Rows) -> dict[str, float]:
+    """Return the elements per sample of each field. The samples of a list count as one field."""
+    widths: dict[str, float] = {}
+    for name, each in fields_of(rows.batch).items():
+        key = re.sub(r"\d+", "", name) if len(each.shape) and len(each) != rows.size else name
+        widths[key] = max(widths.get(key, 0), each.numel() / rows.size)
+    return widths
+
+
+def _is_wider(rows: Rows, verdict: Verdict) -> bool:
+    """Whether a batch is clearly wider than the checked ones, or wider at all while no microbatch keeps its width."""
+    growth = max((each / max(1, verdict.widths.get(key, each)) for key, each in _widths(rows).items()), default=1)
+    if growth <= 1 or growth > _WIDER:
+        return growth > 1
+    fields = fields_of(rows.batch)
+    return any(side.width(fields) and side.lengths(fields).max() < (side.width(fields) or 0) for side in verdict.sides)
 
 
 def _covers(verdict: Verdict, rows: Rows, wish: Wish) -> bool:
@@ -205,12 +297,21 @@ def _covers(verdict: Verdict, rows: Rows, wish: Wish) -> bool:
     return not wish.trim or bool(verdict.untrimmed) or not find_sides(others, wish.padding_ids)
 
 
+def _sides_to_try(rows: Rows, verdict: Verdict, wish: Wish) -> tuple[list[Side], str]:
+    """Return the padding that might be trimmed, and why there is no more."""
+    if verdict.reads_padding:
+        return [], READS_PADDING
+    if _covers(verdict, rows, wish) and not (verdict.has_faint_term and verdict.untrimmed):
+        return [side._replace(min_width=2) for side in verdict.sides], verdict.untrimmed
+    fields, found = fields_of(rows.batch), find_sides(rows.batch, wish.padding_ids) if wish.trim else []
+    full = [name for side in found for name in side.unpadded(fields)]
+    sides = [side for side in found if not side.unpadded(fields)]
+    return sides, f"{full[0]!r} would lose values that are not padding" if full else ""
+
+
 def _first_match(check: Check, rows: Rows, verdict: Verdict, wish: Wish) -> Verdict:
     """Try with all padding trimmed, then with less; and, if the model raises, with two samples per microbatch."""
-    if _covers(verdict, rows, wish):
-        found, untrimmed = [side._replace(min_width=2) for side in verdict.sides], verdict.untrimmed
-    else:
-        found, untrimmed = find_sides(rows.batch, wish.padding_ids) if wish.trim else [], ""
+    found, untrimmed = _sides_to_try(rows, verdict, wish)
     options = [found[:count] for count in sorted({len(found), min(1, len(found)), 0}, reverse=True)]
     for sides in options:
         for min_rows in range(verdict.min_rows, 3 if rows.size > 3 else 2):
@@ -222,7 +323,8 @@ def _first_match(check: Check, rows: Rows, verdict: Verdict, wish: Wish) -> Verd
                 tried = replace(
                     verdict, refusal="", sides=sides, untrimmed=untrimmed, min_rows=min_rows, outputs=outputs
                 )
-                return check.compare_losses(rows, check.compare_gradients(rows, tried), wish.groups)
+                tried = check.compare_gradients(rows, tried, can_repeat=wish.can_repeat)
+                return check.compare_losses(rows, tried, wish.checked_groups)
             except Mismatch as error:
                 failure: Unchecked = type(error)(str(error))  # without the traceback, which holds activations
                 break
@@ -237,6 +339,4 @@ def _first_match(check: Check, rows: Rows, verdict: Verdict, wish: Wish) -> Verd
 
 
 def _reason(error: Exception) -> str:
-    if isinstance(error, Unchecked):
-        return str(error)
-    return f"the loss raised {type(error).__name__} in the gradient check ({str(error).partition(chr(10))[0][:100]})"
+    return str(error) if isinstance(error, Unchecked) else f"the loss raised {describe(error, _IN_CHECK)}"

@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from wavelet.microbatches.coefficients import Form
 from wavelet.microbatches.cost import Cost
 from wavelet.microbatches.microbatch import Unchecked
 from wavelet.microbatches.outputs import Ways
 from wavelet.microbatches.padding import Side
 from wavelet.waves.graph import Graph
 
-FIRST_RECHECK, GROWTH = 64, 8
-"""A kind of batch is checked at its first occurrence, and again after 64, 512, 4096, ... batches."""
+FIRST_RECHECK, GROWTH = 8, 8
+"""A kind of batch is checked at its first occurrence, and again after 8, 64, 512, ... batches."""
 
 _RESHAPING = (
     "View",
@@ -48,6 +49,15 @@ class Verdict:
         norm, loss: the gradient norm and the loss at the first check.
         freezes: whether a forward freezes parameters for a while, so that a backward beside it would skip them.
         obstacle: why a whole batch's backward is not split between two waves; empty if it may be.
+        form: the terms of the loss, which every microbatch must have.
+        has_faint_term: whether a term had too little gradient at the last check for its values to say much.
+        reads_padding: whether a backward has shown that the loss depends on the padding.
+        widths: for each field, the most elements per sample in a checked batch.
+        passed_at: the number of the batch at which gradients last matched; None if no later check can withdraw that.
+        retries: how many checks in a row were undecided.
+        rechecks, calm: how many checks failed batches have caused, and the value of ``seen`` before which none does.
+        failures: how many batches in a row were repeated whole.
+        pause, setback: the value of ``seen`` before which batches are therefore not split, and the reason.
     """
 
     seen: int = 0
@@ -65,9 +75,32 @@ class Verdict:
     loss: float = 0.0
     freezes: bool = False
     obstacle: str = ""
+    form: Form | None = None
+    has_faint_term: bool = False
+    reads_padding: bool = False
+    widths: dict[str, float] = field(default_factory=dict)
+    passed_at: int | None = None
+    retries: int = 0
+    rechecks: int = 0
+    calm: int = 0
+    failures: int = 0
+    pause: int = 0
+    setback: str = ""
+
+    def count(self, *, was_split: bool) -> None:
+        """Count a batch."""
+        self.seen += 1
+        if was_split:
+            self.failures = 0
+
+    def forget(self) -> None:
+        """Make the next batch start with a full check, since the loss is no longer the checked one."""
+        self.due, self.weightings, self.passed_at = 0, [], None
 
     def next_due(self) -> int:
-        """Return when the next regular check is due."""
+        """Return when the next regular check is due. A faint term is looked at early, while it is still small."""
+        if self.has_faint_term and self.seen < FIRST_RECHECK:
+            return min(FIRST_RECHECK, max(1, 2 * self.seen))
         due = FIRST_RECHECK
         while due <= self.seen:
             due *= GROWTH
@@ -81,29 +114,17 @@ class Verdict:
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
-        return {**vars(self), "cost": self.cost and list(self.cost), "sides": list(map(list, self.sides))}
+        tuples = {"cost": self.cost and list(self.cost), "form": self.form and list(self.form)}
+        return {**vars(self), **tuples, "sides": list(map(list, self.sides))}
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> Verdict:
         """Restore what `state_dict` returned."""
         cost, sides = state["cost"] and Cost(*state["cost"]), [Side(*each) for each in state["sides"]]
-        return replace(cls(**state), cost=cost, sides=sides)
-
-
-@dataclass
-class Recheck:
-    """What follows when a batch raises `Unchecked`: first another check, and then a ``refusal`` to split it."""
-
-    refusal: str = ""
-    was_checked: bool = False
-
-    def after(self, error: Unchecked, verdict: Verdict | None) -> None:
-        """Prepare the batch's next attempt."""
-        assert verdict is not None
-        if self.was_checked:
-            self.refusal = str(error)
-        else:
-            verdict.due, verdict.weightings, self.was_checked = 0, [], True
+        verdict = replace(cls(**state), cost=cost, sides=sides, form=state.get("form") and Form(*state["form"]))
+        if verdict.weightings and verdict.form is None:  # of state version 5, whose check did not read the terms
+            verdict.forget()
+        return verdict
 
 
 def operators_of(graph: Graph) -> set[str]:

@@ -12,7 +12,7 @@ from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.microbatches.microbatch import Microbatch, Result
 from wavelet.microbatches.rows import fields_of
 
-SUM = "sum"
+SUM, DIVISOR = "sum", "the divisor of the loss"
 IGNORED = -100
 """The label that torch's losses ignore by default."""
 
@@ -44,10 +44,20 @@ def known_shares(microbatches: Sequence[Microbatch]) -> dict[str, list[float]]:
 
 
 def all_shares(results: Sequence[Result]) -> dict[str, list[float]]:
-    """Return the shares under every weighting, including the one that the loss reports."""
-    return _normalized({REPORTED: [each.reported for each in results]}) | known_shares(
-        [each.microbatch for each in results]
+    """Return the shares under every weighting, in the order of preference, including those that only forwards tell."""
+    reported, divided = (
+        _normalized({name: [count_of(each, name) for each in results]}) for name in (REPORTED, DIVISOR)
     )
+    return reported | known_shares([each.microbatch for each in results]) | divided
+
+
+def count_of(result: Result, weighting: str) -> float | None:
+    """Return how much a microbatch counts under a weighting; None if that does not apply to it."""
+    if weighting == REPORTED:
+        return result.reported
+    if weighting == DIVISOR:
+        return None if result.terms is None else result.terms.divisor
+    return 1.0 if weighting == SUM else result.microbatch.counts.get(weighting)
 
 
 def agreed_shares(microbatches: Sequence[Microbatch], weightings: Sequence[str]) -> list[float] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -12,14 +13,14 @@ from torch import Tensor
 
 from wavelet.devices import Cpu, Device
 from wavelet.devices.device import RandomState
-from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.chooser import Chooser
 from wavelet.in_place.gradient import run_loss
 from wavelet.in_place.model import Model
-from wavelet.microbatches.microbatch import Result, Unchecked
+from wavelet.microbatches.microbatch import Result, StaysWhole
 from wavelet.microbatches.outputs import merge_outputs
 from wavelet.microbatches.splitter import Split
-from wavelet.microbatches.verdict import Recheck, Verdict
+from wavelet.microbatches.verdict import Verdict
+from wavelet.microbatches.verification import Retry, Verification, may_be_due_to_splitting
 from wavelet.microbatches.weighting import all_shares, total_of, weighted
 from wavelet.replicas.replica import Replica
 from wavelet.schedules import Schedule
@@ -30,6 +31,10 @@ from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 from wavelet.waves.turns import Turns
+
+
+class _OwnBackward(ValueError):
+    """The loss function has left gradients in a replica, so its batch cannot be repeated either."""
 
 
 class Evaluated(NamedTuple):
@@ -61,23 +66,35 @@ class Microbatching:
         self._choosers = [Chooser(model, device, options, 1) for model in self._models]
         self._verdicts: dict[str, Verdict] = {}
         for chooser in self._choosers:
-            chooser.verdicts = self._verdicts
+            chooser.verdicts, chooser.can_repeat = self._verdicts, False
         self.splitters = [chooser.splitter for chooser in self._choosers]
         self.schedules: list[Schedule] = []
 
     def forward(self, wave: int, batch: Any) -> Evaluated:
-        """Run the forwards. If the loss does something unchecked, check again; if it still does, run it whole."""
-        random_state, recheck = RandomState(self._device), Recheck()
+        """Run the forwards. A split that fails or raises is undone, and the batch is checked again or runs whole."""
+        model, chooser = self._models[wave], self._choosers[wave]
+        random_state, retry = RandomState(self._device), Retry()
         while True:
-            split, verdict = self._split(self._choosers[wave], batch, recheck.refusal)
-            try:
-                evaluated = self._evaluate(self._models[wave], split)
+            split, verdict = self._split(chooser, batch, retry)
+            if split.is_whole:
+                evaluated = Evaluated(*run_loss(model, self._options, split.microbatches[0].batch))
                 break
-            except Unchecked as error:
+            others, is_compiled, covers = list(model.others.values()), model.is_compiled(), not model.communicates
+            verification = Verification(
+                model.module, others, split.verdict, is_compiled=is_compiled, covers_model=covers
+            )
+            try:
+                evaluated = self._evaluate(model, split, verification)
+                break
+            except Exception as error:
+                verification.undo()
+                if isinstance(error, _OwnBackward) or model.communicates or not may_be_due_to_splitting(error):
+                    raise
+                traceback.clear_frames(error.__traceback__)
                 random_state.restore()
-                recheck.after(error, verdict)
+                retry.after(error, split.verdict)
         if verdict is not None:
-            verdict.seen += 1
+            verdict.count(was_split=split.verdict is not None)
             if verdict.refusal and verdict.seen == len(self._models) and verdict.due != sys.maxsize:
                 verdict.due = verdict.seen  # each replica's first forward may have set something up
         self.schedules.append(
@@ -105,34 +122,35 @@ class Microbatching:
         self._verdicts.clear()
         self._verdicts.update({kind: Verdict.from_state(each) for kind, each in state.items()})
 
-    def _split(self, chooser: Chooser, batch: Any, refusal: str) -> tuple[Split, Verdict | None]:
+    def _split(self, chooser: Chooser, batch: Any, retry: Retry) -> tuple[Split, Verdict | None]:
         if plain := chooser.shortcut(batch):
             return plain.split, None
         wish = chooser.wish()
         if isinstance(self._device, Cpu):  # this thread already has one wave's share
             wish = replace(wish, threads=torch.get_num_threads(), overlaps=False)
-        return chooser.split(batch, wish, refusal)
+        return chooser.split(batch, wish, retry)
 
-    def _evaluate(self, model: Model, split: Split) -> Evaluated:
-        if split.is_whole:
-            return Evaluated(*run_loss(model, self._options, split.microbatches[0].batch))
+    def _evaluate(self, model: Model, split: Split, verification: Verification) -> Evaluated:
         verdict, losses, weights, results = split.verdict, [], [], []
         for microbatch in split.microbatches:
             torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
-            loss, weight, outputs = run_loss(model, self._options, microbatch.batch)
+            with verification.forward():
+                loss, weight, outputs = run_loss(model, self._options, microbatch.batch)
             if any(each.grad is not None for each in model.parameters):
-                raise ValueError(
+                raise _OwnBackward(
                     f"the loss function runs a backward of its own, which update={self._options.update!r} cannot "
                     "weight per microbatch: leave microbatches= out, or use update='synchronous'."
                 )
+            result = Result(microbatch, loss.detach(), num_targets(loss) if weight is None else weight, outputs)
             if verdict is not None:
-                verdict.require_checked(Graph(loss))
+                is_last = microbatch is split.microbatches[-1]
+                result = verification.after_forward(result, loss, Graph(loss), is_last=is_last)
             losses.append(loss)
             weights.append(weight)
-            results.append(Result(microbatch, loss.detach(), num_targets(loss) if weight is None else weight, outputs))
-        shares = all_shares(results).get(REPORTED) if split.reported else split.shares
+            results.append(result)
+        shares = all_shares(results).get(split.weighting) if split.weighting else split.shares
         if shares is None and verdict is not None:
-            raise Unchecked("the batch has no targets")
+            raise StaysWhole("the batch has no targets")
         terms = [
             weighted(loss.reshape(()), share)
             for loss, share in zip(losses, shares or split.shares, strict=True)

@@ -83,6 +83,8 @@ class ReplicaRuntime(Runtime):
             self._life.check_open()
             parts = self._division.parts_of(batch, self._rounds.parts_of_batch)
             self._life.run()
+            for splitter in self._splitters:
+                splitter.number = self._rounds.num_batches
             if (few := self._division.to_try(batch, parts)) is not None:
                 self._try_division(few)
             self._forward.begin_batch(sum(part.samples != 0 for part in parts), alone=not self._rounds.is_open)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from types import CodeType
 from typing import Any
 
@@ -10,10 +11,15 @@ from torch import nn
 
 from wavelet._torch.compiler import compile_as, is_compiled, refuse_graphs
 
-__all__ = ["compile_as", "compiled_forward", "is_compiled", "refuse_graphs"]
+__all__ = ["compile_as", "compiled_forward", "has_compiled_parts", "is_compiled", "refuse_graphs"]
 
 _numbers: dict[Any, int] = {}
 _codes: dict[int, CodeType] = {}
+
+
+def has_compiled_parts(model: nn.Module) -> bool:
+    """Like `is_compiled`, but without importing the compiler if nobody has."""
+    return "torch._dynamo" in sys.modules and is_compiled(model)
 
 
 def compiled_forward(model: nn.Module, *, release_lock: bool) -> Any:

@@ -23,11 +23,8 @@ from wavelet.in_place.runtime import InPlaceRuntime
 from wavelet.jobs import FineTuning, Job, load
 from wavelet.jobs.position import LoaderPosition
 from wavelet.jobs.pretrained import PretrainedJob
-from wavelet.microbatches.verdict import FIRST_RECHECK, GROWTH
+from wavelet.microbatches.verification import Retry
 from wavelet.report.machine import available_cores, peak_resident_bytes
-
-_REPEATED_CHECKS = tuple(FIRST_RECHECK * GROWTH**power for power in range(3))
-"""The batches at which the engine repeats its gradient check."""
 
 _GROUPING_WINDOW = 50
 """Batches that are sorted together, as by the length-grouped sampler of transformers."""
@@ -51,38 +48,35 @@ def run(task: Task, send: Any) -> dict[str, Any]:
         warmup_seconds, _ = _timed(loop, [first, largest])
         if task.row in TUNED and task.threads is None:
             _choose_threads(loop, min(batches, key=_elements))
-        initial_checks = _check_seconds(loop)
         send("ready", peak_resident_bytes=peak_resident_bytes(), threads=torch.get_num_threads(), padded=padded)
-        unscheduled_checks = 0.0
+        in_rounds = 0.0
         for start in range(0, len(batches), task.steps):
             _wait()
             result = _round(task.row, loop, batches[start : start + task.steps])
-            if not any(start + 2 <= batch < start + 2 + task.steps for batch in _REPEATED_CHECKS):
-                unscheduled_checks += result["check_seconds"]
+            in_rounds += result["check_seconds"]
             send("round", **result)
         _wait()
         schedule = str(loop.engine.schedule) if isinstance(loop, WavesLoop) else None
         num_checks, allocator = _checks(loop)[0], allocator_in_use()
+        after_failures = in_rounds if _has_failed_batches(loop) else 0.0
     del loop
     gc.collect()
-    repeated_check = 0.0
+    scheduled_checks = 0.0
     if num_checks or task.evaluate:  # rows whose validation losses are compared take the same number of steps
         # The first check ran before the optimizer had state. A new engine checks again beside that state, as a long
         # run does, so the peak memory includes it.
         with _loop(task.row if num_checks else "written", job) as again:
             _timed(again, [sorted(batches, key=_elements)[len(batches) // 2]])
-            repeated_check = _check_seconds(again)
+            scheduled_checks = _checks_of_run(again, job)
     peak = peak_resident_bytes()
     validation = job.evaluate() if task.evaluate and job.validation is not None else None
-    repeats = sum(batch < RUN_STEPS for batch in _REPEATED_CHECKS)
-    scheduled_checks = initial_checks + repeats * repeated_check
     return {
         "allocator": allocator,
         "threads": torch.get_num_threads(),
         "schedule": schedule,
         "warmup_seconds": warmup_seconds,
         "num_checks": num_checks,
-        "check_seconds_per_step": scheduled_checks / RUN_STEPS + unscheduled_checks / len(batches),
+        "check_seconds_per_step": scheduled_checks / RUN_STEPS + after_failures / len(batches),
         "peak_resident_bytes": peak,
         "validation_loss": validation.loss if validation else None,
         "validation_accuracy": validation.accuracy if validation else None,
@@ -156,14 +150,33 @@ def _choose_threads(loop: Loop, batch: Any) -> None:
     torch.set_num_threads(min(sorted({1, max(1, cores // 2), cores, torch.get_num_threads()}), key=seconds))
 
 
+def _checks_of_run(loop: Loop, job: Job) -> float:
+    """Make the checks that the rest of a run over the job's data would, without training; return the seconds of all."""
+    if (runtime := _runtime(loop)) is not None:
+        for batch in itertools.islice(LoaderPosition(job.loader), RUN_STEPS - 1):
+            if verdict := runtime.chooser.choose(batch, Retry()).verdict:
+                verdict.count(was_split=True)
+    return _check_seconds(loop)
+
+
+def _has_failed_batches(loop: Loop) -> bool:
+    runtime = _runtime(loop)
+    return runtime is not None and any(each.rechecks for each in runtime.chooser.verdicts.values())
+
+
+def _runtime(loop: Loop) -> InPlaceRuntime | None:
+    runtime = loop.engine.runtime if isinstance(loop, WavesLoop) else None
+    return runtime if isinstance(runtime, InPlaceRuntime) else None
+
+
 def _check_seconds(loop: Loop) -> float:
     return _checks(loop)[1]
 
 
 def _checks(loop: Loop) -> tuple[int, float]:
     """How many gradient checks have run, and their seconds."""
-    runtime = loop.engine.runtime if isinstance(loop, WavesLoop) else None
-    return (runtime.num_checks, runtime.check_seconds) if isinstance(runtime, InPlaceRuntime) else (0, 0.0)
+    runtime = _runtime(loop)
+    return (0, 0.0) if runtime is None else (runtime.num_checks, runtime.check_seconds)
 
 
 def _num_graphs() -> int:

@@ -35,6 +35,7 @@ from wavelet.microbatches.cost import largest_first
 from wavelet.microbatches.padding import needed_widths, sample_lengths, trim
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.splitter import Split, Wish
+from wavelet.microbatches.verification import Retry
 from wavelet.training.arguments import Options
 
 _ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
@@ -84,7 +85,7 @@ class Keeper:
         if self._given is not None:
             self._given.check_exchange(exchange.resting_bytes())
 
-    def choose(self, batch: Any, refusal: str, *, accumulates: bool, split: Split | None = None) -> Choice:
+    def choose(self, batch: Any, retry: Retry, *, accumulates: bool, split: Split | None = None) -> Choice:
         """Plan a batch; ``split`` gives microbatches that must stay as they are.
 
         Raises:
@@ -102,7 +103,7 @@ class Keeper:
         )
         wish.room = Room(int(max(0, room) if room < math.inf else self._used), partial(recomputing, blocks))
         if split is None:
-            split, verdict = self._chooser.split(batch, wish, refusal)
+            split, verdict = self._chooser.split(batch, wish, retry)
         fitting, groups = self._fitting(batch, split, room)
         recomputed = 0
         if room == math.inf:
@@ -112,7 +113,7 @@ class Keeper:
             if split.verdict is not None and not wish.count:
                 split, groups = self._cut(batch, split, wish, fitting, groups)
                 if not groups:
-                    return self.choose(batch, split.reason, accumulates=accumulates)
+                    return self.choose(batch, replace(retry, refusal=split.reason), accumulates=accumulates)
             recomputed = fitting.fewest_recomputed(groups)
             for group in groups:
                 fitting.settle(group, recomputed)

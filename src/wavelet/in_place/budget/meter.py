@@ -21,8 +21,9 @@ from wavelet.memory.blocks import CallRecorder, find_blocks, order_blocks
 from wavelet.memory.edges import BlockEdges
 from wavelet.memory.profile import shapes_in
 from wavelet.memory.recorders import BytesRecorder, SecondsRecorder
+from wavelet.microbatches.module_state import rehearsal
 from wavelet.microbatches.padding import with_padding
-from wavelet.microbatches.sandbox import DroppedActivations, eager, rehearsal
+from wavelet.microbatches.sandbox import DroppedActivations, eager
 from wavelet.training.arguments import Options
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import use_threads, without_autocast
@@ -133,8 +134,8 @@ class Meter:
         with ExitStack() as stack:
             stack.callback(self._end, time.perf_counter())
             self.measuring = True
-            stack.callback(model.buffers.load, model.buffers.clone())
-            stack.enter_context(rehearsal(model.module, self._device))
+            others, is_compiled = list(model.others.values()), model.is_compiled()
+            stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
             for wrapper in model.wrappers:  # other ranks may not be measuring
                 stack.enter_context(replaced_attributes(wrapper, forward=wrapper.module))
             for each in model.parameters:

@@ -1,0 +1,102 @@
+"""The default's speed in this tree, relative to an earlier commit's, and what its gradient checks cost.
+
+python benchmarks/against_commit.py COMMIT DATA [--cases minilm dpo] [--json FILE]
+
+DATA is as for trainers.py. Both trees get a fresh process and the same batches, and take turns. The time of checks is
+taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs, those checks are really
+made, on 300 batches of the job's data. For the trainers, the last check that ran is counted again for batch 64.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import shutil
+import statistics
+import subprocess
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import trainers
+
+import wavelet
+from wavelet.bench.scripts import print_markdown, spread
+from wavelet.jobs import FineTuning, load, suite
+from wavelet.report.machine import machine, versions
+
+RUN_STEPS = 300
+TRAINERS = "trainer", "sft-lora", "dpo"
+
+
+def own_loop(name: str, side: trainers.Side) -> None:
+    """Train a pretrained job. Its last turn makes the checks of the remaining batches, without training on them."""
+    torch.set_flush_denormal(True)
+    job = load(name, seed=0, fine_tuning=FineTuning(str(side.data)))
+    batches = itertools.islice(wavelet.LoaderPosition(job.loader), RUN_STEPS)
+    engine: Any = wavelet.Wavelet(job.model, job.optimizer, job.loss, clip_grad_norm=1.0)
+    trained = list(itertools.islice(batches, side.steps - side.per_round))
+    side.wait()
+    for batch in trained:
+        side.stepped(engine.step(batch).loss, engine)
+    for batch in batches:
+        if verdict := engine.runtime._runner.choose(batch, is_last=True, accumulates=False).verdict:
+            verdict.seen += 1
+    for _ in range(side.per_round):
+        side.stepped(0.0, engine)
+
+
+def charged(reports: list[Any], per_round: int, *, is_complete: bool) -> tuple[list[float], float]:
+    """Return the seconds of a step in each round but the first, checks included, and the share of the checks."""
+    checks = [after - before for before, after in itertools.pairwise([0, *(each["check_seconds"] for each in reports)])]
+    in_run = sum(checks) + (0 if is_complete else next(filter(None, reversed(checks)), 0))
+    rounds = list(zip(reports, checks, strict=True))[1 : -1 if is_complete else None]
+    steps = [each["seconds"] - seconds / per_round + in_run / RUN_STEPS for each, seconds in rounds]
+    return steps, in_run / RUN_STEPS / statistics.fmean(steps)
+
+
+def measure(case: str, source: str, data: Path, rounds: int) -> dict[str, Any]:
+    is_job = case in suite.JOBS
+    train, per_round = (partial(own_loop, case), suite.JOBS[case].steps) if is_job else trainers.CASES[case][1:]
+    reports = trainers.take_turns(train, {"before": source, "now": ""}, data, rounds + 1 + is_job, per_round)
+    (before, old_share), (now, share) = (charged(each, per_round, is_complete=is_job) for each in reports.values())
+    return {
+        "speeds": [old / new for old, new in zip(before, now, strict=True)],
+        "check_shares": {"before": old_share, "now": share},
+        "same_schedules": [each["schedule"].partition(":")[0] for each in reports["before"]]
+        == [each["schedule"].partition(":")[0] for each in reports["now"]],
+        "rounds": reports,
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit")
+    parser.add_argument("data", type=Path)
+    parser.add_argument(
+        "--cases", nargs="+", choices=[*suite.JOBS, *trainers.CASES], default=[*suite.IN_MEAN, *TRAINERS]
+    )
+    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--json", type=Path)
+    given = parser.parse_args()
+    cases, rows = {}, []
+    with tempfile.TemporaryDirectory() as folder:
+        archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
+        subprocess.run(archive, check=True, cwd=Path(__file__).parents[1])
+        shutil.unpack_archive(f"{folder}/tree.zip", folder)
+        for case in given.cases:
+            found = cases[case] = measure(case, f"{folder}/src", given.data, given.rounds)
+            shares = (f"{each:.1%}" for each in found["check_shares"].values())
+            rows.append([f"`{case}`", spread(found["speeds"]), *shares, "yes" if found["same_schedules"] else "no"])
+            print(*rows[-1], found["rounds"]["now"][-1]["schedule"], flush=True)
+    print_markdown(f"Relative to {given.commit}", ["Case", "Speed", "Checks before", "Checks", "Same schedules"], rows)
+    if given.json:
+        results = {"commit": given.commit, "machine": machine(), "versions": versions(), "cases": cases}
+        given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

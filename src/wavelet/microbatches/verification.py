@@ -1,0 +1,132 @@
+"""Verifying every split batch before its gradient counts, and what follows when that fails."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor, nn
+
+from wavelet.exchange import ExchangeError
+from wavelet.memory.available import is_allocation_failure
+from wavelet.microbatches.coefficients import Coefficients
+from wavelet.microbatches.leaks import READS_PADDING, Leaks
+from wavelet.microbatches.microbatch import Rescaled, Result, StaysWhole, Unchecked, describe
+from wavelet.microbatches.module_state import ModuleState
+from wavelet.microbatches.outputs import without_caches
+from wavelet.microbatches.terms import read_terms
+from wavelet.microbatches.verdict import Verdict
+from wavelet.text.warnings import ScheduleWarning, warn
+from wavelet.waves.compiling import has_compiled_parts
+from wavelet.waves.graph import Graph
+from wavelet.waves.turns import NoProgressError
+
+_FAILURES_BEFORE_PAUSE, _LONGEST_PAUSE = 3, 64
+
+
+class Verification:
+    """Watches one attempt at a batch. Its methods raise `Unchecked` if the attempt must be abandoned.
+
+    Args:
+        model: the engine's.
+        others: modules outside it that the loss is known to call.
+        verdict: of the check that allows the split; None if there is nothing to verify, and only modules to restore.
+        is_compiled: whether the model's forward is.
+        covers_model: whether to restore the model's own modules even without a ``verdict``.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        others: Sequence[nn.Module],
+        verdict: Verdict | None,
+        *,
+        is_compiled: bool,
+        covers_model: bool = False,
+    ) -> None:
+        self._verdict, self._leaks = verdict, Leaks()
+        self._state = ModuleState(model, others, covers_model=covers_model or verdict is not None)
+        self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
+        self._coefficients = Coefficients(verdict.form) if verdict and verdict.form else None
+
+    def forward(self) -> AbstractContextManager[Any]:
+        """Surround a call of the loss function. Torch warns of the hook that finds new modules if any are compiled."""
+        return nullcontext() if self._is_compiled else self._state.watching()
+
+    def after_forward(self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool) -> Result:
+        """Verify a microbatch, and return its result with the loss's terms and without caches."""
+        verdict = self._verdict
+        assert verdict is not None
+        assert verdict.form is not None
+        assert self._coefficients is not None
+        if changed := self._state.changed(by_value=is_last, strictly=False):
+            raise StaysWhole(f"the forward changes {changed!r}")
+        verdict.require_checked(graph)
+        terms = read_terms(loss, graph, per_sample=verdict.form.per_sample)
+        result = result._replace(outputs=without_caches(result.outputs), terms=terms)
+        self._coefficients.verify(result)
+        self._leaks.watch(graph, result.microbatch.batch, verdict.sides)
+        return result
+
+    def after_backwards(self, *, can_repeat: bool) -> None:
+        """Verify that the loss has not read padding. If it has and the gradient is already shared, warn instead."""
+        if self._verdict is None or not self._leaks.any():
+            return
+        self._verdict.reads_padding = True
+        self._verdict.forget()
+        if can_repeat:
+            raise Unchecked(READS_PADDING)
+        warn(
+            f"{READS_PADDING}, which it did not when it was checked. Other ranks already have this batch's gradient, "
+            "which may differ from the plain loop's. Later batches keep their padding.",
+            ScheduleWarning,
+        )
+
+    def undo(self) -> None:
+        """Restore the modules, after the attempt was abandoned."""
+        self._state.restore()
+
+
+@dataclass
+class Retry:
+    """What follows when an attempt at a batch fails: another check if that may help, and otherwise the whole batch.
+
+    Args:
+        is_bounded: whether the whole batch may not fit, so that a check is always worth its time.
+        refusal: why the batch is not split again; empty while it may be.
+        is_final: whether that holds even if the user has asked for a number of microbatches.
+        cause: the error that a microbatch has raised.
+    """
+
+    is_bounded: bool = False
+    refusal: str = ""
+    is_final: bool = False
+    cause: Exception | None = None
+    was_checked: bool = False
+
+    def after(self, error: Exception, verdict: Verdict | None) -> None:
+        """Prepare the next attempt."""
+        if not isinstance(error, Unchecked):
+            self.refusal, self.is_final, self.cause = f"a microbatch raised {describe(error)}", True, error
+        elif verdict is None or isinstance(error, StaysWhole):
+            self.refusal, self.is_final = str(error), True
+        elif self.was_checked or (verdict.seen < verdict.calm and not self.is_bounded):
+            self.refusal = str(error)
+        else:
+            self.was_checked = True
+            verdict.calm, verdict.rechecks = verdict.seen + 2**verdict.rechecks // 4, verdict.rechecks + 1
+            if isinstance(error, Rescaled):
+                verdict.sizes = []
+            else:
+                verdict.forget()
+        if self.refusal and verdict is not None:
+            verdict.failures += 1
+            if (beyond := verdict.failures - _FAILURES_BEFORE_PAUSE) >= 0:
+                verdict.pause, verdict.setback = verdict.seen + min(_LONGEST_PAUSE, 2 << beyond), self.refusal
+
+
+def may_be_due_to_splitting(error: Exception) -> bool:
+    """Whether the whole batch might run without this error."""
+    return not (is_allocation_failure(error) or isinstance(error, (NoProgressError, ExchangeError)))

@@ -1,0 +1,32 @@
+"""Helpers for trying Wavelet on models that are too small to gain from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from wavelet.microbatches import cost
+
+__all__ = ["as_large_model"]
+
+
+@contextmanager
+def as_large_model() -> Iterator[None]:
+    """Lift the size thresholds, so that a tiny model is checked, split and scheduled as a large one is.
+
+    Use it to test your loss on a miniature of your model. Batches get up to four microbatches, and still run whole
+    where splitting would change the gradient. It makes small models slower. It holds for all threads of this process,
+    so each rank must enter it by itself.
+
+    ```python
+    with wavelet.testing.as_large_model(), wavelet.Wavelet(tiny_model, None, loss) as engine:
+        engine.backward(batch)
+        print(engine.schedule)
+    ```
+    """
+    before = cost.MIN_WORK, cost.MAX_MICROBATCHES
+    cost.MIN_WORK, cost.MAX_MICROBATCHES = 0, 4
+    try:
+        yield
+    finally:
+        cost.MIN_WORK, cost.MAX_MICROBATCHES = before
