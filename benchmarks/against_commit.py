@@ -3,8 +3,8 @@
 python benchmarks/against_commit.py COMMIT DATA [--cases minilm dpo] [--json FILE]
 
 DATA is as for trainers.py. Both trees get a fresh process and the same batches, and take turns. The time of checks is
-taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs, those checks are really
-made, on 300 batches of the job's data. For the trainers, the last check that ran is counted again for batch 64.
+taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs, those checks are
+made on 300 batches of the job's data. For the trainers, the last check that ran is counted again for batch 64.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import trainers
 
+import trainers
 import wavelet
 from wavelet.bench.scripts import print_markdown, spread
 from wavelet.jobs import FineTuning, load, suite

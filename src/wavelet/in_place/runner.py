@@ -157,7 +157,8 @@ class Runner:
                 self.chooser.verdicts.get(self.chooser.kind(batch), Verdict()).count(was_split=False)
                 raise error from retry.cause
             except Exception as error:
-                if may_be_due_to_splitting(error) and not retry.is_final:  # it has measured a microbatch
+                was_measured, self.keeper.meter.has_failed = self.keeper.meter.has_failed, False
+                if was_measured and may_be_due_to_splitting(error) and not retry.is_final:
                     _forget(error)
                     retry.after(error, None)
                     released = None

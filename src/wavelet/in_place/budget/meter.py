@@ -37,12 +37,13 @@ class Meter:
 
     Attributes:
         measuring: whether the loss function is being called for a measurement.
+        has_failed: whether the last measurement has raised.
         seconds: how long all measurements took.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, blocks: tuple[str, ...] | None) -> None:
         self._model, self._device, self._options, self._blocks = model, device, options, blocks
-        self.measuring, self.seconds = False, 0.0
+        self.measuring, self.has_failed, self.seconds = False, False, 0.0
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
         """Count what a forward would keep for its backward, without keeping it."""
@@ -133,7 +134,7 @@ class Meter:
         model = self._model
         with ExitStack() as stack:
             stack.callback(self._end, time.perf_counter())
-            self.measuring = True
+            self.measuring = self.has_failed = True
             others, is_compiled = list(model.others.values()), model.is_compiled()
             stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
             for wrapper in model.wrappers:  # other ranks may not be measuring
@@ -144,6 +145,7 @@ class Meter:
                     stack.callback(hooks.update, dict(hooks))
                     hooks.clear()
             yield stack
+            self.has_failed = False
 
 
 @contextmanager
