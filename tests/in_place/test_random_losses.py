@@ -142,7 +142,8 @@ def run_example(seed):
     terms = [(draw.choice([1.0, 1.0, 0.1, 1e-4]), draw.choice(TERMS[name])) for name in families]
     root = draw.choice(LINEAR if draw.random() < 0.85 else NONLINEAR)
     others = {*families} - {first} - ({"penalty"} if first != "sum" else set())
-    adds_up = root in LINEAR and first != "clamped" and not others
+    has_constant = root is LINEAR[-1] and first == "sum"  # which each microbatch would add to the loss again
+    adds_up = root in LINEAR and first != "clamped" and not others and not has_constant
     model = Tagger()
     start, optimizer = copy.deepcopy(model).requires_grad_(False), torch.optim.Adam(model.parameters(), 0.05)
 

@@ -219,7 +219,8 @@ class Check:
         shares = all_shares(parts)
         errors = {name: errors_of(shares[name]) for name in verdict.weightings or shares if name in shares}
         errors = {name: each for name, each in errors.items() if math.isfinite(each[1])}
-        self._require_match(verdict, errors, max(abs(float(each.loss)) for each in (whole, *parts)))
+        size = max(abs(float(each.loss)) for each in (whole, *parts))
+        self._require_match(verdict, errors, min(size, norm_of(whole_run.gradient) or size))
         require_same_terms(whole.terms, [each.terms for each in parts if each.terms], is_trimmed=bool(verdict.sides))
         forms = matching_forms(whole, parts)
         errors = {name: each for name, each in errors.items() if name in forms and each[1] <= self._tolerance}
@@ -240,7 +241,7 @@ class Check:
     def _require_match(self, verdict: Verdict, errors: dict[str, tuple[float, float, str]], size: float) -> None:
         _, best, what = min(errors.values(), key=lambda each: each[1], default=(0.0, math.inf, "the loss of"))
         if best > self._tolerance and size < _ZERO:  # both sides are rounding errors
-            raise Inconclusive("the loss of the checked samples is zero")
+            raise Inconclusive("the gradient or loss of the checked samples is zero")
         if best > self._tolerance:
             kind = Coupled if 100 * self._tolerance < best < math.inf and not verdict.sides else Mismatch
             hint = " (the loss may couple samples, as a contrastive one does)" * (kind is Coupled)

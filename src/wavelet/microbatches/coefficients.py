@@ -29,7 +29,7 @@ class Form(NamedTuple):
         scales: for each term, at the last check.
         ones: for each term, how many of its divisors are the constant one.
         per_sample: as for `read_terms`.
-        counts_samples: whether a term is divided by one in a microbatch of one sample.
+        counts_samples: whether a term may be divided by one in a microbatch of one sample.
         rescales, reweighs: whether a check has confirmed that the scales change together, and against each other.
     """
 
@@ -72,7 +72,7 @@ def matching_forms(whole: Result, parts: Sequence[Result]) -> dict[str, Form]:
             ones = [0 if name == SUM else each.python_ones for each in whole.terms.terms]
             singles = [part for _, part in used if len(part.microbatch.rows) == 1]
             form = Form(name, whole.terms.kinds, flags, _scales(used[0][1], name, flags), ones)
-            forms[name] = form._replace(counts_samples=any(_may_be_clamped(form, each) for each in singles))
+            forms[name] = form._replace(counts_samples=name == DIVISOR or any(_may_be_clamped(form, each) for each in singles))
     return forms
 
 

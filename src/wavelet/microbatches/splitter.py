@@ -22,6 +22,7 @@ from wavelet.microbatches.module_state import rehearsal
 from wavelet.microbatches.padding import Side, find_sides, sample_lengths
 from wavelet.microbatches.rows import Rows, fields_of
 from wavelet.microbatches.sandbox import eager
+from wavelet.microbatches.terms import OPAQUE
 from wavelet.microbatches.verdict import Verdict
 from wavelet.microbatches.weighting import DIVISOR, SUM, agreed_shares
 from wavelet.text.warnings import ScheduleWarning, warn
@@ -138,7 +139,9 @@ class Wish:
         if len(groups) == 1 and not any(map(any, microbatches[0].cuts)):
             return Split.whole(rows.batch, NOT_FASTER)
         first = verdict.weightings[0]
-        shares = agreed_shares(microbatches, [name for name in verdict.weightings if name not in (REPORTED, DIVISOR)])
+        known = [name for name in verdict.weightings if name not in (REPORTED, DIVISOR)]
+        # Coefficients will show whether the first weighting is right, unless a fused loss hides its divisor.
+        shares = agreed_shares(microbatches, known if verdict.form and OPAQUE in verdict.form.kinds else known[:1])
         told = first if first in (REPORTED, DIVISOR) else ""
         if shares is None and not told:
             return None

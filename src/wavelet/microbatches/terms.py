@@ -138,6 +138,7 @@ class _Walk:
         self.starts: list[tuple[GradientEdge, float]] = []
         self.visited: set[Any] = set()
         self.nonlinear, self._per_sample = "", per_sample
+        self._ends_in_sum = False
         self._only_parameters: set[Any] = set()
         waiting = [_Step(loss.grad_fn, loss.output_nr, Term())]
         for _ in range(_MAX_STEPS):
@@ -246,13 +247,15 @@ class _Walk:
         term = step.term._replace(kind=kind, elements=step.size if kind == ELEMENTS else None)
         if term.uses_samples:
             self.starts.append((GradientEdge(step.node, step.output), term.coefficient if counted is None else counted))
-        last = self.terms[-1] if self.terms else None
+        last = self.terms[-1] if self._ends_in_sum else None
         # Sums with one coefficient are one term, since a loss that works in chunks has more of them in a larger batch.
         is_sum = kind == PARAMETERS or not (step.is_mean or kind == OPAQUE)
-        if is_sum and last is not None and last._replace(elements=None) == term._replace(elements=None):
-            self.terms[-1] = last._replace(elements=None)
+        if is_sum and last is not None and last[:3] == term[:3]:
+            ones = {"ones": max(last.ones, term.ones), "python_ones": max(last.python_ones, term.python_ones)}
+            self.terms[-1] = last._replace(elements=None, **ones)
         else:
             self.terms.append(term)
+        self._ends_in_sum = is_sum
         return []
 
 
