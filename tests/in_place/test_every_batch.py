@@ -47,6 +47,10 @@ def in_chunks(model, batch):
     return sum(summed) / (labels != -100).sum()
 
 
+def two_means(model, batch):
+    return torch.stack([classify(model, batch), pooled(model, batch).mean()])
+
+
 def learned_weights(model, batch):
     first, second = model.unused.bias
     return (-first).exp() * classify(model, batch) + first + pooled(model, batch).square().mean() / second.exp()
@@ -60,7 +64,9 @@ ADDS_UP = {
     ),
     "a root of the parameters": lambda model, batch: classify(model, batch) + model.words.weight.norm(),
     "a mean over selected samples": lambda model, batch: each_sample(model, batch)[batch["classes"] > 3].mean(),
-    "stacked terms": lambda model, batch: torch.stack([classify(model, batch), pooled(model, batch).mean()]).sum(),
+    "stacked terms": lambda model, batch: two_means(model, batch).sum(),
+    "a vector of weights": lambda model, batch: (two_means(model, batch) * torch.tensor([1.0, 0.3])).sum(),
+    "a learned vector of weights": lambda model, batch: two_means(model, batch) @ model.unused.bias.exp(),
     "a loop over samples": lambda model, batch: torch.stack(
         [F.cross_entropy(*pair) for pair in zip(logits(model, batch), batch["labels"], strict=True)]
     ).mean(),
@@ -283,6 +289,31 @@ def test_a_module_that_no_check_has_seen_is_restored_too():
     loss(model, texts(1), centres[1])
     assert "changes 'Centre.mean'" in engine.schedule.reason
     torch.testing.assert_close(centres[0].mean, centres[1].mean)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_module_that_is_called_through_a_method_is_restored(is_named):
+    """One that the loss names is known from the start, and any other once a check has seen it called."""
+    model, found, wanted = Text(), Centre("in place"), Centre("in place")
+    held = [found]
+
+    def named(model, batch):
+        return (
+            F.cross_entropy(found.forward(pooled(model, batch)), batch["classes"])
+            if found.is_on
+            else classify(model, batch)
+        )
+
+    def hidden(model, batch):
+        return F.cross_entropy(held[0].forward(pooled(model, batch)), batch["classes"])
+
+    with wavelet.Wavelet(model, None, named if is_named else hidden) as engine:
+        engine.backward(texts())
+        assert engine.schedule.microbatches > 1
+        found.is_on = wanted.is_on = True
+        engine.backward(texts(1))
+    wanted(pooled(model, texts(1)))
+    torch.testing.assert_close(found.mean, wanted.mean)
 
 
 def test_a_metric_that_is_updated_only_outside_checks_does_not_keep_batches_whole():

@@ -94,6 +94,23 @@ def test_a_small_parameter_cannot_hide_in_the_norm():
     assert "the gradient of 'unused." in engine.schedule.reason
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_a_bias_whose_gradient_is_only_rounding_does_not_fail_the_check(seed):
+    from transformers import BertConfig, BertForMultipleChoice
+
+    def loss(model, batch):
+        return model(**batch).loss
+
+    torch.manual_seed(seed)
+    config = BertConfig(
+        vocab_size=WORDS, hidden_size=16, num_hidden_layers=1, num_attention_heads=1, intermediate_size=8
+    )
+    batch = {"input_ids": torch.randint(1, WORDS, (8, 3, 10)), "labels": torch.randint(3, (8,))}
+    with wavelet.Wavelet(BertForMultipleChoice(config), None, loss) as engine:
+        engine.backward(batch)
+    assert engine.schedule.microbatches > 1, engine.schedule
+
+
 def test_a_balancing_loss_keeps_a_mixture_of_experts_whole():
     from transformers import MixtralConfig, MixtralForCausalLM
 
@@ -108,7 +125,7 @@ def test_a_balancing_loss_keeps_a_mixture_of_experts_whole():
     loss(model, texts())  # its first forward installs hooks
     with wavelet.Wavelet(model, None, loss) as engine:
         assert_plain(engine, model, loss, texts())
-    assert "couples samples" in engine.schedule.reason
+    assert "statistics of the whole batch" in engine.schedule.reason
 
 
 @pytest.mark.parametrize("use", ["unused", "input", "metric"])

@@ -88,7 +88,9 @@ class BatchGradient:
         self._verification: Verification | None = None
         if recoverable or not self._split.is_whole:
             others, verdict = list(model.others.values()), self._split.verdict
-            self._verification = Verification(model.module, others, verdict, is_compiled=model.is_compiled())
+            self._verification = Verification(
+                model.module, others, verdict, is_compiled=model.is_compiled(), loss=options.loss
+            )
         self.outputs: Mapping[str, Any] = {}
         self._is_recoverable = recoverable
         self._keeps_apart = recoverable or not self._split.is_whole or (is_repeated and not model.communicates)

@@ -145,7 +145,7 @@ class Check:
             raise Mismatch("a term of the loss that is zero for now might depend on the padding")
         parts = [self._run(each, Sandbox(self._model), backward=True) for each in microbatches]
         # Once the samples are learned their gradient shrinks, and its rounding error does not.
-        comparison = Comparison(whole.gradient, [each.gradient for each in parts], verdict.norm / 10)
+        comparison = Comparison(self._model, whole.gradient, [each.gradient for each in parts], verdict.norm / 10)
         names = {id(each): f"the gradient of {name!r} in" for name, each in self._model.named_parameters()}
 
         def errors(shares: Sequence[float]) -> tuple[float, float, str]:
@@ -216,16 +216,15 @@ class Check:
         assert whole.terms is not None
         if not all(math.isfinite(each.coefficient) for each in whole.terms.terms):
             raise Inconclusive("the checked samples have no targets for a term of the loss")
-        shares = all_shares(parts)
-        errors = {name: errors_of(shares[name]) for name in verdict.weightings or shares if name in shares}
+        require_same_terms(whole.terms, [each.terms for each in parts if each.terms], is_trimmed=bool(verdict.sides))
+        shares, forms = all_shares(parts), matching_forms(whole, parts)
+        errors = {name: errors_of(shares[name]) for name in verdict.weightings or shares if name in forms}
+        if not errors:
+            raise Mismatch(DIFFERENT_DIVISORS)
         errors = {name: each for name, each in errors.items() if math.isfinite(each[1])}
         size = max(abs(float(each.loss)) for each in (whole, *parts))
         self._require_match(verdict, errors, min(size, norm_of(whole_run.gradient) or size))
-        require_same_terms(whole.terms, [each.terms for each in parts if each.terms], is_trimmed=bool(verdict.sides))
-        forms = matching_forms(whole, parts)
-        errors = {name: each for name, each in errors.items() if name in forms and each[1] <= self._tolerance}
-        if not errors:
-            raise Mismatch(DIFFERENT_DIVISORS)
+        errors = {name: each for name, each in errors.items() if each[1] <= self._tolerance}
         # Rounding may favour a weighting that is almost right, so all stay that are about as good as the best.
         best = min(each[0] for each in errors.values())
         weightings = [name for name, each in errors.items() if each[0] <= max(2 * best, self._tolerance / 10)]
@@ -273,7 +272,7 @@ class Check:
         drawn, first_node = RandomState().others, next_node_number()
         torch.clear_autocast_cache()
         with sandbox:
-            with self._saving_memory(microbatch, has_backward=backward):
+            with self._saving_memory(microbatch, has_backward=backward), self._state.tracing_once():
                 batch = move(microbatch.batch, self._device.device, copy=True)
                 loss, weight, outputs = split_result(self._loss(self._model, batch))
             sandbox.in_forward = False

@@ -54,7 +54,7 @@ def require_same_terms(whole: Terms, parts: Sequence[Terms], *, is_trimmed: bool
             elements = sum(each.elements or 0 for each in others)
             is_divided &= elements <= term.elements if is_trimmed else elements == term.elements
     if not is_divided:
-        raise Mismatch("a term of the loss couples samples, since it is computed from statistics of the whole batch")
+        raise Mismatch("a term of the loss is computed from statistics of the whole batch, not from single samples")
 
 
 def matching_forms(whole: Result, parts: Sequence[Result]) -> dict[str, Form]:
@@ -72,7 +72,9 @@ def matching_forms(whole: Result, parts: Sequence[Result]) -> dict[str, Form]:
             ones = [0 if name == SUM else each.python_ones for each in whole.terms.terms]
             singles = [part for _, part in used if len(part.microbatch.rows) == 1]
             form = Form(name, whole.terms.kinds, flags, _scales(used[0][1], name, flags), ones)
-            forms[name] = form._replace(counts_samples=name == DIVISOR or any(_may_be_clamped(form, each) for each in singles))
+            forms[name] = form._replace(
+                counts_samples=name == DIVISOR or any(_may_be_clamped(form, each) for each in singles)
+            )
     return forms
 
 

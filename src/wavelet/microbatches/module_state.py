@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import operator
+import sys
 import warnings
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -131,18 +134,54 @@ class ModuleState:
         self.called: list[nn.Module] = []
         for each in others:
             self._add(each)
-        self._num_known = len(self._snapshots)
+        self._num_known, self._has_traced = len(self._snapshots), False
 
-    def watching(self) -> Any:
+    def add_named_by(self, function: Any) -> None:
+        """Add the modules that a function names, since a call of their other methods goes unnoticed."""
+        named = [getattr(function, "__self__", None)]
+        if inspect.isfunction(function := getattr(function, "__func__", function)):
+            named += map(function.__globals__.get, function.__code__.co_names)
+            for cell in function.__closure__ or ():
+                with suppress(ValueError):  # a variable of the enclosing function that is not set yet
+                    named.append(cell.cell_contents)
+        for each in named:
+            if isinstance(each, nn.Module):
+                self._add(each)
+
+    def watching(self) -> AbstractContextManager[None]:
         """Return a context in which the modules that this thread calls, or whose buffers it replaces, are added."""
         return watching_modules(self._add)
+
+    @contextmanager
+    def tracing_once(self) -> Iterator[None]:
+        """The first time, also add the modules of which any method is called. That is too slow for every forward."""
+        if self._has_traced or sys.getprofile() is not None:
+            yield
+            return
+
+        def trace(frame: FrameType, event: str, _: Any) -> None:
+            code = frame.f_code
+            if event == "call" and code.co_argcount and code.co_varnames[0] == "self":
+                owner: Any = frame.f_locals.get("self")
+                if issubclass(type(owner), nn.Module) and id(owner) not in self._seen:
+                    if code.co_name in ("__init__", "__setstate__"):  # a new module has no earlier state
+                        self._seen[id(owner)] = owner
+                    elif "_modules" in vars(owner):
+                        self._add(owner)
+
+        self._has_traced = True
+        sys.setprofile(trace)
+        try:
+            yield
+        finally:
+            sys.setprofile(None)
 
     def changed(self, *, by_value: bool = True, strictly: bool = True) -> str:
         """Return the name of something that has changed, or an empty string.
 
         Args:
             by_value: also compare the buffers' values, since not every write is counted in a tensor's version.
-            strictly: False looks only at the buffers of the modules that `watching` has added. A loss that updates a
+            strictly: False looks only at the buffers of the modules that were added later. A loss that updates a
                 metric only outside the check means to do so for each microbatch.
         """
         for index, snapshot in enumerate(self._snapshots):

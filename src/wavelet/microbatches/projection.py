@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._torch.autograd import has_gradient_hooks
+from wavelet._torch.modules import parameter_table
 from wavelet.microbatches.microbatch import Unchecked
 from wavelet.waves.graph import Graph
 
@@ -21,7 +22,8 @@ Projection = dict[int, Tensor]
 _KEPT_WHOLE = 4096
 _PER_PARAMETER, _OF_WHOLE = 10, 1e-3
 """One parameter may differ by ten times the tolerance, since its gradient may be what is left of larger terms. One
-whose gradient is only rounding, such as the bias of attention's keys, is measured against a part of the whole."""
+whose gradient is only rounding, such as the bias of attention's keys, is measured against a part of the whole.
+A bias is also measured against a tenth of its layer's weight."""
 
 
 def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
@@ -68,13 +70,19 @@ class Comparison:
     """Compares the gradient of some samples with weighted sums of their parts' gradients.
 
     Args:
+        model: the one that they belong to.
         whole, parts: the gradients.
         least: the smallest norm that differences are measured against.
     """
 
-    def __init__(self, whole: Projection, parts: Sequence[Projection], least: float) -> None:
+    def __init__(self, model: nn.Module, whole: Projection, parts: Sequence[Projection], least: float) -> None:
         zeros = {key: torch.zeros_like(value) for each in (whole, *parts) for key, value in each.items()}
         self._keys, self._least = list(zeros), least
+        places = {key: place for place, key in enumerate(zeros)}
+        self._beside = numpy.arange(len(places))  # for a bias, the place of its weight
+        for own in map(parameter_table, model.modules()):
+            if id(own.get("bias")) in places and id(own.get("weight")) in places:
+                self._beside[places[id(own["bias"])]] = places[id(own["weight"])]
         self._starts = numpy.cumsum([0, *map(len, zeros.values())])[:-1]
         self._whole, *self._parts = (torch.cat(list((zeros | each).values())).numpy() for each in (whole, *parts))
 
@@ -84,7 +92,9 @@ class Comparison:
         squares = numpy.add.reduceat(numpy.square([sum(terms) - self._whole, self._whole, *terms]), self._starts, 1)
         error, *norms = numpy.sqrt(squares.sum(1))
         scale = max(self._least, *norms, 1e-300)
-        own = numpy.sqrt(squares[0]) / (_PER_PARAMETER * numpy.sqrt(squares[1:].max(0)) + _OF_WHOLE * scale)
+        sizes = numpy.sqrt(squares[1:].max(0))
+        sizes = numpy.maximum(sizes, sizes[self._beside] / 10)
+        own = numpy.sqrt(squares[0]) / (_PER_PARAMETER * sizes + _OF_WHOLE * scale)
         return float(error / scale), float(own.max()), self._keys[int(own.argmax())]
 
 

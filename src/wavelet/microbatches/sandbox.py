@@ -14,6 +14,7 @@ from wavelet._torch.autograd import is_in_backward
 from wavelet._torch.tensors import TorchDispatchMode, schema_of, storage_id
 from wavelet.microbatches.cost import PER_ELEMENT
 from wavelet.microbatches.microbatch import Unchecked
+from wavelet.microbatches.terms import MAX_WEIGHTS
 
 _HALVES = (torch.bfloat16, torch.float16)
 _COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embedding", "_to_copy", "copy_", "lift_fresh")
@@ -42,7 +43,7 @@ class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
         if saved.layout == torch.strided and (storage := saved.untyped_storage()) not in self._known:
             self._known.add(storage)
             self.bytes += storage.nbytes()
-        return saved.detach() if saved.numel() == 1 else None  # such as a cross-entropy's number of targets
+        return saved.detach() if saved.numel() <= MAX_WEIGHTS else None  # the loss's divisors and weights
 
 
 class Sandbox(TorchDispatchMode):

@@ -173,8 +173,6 @@ class Splitter:
     ) -> None:
         self._model, self._loss, self._device, self._others = model, loss, device, others
         self.checking, self.num_checks, self.seconds, self.number = False, 0, 0.0, 0
-        if isinstance(owner := getattr(loss, "__self__", None), nn.Module):  # its method is no call of the module
-            others[id(owner)] = owner
 
     def split(self, rows: Rows, verdict: Verdict, wish: Wish) -> Split:
         """Split a batch, after a check if ``verdict`` does not cover it. The check updates ``verdict``."""
@@ -259,9 +257,10 @@ class Splitter:
             verdict.widths |= {key: max(each, verdict.widths.get(key, 0)) for key, each in _widths(rows).items()}
         if since is not None and (failure or keeps_padding):
             now = f"run whole, because {verdict.refusal}" if failure else f"keep padding, because {verdict.untrimmed}"
+            what = "Outputs" if "the output" in now else "Gradients"
             warn(
                 f"the gradient check passed at batch {since} but fails at batch {self.number}, counting from 0. "
-                f"Gradients since batch {since} may differ from the plain loop's. Batches now {now}. To keep them "
+                f"{what} since batch {since} may differ from the plain loop's. Batches now {now}. To keep them "
                 "whole from the start, pass microbatches=1.",
                 ScheduleWarning,
             )

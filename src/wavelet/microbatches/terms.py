@@ -21,6 +21,9 @@ from wavelet.waves.graph import Graph
 ELEMENTS, PARAMETERS, OPAQUE = "a sum of elements", "a function of the parameters", "a fused loss"
 """The kinds of term, besides torch's loss functions. The divisor inside a fused loss cannot be read."""
 
+MAX_WEIGHTS = 64
+"""The longest vector of loss weights that is read."""
+
 _RESHAPES = frozenset({"View", "UnsafeView", "ReshapeAlias", "Clone", "Alias", "Squeeze", "Unsqueeze", "Permute"})
 _PASSED = _RESHAPES | {"T", "Transpose", "ToCopy"}
 _SUMS = frozenset({"Sum", "Nansum", "Mean"})
@@ -183,6 +186,8 @@ class _Walk:
             return [step.below(place) for place in range(len(node.next_functions))]
         if name in ("Add", "Sub", "Rsub"):
             return self._addition(step, name)
+        if name in ("Mul", "Dot") and (steps := self._weighted_stack(step, name)):
+            return steps
         if name in ("Mul", "Div"):
             return self._product(step, name)
         if hasattr(node, "_saved_reduction") and saved(node, "reduction") != _NONE:
@@ -203,6 +208,21 @@ class _Walk:
             for each in operands
         ]
 
+    def _weighted_stack(self, step: _Step, name: str) -> list[_Step]:
+        """Read ``(torch.stack(losses) * weights).sum()`` or their dot product; no steps for anything else."""
+        operands = [each for each, _ in step.node.next_functions]
+        if self._per_sample or len(operands) < 2 or not (step.is_reduced or name == "Dot"):
+            return []
+        for place, other in enumerate(("tensor" if name == "Dot" else "other", "self")):
+            stack, beside = step.below(place)._replace(is_reduced=True), operands[1 - place]
+            if _name(type(stack.node)) != "Stack" or len(shape := shape_of(stack.node)) != 1 or shape[0] > MAX_WEIGHTS:
+                continue
+            if (beside is None or self.uses_only_parameters(beside)) and not is_recomputed(step.node, other):
+                weights = _saved_number(step.node, other, any_shape=True)
+                if getattr(weights, "shape", None) == shape:
+                    return [_rounded(stack.below(*pair), weights) for pair in enumerate(weights.tolist())]
+        return []
+
     def _product(self, step: _Step, name: str) -> list[_Step]:
         """One operand may be a scalar that is constant or, like a learned loss weight, depends on parameters alone."""
         node, operands = step.node, [each for each, _ in step.node.next_functions]
@@ -212,7 +232,7 @@ class _Walk:
                 continue
             if is_recomputed(node, other):
                 return self._end(step, ELEMENTS if step.is_reduced else OPAQUE)
-            value = _saved_scalar(node, other, any_shape=not step.is_reduced)
+            value = _saved_number(node, other, any_shape=not step.is_reduced)
             if value is None:
                 break
             below, number = _rounded(step.below(place), value), _number(value)
@@ -251,8 +271,8 @@ class _Walk:
         # Sums with one coefficient are one term, since a loss that works in chunks has more of them in a larger batch.
         is_sum = kind == PARAMETERS or not (step.is_mean or kind == OPAQUE)
         if is_sum and last is not None and last[:3] == term[:3]:
-            ones = {"ones": max(last.ones, term.ones), "python_ones": max(last.python_ones, term.python_ones)}
-            self.terms[-1] = last._replace(elements=None, **ones)
+            ones, python_ones = max(last.ones, term.ones), max(last.python_ones, term.python_ones)
+            self.terms[-1] = last._replace(elements=None, ones=ones, python_ones=python_ones)
         else:
             self.terms.append(term)
         self._ends_in_sum = is_sum
@@ -270,8 +290,8 @@ def _rounded(step: _Step, value: Any) -> _Step:
     return step
 
 
-def _saved_scalar(node: Any, name: str, *, any_shape: bool) -> Any:
-    """Return an operand if it is a real scalar. Among elements, one with a shape belongs to a single sample."""
+def _saved_number(node: Any, name: str, *, any_shape: bool) -> Any:
+    """Return a real operand. Unless ``any_shape`` is allowed it must have none, as that may be a single sample's."""
     try:
         value = saved(node, name)
     except TypeError:  # the check has dropped it, as it does all that is larger

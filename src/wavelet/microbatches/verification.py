@@ -34,6 +34,7 @@ class Verification:
         others: modules outside it that the loss is known to call.
         verdict: of the check that allows the split; None if there is nothing to verify, and only modules to restore.
         is_compiled: whether the model's forward is.
+        loss: the loss function, if the modules that it names are to be watched too.
         covers_model: whether to restore the model's own modules even without a ``verdict``.
     """
 
@@ -44,10 +45,12 @@ class Verification:
         verdict: Verdict | None,
         *,
         is_compiled: bool,
+        loss: Any = None,
         covers_model: bool = False,
     ) -> None:
         self._verdict, self._leaks = verdict, Leaks()
         self._state = ModuleState(model, others, covers_model=covers_model or verdict is not None)
+        self._state.add_named_by(loss)
         self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
         self._coefficients = Coefficients(verdict.form) if verdict and verdict.form else None
 
