@@ -8,6 +8,7 @@ nav:
   - Overview: README.md
   - Training loop: guide.md
   - Schedules: schedules.md
+  - Skipping tokens: skipping.md
   - Memory budgets: memory.md
   - Trainers: trainers.md
   - Distributed training: ranks.md

@@ -11,7 +11,7 @@ import pytest
 SOURCE = Path(__file__).parents[1] / "src"
 LAYERS = [
     *("_version", "_moved", "_torch", "text", "formats", "devices", "schedules", "exchange", "updates", "waves"),
-    *("memory", "training", "microbatches", "in_place", "replicas", "engine", "integrations", "simulation"),
+    *("memory", "training", "microbatches", "skipping", "in_place", "replicas", "engine", "integrations", "simulation"),
     *("planning", "jobs", "checkpoints", "testing", "__init__", "report", "bench", "cli", "__main__"),
 ]
 """Each may import only from those before it."""

@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -100,3 +101,22 @@ def test_the_demo_says_when_it_has_no_pretrained_model(monkeypatch, tmp_path, ca
     monkeypatch.setitem(suite.JOBS, suite.DEMO, suite.Entry("an empty folder", str(tmp_path)))
     assert demo_job() == "char-gpt"
     assert "Without MiniLM" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["masked", "contrastive", "preference"])
+def test_the_jobs_with_other_losses_learn(name, monkeypatch):
+    Path("banking77-train.csv").write_text(Path("a.csv").read_text())
+    rows = ({"question": text, "answer": label} for text, label in zip(TEXTS, LABELS, strict=True))
+    Path("gsm8k-test.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    monkeypatch.setitem(
+        suite.JOBS, name, replace(suite.JOBS[name], model="decoder" if name == "preference" else "encoder")
+    )
+    job = load(name, batch_size=8, fine_tuning=FineTuning(".", learning_rate=0.01))
+    batch, losses = next(iter(job.loader)), []
+    job.model.eval()
+    for _ in range(5):
+        losses.append(job.loss(job.model, batch))
+        losses[-1].backward()
+        job.optimizer.step()
+        job.optimizer.zero_grad()
+    assert losses[-1] < losses[0]

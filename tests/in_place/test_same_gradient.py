@@ -76,7 +76,8 @@ def test_what_can_be_split_and_trimmed_is(name):
     model = Text()
     with wavelet.Wavelet(model, None, LOSSES[name]) as engine:
         assert_plain(engine, model, LOSSES[name], texts())
-    assert (engine.schedule.name == "tick-tock", engine.schedule.trimmed) == (name not in WHOLE, name in TRIMMED)
+    assert (engine.schedule.name == "tick-tock", engine.schedule.trimmed) == (name not in WHOLE, name not in UNTRIMMED)
+    assert (engine.schedule.computed < 1) == (name in WHOLE)
 
 
 @pytest.mark.parametrize("seed", range(6 * len(LOSSES)))

@@ -15,7 +15,7 @@ from .texts import WORDS, Text, assert_plain, classify, logits, next_token, pool
 def checked_batches(loss, batches, model=None):
     """Return the numbers of the batches at which a check ran."""
     model, numbers = model or Text(depth=1), []
-    with wavelet.Wavelet(model, None, loss) as engine:
+    with wavelet.Wavelet(model, None, loss, skip=False) as engine:
         for number, batch in enumerate(batches):
             before = engine.runtime.num_checks
             engine.backward(batch)

@@ -11,6 +11,7 @@ from torch.utils import _python_dispatch, _pytree
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
 tree_leaves = _pytree.tree_leaves
+tree_map_only = _pytree.tree_map_only
 _BYTE = torch.zeros((), dtype=torch.int8, device="cpu")
 
 
@@ -37,6 +38,18 @@ def storage_id(tensor: Tensor) -> int:
 def is_python_integer(scalar: Tensor) -> bool:
     """Return whether torch has wrapped a Python integer in this tensor, which then takes any other's dtype."""
     return scalar.dtype == torch.int64 and torch.result_type(scalar, _BYTE) == torch.int8
+
+
+def wrapper_of(kind: type[Tensor], shape: tuple[int, ...], like: Tensor) -> Any:
+    """Return a tensor of a subclass that has no memory."""
+    return Tensor._make_wrapper_subclass(
+        kind, shape, dtype=like.dtype, device=like.device, requires_grad=like.requires_grad
+    )
+
+
+def safe_softmax(scores: Tensor) -> Tensor:
+    """Return the softmax over the last dimension, with zeros for a row that is masked entirely, as attention has."""
+    return torch._safe_softmax(scores, -1)
 
 
 def schema_of(operator: Any) -> Any:

@@ -56,6 +56,8 @@ class Wavelet:
             check fails, with a warning; 1 keeps batches whole. An asynchronous rule splits each wave's batch only if
             this is given.
         trim: whether to remove each microbatch's padding, where the check shows that the gradient stays the same.
+        skip: whether a batch that stays whole computes only the tokens that the loss needs. It does by default, unless
+            ``waves=1``, ``microbatches=1`` or ``trim=False``.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
@@ -96,6 +98,7 @@ class Wavelet:
         accumulate: int = 1,
         microbatches: int | Literal["auto"] | None = None,
         trim: bool = True,
+        skip: bool | None = None,
         split: SplitFunction | None = None,
         fused: bool | None = None,
         all_threads: bool = True,
@@ -127,6 +130,7 @@ class Wavelet:
             divide=bool(divide),
             is_plain=waves == 1,
             bounded=budget is not None,
+            skip=skip,
         )
         if update is None and isinstance(plan, Plan) and plan.asked is None:
             update = plan.update

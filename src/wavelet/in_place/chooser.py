@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
+from torch import nn
 
 from wavelet import schedules
 from wavelet.devices import Cpu, Device
@@ -22,14 +23,17 @@ from wavelet.microbatches.verdict import Verdict
 from wavelet.microbatches.verification import Retry
 from wavelet.schedules import Schedule
 from wavelet.schedules.builders import Tail
+from wavelet.skipping.skipper import TOO_SMALL_TO_SKIP, Skip, Skipper
 from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.arguments import Options
+from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.graph import Graph
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
 
 _SHORTCUT_BATCHES = 64
+_NOT_ALONE = "skipping needs a single rank on a CPU"
 MAX_KINDS = 64
 """Kinds of batch that are checked. A batch that carries a unique string would otherwise be checked every time."""
 
@@ -47,6 +51,7 @@ class Choice(NamedTuple):
         verdict: what is known about batches of its kind, unless nothing needs to be.
         watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
         prepare: called before each forward.
+        skip: how a whole batch skips tokens, if it does.
     """
 
     split: Split
@@ -54,6 +59,7 @@ class Choice(NamedTuple):
     verdict: Verdict | None = None
     watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
     prepare: Callable[[], None] | None = None
+    skip: Skip | None = None
 
 
 class Chooser:
@@ -72,6 +78,7 @@ class Chooser:
         # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
         self.may_join = options.tuning.microbatches == "auto" and options.request is None
         self.splitter = Splitter(model.module, options.loss, device, model.others)
+        self.skipper = Skipper(model.module, options.loss, device, model.others, {})
         self.verdicts: dict[str, Verdict] = {}
         self.shortcuts: dict[str, tuple[int, int, str]] = {}
         self.overlapped_bytes: Callable[[], int] = int
@@ -96,10 +103,13 @@ class Chooser:
         schedule = self.schedule(split, verdict)
         # Other reasons depend on the data of one batch, or on a check that must be repeated.
         lasts = verdict is None or not verdict.due or split.reason in (TOO_SMALL, NOT_FASTER)
-        lasts &= not retry.refusal
+        skip = self._skip(batch, split, verdict, retry) if split.is_whole and self._options.tuning.skip else None
+        if isinstance(skip, str):
+            split.reason += f"; all tokens are computed because {skip}" * (skip != split.reason)
+        lasts &= not retry.refusal and (skip is None or skip in (_NOT_ALONE, TOO_SMALL_TO_SKIP))
         if split.is_whole and schedule.waves == 1 and lasts and len(self.shortcuts) < MAX_KINDS:
             self.shortcuts[str(structure_of(batch))] = _SHORTCUT_BATCHES, elements_of(batch), split.reason
-        return Choice(split, schedule, verdict)
+        return Choice(split, schedule, verdict, skip=skip if isinstance(skip, Skip) else None)
 
     def wish(self) -> Wish:
         """Return how the options and the device want batches to be split."""
@@ -184,6 +194,22 @@ class Chooser:
             return found
         found |= weighting.count(batch, samples, padding_ids_of(self._model.modules))
         return {name: each for name, each in found.items() if name in verdict.weightings}
+
+    def _skip(self, batch: Any, split: Split, verdict: Verdict | None, retry: Retry) -> Skip | str | None:
+        """Return how a whole batch skips tokens, or why not; None if the reason for keeping it whole says that."""
+        model = self._model
+        if retry.unskipped:
+            return retry.unskipped
+        if verdict is None or retry.refusal or split.reason == TOO_SMALL or model.batch_norm():
+            return None
+        if not any(isinstance(each, nn.Embedding) for each in model.modules):
+            return None
+        if not (self._is_cpu and self.can_repeat) or model.is_sharded:
+            return _NOT_ALONE
+        if model.is_compiled() or any(map(has_compiled_parts, model.others.values())):
+            return "a module is compiled"
+        rows = Rows.of(batch, self._options.tuning.split)
+        return self.skipper.plan(self.kind(batch), batch, rows, padding_ids_of(model.modules), self.splitter.number)
 
     def _num_joined(self, split: Split) -> int:
         if not self.may_join or split.verdict is None or split.verdict.cost is None:

@@ -86,14 +86,20 @@ class BatchGradient:
         self._skipped: list[tuple[nn.Module, bool]] = []
         self.is_spoiled, self.is_shared = False, self._communicates
         self._verification: Verification | None = None
-        if recoverable or not self._split.is_whole:
+        may_fail = recoverable or choice.skip is not None or not self._split.is_whole
+        if may_fail:
             others, verdict = list(model.others.values()), self._split.verdict
             self._verification = Verification(
-                model.module, others, verdict, is_compiled=model.is_compiled(), loss=options.loss
+                model.module,
+                others,
+                verdict,
+                is_compiled=model.is_compiled(),
+                loss=options.loss,
+                covers_model=choice.skip is not None,
             )
         self.outputs: Mapping[str, Any] = {}
         self._is_recoverable = recoverable
-        self._keeps_apart = recoverable or not self._split.is_whole or (is_repeated and not model.communicates)
+        self._keeps_apart = may_fail or (is_repeated and not model.communicates)
         self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}
         self._results: list[Result] = []
         self._given: list[float | None] = []
@@ -109,25 +115,34 @@ class BatchGradient:
             Unchecked: the loss has done something that the check has not seen.
         """
         microbatch, split = self._split.microbatches[index], self._split
-        is_rehearsed = split.verdict is not None
+        is_rehearsed, skip = split.verdict is not None, self._choice.skip
         if not split.is_whole:
             torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
         own = {} if split.is_whole or is_rehearsed else self._take()
         if self._choice.prepare is not None:
             self._choice.prepare()
         # A loss function may change its batch, as by popping the labels, and a retry needs it as it was.
-        batch = move(microbatch.batch, None, copy=True) if self._is_recoverable else microbatch.batch
+        batch = move(microbatch.batch, None, copy=True) if self._is_recoverable or skip else microbatch.batch
         self._skipped.clear()
         bypass = self._model.without_ddp(self._skipped) if is_rehearsed else nullcontext()
         watched = nullcontext() if self._verification is None else self._verification.forward()
-        with self._choice.watch(index, turns) as watcher, bypass, watched:
+        with (
+            self._choice.watch(index, turns) as watcher,
+            bypass,
+            watched,
+            skip.forward(batch) if skip else nullcontext(),
+        ):
             loss, given, outputs = run_loss(self._model, self._options, batch)
         is_counted = given is None and (split.weighting == REPORTED or self._demand.counts_targets)
         reported = num_targets(loss, scaled=split.weighting == REPORTED) if is_counted else given
         if given is None and reported and not split.counts_targets:
             reported = len(microbatch.rows)
         result = Result(microbatch, loss.detach(), reported, outputs)
-        graph = None if split.is_whole and not self.direct and self.on_complete is None else Graph(loss)
+        graph = None if split.is_whole and not (self.direct or self.on_complete or skip) else Graph(loss)
+        if skip is not None and graph is not None and self._verification is not None:
+            self._verification.require_same_buffers()
+            skip.before_backward(graph)
+            self._set_aside(graph.leaves.values())
         if is_rehearsed and graph is not None and self._verification is not None:
             result = self._verification.after_forward(result, loss, graph, is_last=index == len(split.microbatches) - 1)
         self._results.append(result)
@@ -138,7 +153,7 @@ class BatchGradient:
             assert graph is not None
             self._set_aside(graph.leaves.values())
             factor = self._weigh(index, result)
-        if not is_rehearsed and self._aside:
+        if not (is_rehearsed or skip) and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
         # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
         is_only_chance = index == len(split.microbatches) - 1 and not any(self._shares[:-1])
@@ -172,6 +187,8 @@ class BatchGradient:
 
     def verify(self) -> None:
         """Raise `Unchecked` if the backwards have shown that the gradient is wrong, and the batch can be repeated."""
+        if self._choice.skip is not None:
+            self._choice.skip.verify()
         if self._verification is not None:
             self._verification.after_backwards(can_repeat=not (self.is_shared or self._demand.sends))
 

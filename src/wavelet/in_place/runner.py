@@ -87,14 +87,17 @@ class Runner:
         while True:
             is_new_path = self._can_repeat = False
             try:
-                return self._attempt(choice, demand, is_repeated=bool(retry.refusal))
+                return self._attempt(choice, demand, is_repeated=bool(retry.refusal or retry.unskipped))
             except NewPath as error:
                 _forget(error)
                 is_new_path = True
             except Exception as error:
                 if self._can_repeat and may_be_due_to_splitting(error):
                     _forget(error)
-                    retry.after(error, choice.split.verdict)
+                    if choice.skip is None:
+                        retry.after(error, choice.split.verdict)
+                    else:
+                        retry.unskipped = choice.skip.failed(error)
                 elif not self._may_retry(error):
                     raise
             self._release()
@@ -114,6 +117,7 @@ class Runner:
             "attributes": [(*slot, value) for slot, value in self._counted().items() if value is not ABSENT],
             "in_place": {
                 "verdicts": {kind: each.state_dict() for kind, each in self.chooser.verdicts.items()},
+                "skipping": {kind: each.state_dict() for kind, each in self.chooser.skipper.verdicts.items()},
                 "shortcuts": dict(self.chooser.shortcuts),
                 "budget": self.keeper and self.keeper.state_dict(),
                 "released": self.released and vars(self.released),
@@ -128,6 +132,9 @@ class Runner:
         self._counters = set(counters)
         own = state.get("in_place") or {"verdicts": {}, "released": vars(ReleasedSplit.of(state))}
         self.chooser.verdicts = {kind: Verdict.from_state(each) for kind, each in own["verdicts"].items()}
+        self.chooser.skipper.verdicts = {
+            kind: Verdict.from_state(each) for kind, each in own.get("skipping", {}).items()
+        }
         if self.keeper is not None and own.get("budget"):
             self.keeper.load_state_dict(own["budget"])
         self.chooser.shortcuts = dict(own.get("shortcuts", {}))
@@ -205,7 +212,8 @@ class Runner:
         except BaseException as error:
             gradient.undo()
             self.is_spoiled = gradient.is_spoiled
-            self._can_repeat = not (choice.split.is_whole or gradient.is_spoiled or gradient.is_shared)
+            is_plain = choice.split.is_whole and choice.skip is None
+            self._can_repeat = not (is_plain or gradient.is_spoiled or gradient.is_shared)
             random_state.restore()
             write(counters | (look.changed() if look else {}), model.modules)
             if may_write and len(model.buffers):
@@ -238,7 +246,10 @@ class Runner:
                 else schedules.serial(schedule.microbatches, torch.get_num_threads())
             )
         self.schedule = replace(schedule, trimmed=split.is_trimmed, reason=reason)
-        if (key := (schedule.name, split.is_trimmed, reason)) not in self._logged:
+        if (skip := choice.skip) is not None:
+            skip.verdict.failures = 0
+            self.schedule = replace(self.schedule, trimmed=skip.has_padding, computed=skip.computed)
+        if (key := (schedule.name, self.schedule.trimmed, reason)) not in self._logged:
             self._logged.add(key)
             logger.info("%s", self.schedule)
 

@@ -91,16 +91,20 @@ class InPlaceRuntime(Runtime):
     @property
     def checking(self) -> bool:
         keeper = self._runner.keeper
-        return self._runner.chooser.splitter.checking or (keeper is not None and keeper.meter.measuring)
+        return (
+            self.chooser.splitter.checking
+            or self.chooser.skipper.checking
+            or (keeper is not None and keeper.meter.measuring)
+        )
 
     @property
     def num_checks(self) -> int:
-        return self._runner.chooser.splitter.num_checks
+        return self.chooser.splitter.num_checks + self.chooser.skipper.num_checks
 
     @property
     def check_seconds(self) -> float:
         keeper = self._runner.keeper
-        return self._runner.chooser.splitter.seconds + (keeper.meter.seconds if keeper else 0.0)
+        return self.chooser.splitter.seconds + self.chooser.skipper.seconds + (keeper.meter.seconds if keeper else 0.0)
 
     @property
     def plan(self) -> Plan | None:

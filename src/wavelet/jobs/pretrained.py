@@ -144,7 +144,7 @@ def text_job(
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
     model = load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     if settings.lora:
-        model = _with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM")
+        model = with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM")
     size = min(batch_size or (32 if has_head else 8), len(samples))
     loader: Any = functools.partial(
         DataLoader, batch_size=size, collate_fn=functools.partial(collate, pad=tokenizer.pad_token_id)
@@ -189,6 +189,11 @@ def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
         # Weights that stay mapped from their file would count as resident memory only once they are touched.
         parameter.data = parameter.data.clone()
     return model.train()
+
+
+def load_tokenizer(source: str, max_length: int | None) -> Any:
+    """Load a model's tokenizer, which pads on the right and truncates at `max_length` or the model's limit."""
+    return _tokenizer(source, _from_pretrained("AutoConfig", source), max_length)
 
 
 def adamw(model: nn.Module, settings: FineTuning) -> torch.optim.Optimizer:
@@ -251,7 +256,8 @@ def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
     return tokenizer
 
 
-def _with_lora(model: Any, rank: int, task: str) -> Any:
+def with_lora(model: Any, rank: int, task: str) -> Any:
+    """Add LoRA adapters for one of PEFT's task types."""
     peft = _require("peft")
     targets = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, "all-linear")
     config = peft.LoraConfig(r=rank, task_type=task, target_modules=targets, lora_dropout=0.05)

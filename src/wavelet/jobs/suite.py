@@ -1,4 +1,4 @@
-"""The named jobs on pretrained models: six for the benchmark, and one for the demo."""
+"""The named jobs on pretrained models: ten for the benchmark, and one for the demo."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from torch import Tensor
 
 from wavelet.jobs.batches import RandomBatches
 from wavelet.jobs.datafile import Examples
+from wavelet.jobs.job import Job
+from wavelet.jobs.objectives import contrastive_job, masked_job, preference_job
 from wavelet.jobs.pretrained import FineTuning, PretrainedJob, adamw, classification_loss, load_model, text_job
 
 _BANKING, _GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
@@ -52,6 +54,17 @@ JOBS = {
     "distilbert-unpadded": Entry(
         "DistilBERT on Banking77 texts joined to 32 tokens", _DISTILBERT, _BANKING, FineTuning(max_length=32)
     ),
+    "completion": Entry("DistilGPT-2 on GSM8K, with the loss on the answers", "distilbert/distilgpt2", _GSM8K),
+    "masked": Entry(
+        "DistilBERT on masked GSM8K questions", _DISTILBERT, _GSM8K, FineTuning(task="lm", text_column="question")
+    ),
+    "contrastive": Entry("MiniLM on pairs of Banking77 texts, with in-batch negatives", _MINILM, _BANKING, steps=2),
+    "preference": Entry(
+        "SmolLM2-135M with LoRA on GSM8K, with a preference loss",
+        "HuggingFaceTB/SmolLM2-135M-Instruct",
+        _GSM8K,
+        FineTuning(lora=8),
+    ),
     DEMO: Entry(
         "MiniLM on the standard library's docstrings",
         _MINILM,
@@ -60,7 +73,8 @@ JOBS = {
     ),
 }
 IN_MEAN = ("minilm", "distilbert", "distilgpt2", "lora", "resnet50")
-BENCHMARK = (*IN_MEAN, "distilbert-unpadded")
+BENCHMARK = (*IN_MEAN, "distilbert-unpadded", "completion", "masked", "contrastive", "preference")
+_OBJECTIVES = {"masked": masked_job, "contrastive": contrastive_job, "preference": preference_job}
 
 
 def data_file(name: str, folder: str | None) -> Path | None:
@@ -78,19 +92,21 @@ def data_file(name: str, folder: str | None) -> Path | None:
     return path
 
 
-def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int | None) -> PretrainedJob:
+def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int | None) -> Job:
     """Build a job of `JOBS`. Settings in `given` override its own."""
     entry = JOBS[name]
     overrides = {key: value for key, value in asdict(given or _DEFAULTS).items() if value is not None}
     settings = replace(entry.settings, **overrides)
     if entry.file is None and settings.data and not Path(settings.data).expanduser().is_dir():
         raise ValueError(f"The job {name} has its own data: name a model, such as {_MINILM}, to train on yours.")
+    if name in ("resnet50", *_OBJECTIVES) and (unused := overrides.keys() - {"data", "learning_rate"}):
+        raise ValueError(f"The job {name} does not take --{min(unused).replace('_', '-')}: leave it out.")
     if name == "resnet50":
-        if unused := overrides.keys() - {"data", "learning_rate"}:
-            raise ValueError(f"The job {name} does not take --{min(unused).replace('_', '-')}: leave it out.")
         return replace(_image_job(entry.model, settings, seed, batch_size or 16), name=name)
     path = data_file(name, settings.data)
     examples = settings.read(path) if path else docstrings()
+    if name in _OBJECTIVES:
+        return replace(_OBJECTIVES[name](entry.model, examples, settings, seed, batch_size), name=name)
     if name == "distilbert-unpadded":
         assert settings.max_length is not None
         examples = _joined(examples, settings.max_length)

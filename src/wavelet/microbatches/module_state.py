@@ -190,6 +190,11 @@ class ModuleState:
                     return name.strip(".")
         return ""
 
+    def changed_buffer(self) -> str:
+        """Return the name of a buffer that has changed, or an empty string."""
+        changes = (change for snapshot in self._snapshots for change in snapshot.changes(by_value=True))
+        return next((name.strip(".") for name, is_buffer in changes if is_buffer), "")
+
     def restore(self) -> None:
         """Undo the changes, except for writes to parameters and to large tensors that are no buffers."""
         for snapshot in self._snapshots:

@@ -186,6 +186,12 @@ def _is_close(found: Any, wanted: Any, tolerance: float) -> bool:
     )
 
 
+def is_same_output(found: Any, wanted: Any, tolerance: float) -> bool:
+    """Whether two values of an output are equal up to rounding."""
+    first, second = _leaves(found, 0), _leaves(wanted, 0)
+    return len(first) == len(second) and all(_is_close(*pair, tolerance) for pair in zip(first, second, strict=True))
+
+
 def _rebuilt(like: Any, samples: int, leaves: Iterator[Any]) -> Any:
     return map_tensors(like, lambda _: next(leaves), opens=lambda value: not _has_samples(value, samples))
 

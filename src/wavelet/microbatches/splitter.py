@@ -195,7 +195,7 @@ class Splitter:
                 return split
             if is_last_try:
                 verdict.refusal, verdict.weightings = _UNDECIDED, []
-                _back_off(verdict)
+                verdict.back_off()
             else:
                 self._check(rows, verdict, wish, gradients=True, is_thorough=True)
         return Split.whole(rows.batch, verdict.refusal or TOO_SMALL)
@@ -247,7 +247,7 @@ class Splitter:
         since, keeps_padding = verdict.passed_at, found.untrimmed and len(found.sides) < len(verdict.sides)
         vars(verdict).update(vars(found))
         if failure is Inconclusive:  # this batch may be the odd one
-            _back_off(verdict)
+            verdict.back_off()
             return
         verdict.due = sys.maxsize if failure is Coupled else verdict.next_due()
         if failure is not None:
@@ -264,11 +264,6 @@ class Splitter:
                 "whole from the start, pass microbatches=1.",
                 ScheduleWarning,
             )
-
-
-def _back_off(verdict: Verdict) -> None:
-    verdict.due = min(verdict.next_due(), verdict.seen + 4**verdict.retries)
-    verdict.retries += 1
 
 
 def _widths(rows: Rows) -> dict[str, float]:

@@ -97,6 +97,10 @@ class Verdict:
         """Make the next batch start with a full check, since the loss is no longer the checked one."""
         self.due, self.weightings, self.passed_at = 0, [], None
 
+    def back_off(self) -> None:
+        """Set when a check that was undecided is tried again."""
+        self.due, self.retries = min(self.next_due(), self.seen + 4**self.retries), self.retries + 1
+
     def next_due(self) -> int:
         """Return when the next regular check is due. A faint term is looked at early, while it is still small."""
         if self.has_faint_term and self.seen < FIRST_RECHECK:

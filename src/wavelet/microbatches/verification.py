@@ -73,6 +73,11 @@ class Verification:
         self._leaks.watch(graph, result.microbatch.batch, verdict.sides)
         return result
 
+    def require_same_buffers(self) -> None:
+        """Verify a forward of the whole batch, whose statistics would include the values at skipped tokens."""
+        if changed := self._state.changed_buffer():
+            raise StaysWhole(f"the forward changes {changed!r}")
+
     def after_backwards(self, *, can_repeat: bool) -> None:
         """Verify that the loss has not read padding. If it has and the gradient is already shared, warn instead."""
         if self._verdict is None or not self._leaks.any():
@@ -100,12 +105,14 @@ class Retry:
         is_bounded: whether the whole batch may not fit, so that a check is always worth its time.
         refusal: why the batch is not split again; empty while it may be.
         is_final: whether that holds even if the user has asked for a number of microbatches.
+        unskipped: why the batch is repeated with all of its tokens; empty unless skipping has failed.
         cause: the error that a microbatch has raised.
     """
 
     is_bounded: bool = False
     refusal: str = ""
     is_final: bool = False
+    unskipped: str = ""
     cause: Exception | None = None
     was_checked: bool = False
 

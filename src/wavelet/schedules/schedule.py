@@ -37,8 +37,9 @@ class Schedule:
         microbatches: the number of microbatches; 1 for a whole batch.
         waves: the number of waves that overlap.
         actions: what the executor runs; empty under an asynchronous rule.
-        trimmed: whether padding is removed from the microbatches.
+        trimmed: whether padding is removed from the microbatches, or skipped inside the model.
         reason: why this schedule was chosen.
+        computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
     """
 
     name: str
@@ -47,10 +48,14 @@ class Schedule:
     actions: tuple[Action, ...] = ()
     trimmed: bool = False
     reason: str = ""
+    computed: float = 1.0
 
     def __str__(self) -> str:
         if self.name == "undecided":
             return "undecided: the schedule is chosen at the first batch"
         batches = "whole batches" if self.microbatches == 1 else f"{self.microbatches} microbatches"
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
-        return f"{batches}{', padding trimmed' * self.trimmed}, {waves} ({self.name}): {self.reason}"
+        saved = (
+            f", {self.computed:.0%} of the tokens computed" if self.computed < 1 else ", padding trimmed" * self.trimmed
+        )
+        return f"{batches}{saved}, {waves} ({self.name}): {self.reason}"

@@ -55,6 +55,7 @@ class Tuning:
 
     Args:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
+        skip: whether a batch that stays whole may skip tokens inside the model.
     """
 
     microbatches: int | Literal["auto"]
@@ -63,6 +64,7 @@ class Tuning:
     all_threads: bool
     split: Callable[[Any], Any] | None
     is_explicit: bool
+    skip: bool = False
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -81,6 +83,7 @@ class Tuning:
         divide: bool,
         is_plain: bool,
         bounded: bool,
+        skip: Any = None,
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
 
@@ -92,13 +95,14 @@ class Tuning:
         if not divide and microbatches not in (None, "auto", 1):
             raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
         fused = not is_plain if fused is None else fused
-        for name, value in (("trim", trim), ("fused", fused), ("all_threads", all_threads)):
+        count: Any = 1 if not divide else microbatches or (1 if is_plain and not bounded else "auto")
+        skip = bool(trim) and count != 1 if skip is None else skip
+        for name, value in (("trim", trim), ("skip", skip), ("fused", fused), ("all_threads", all_threads)):
             if not isinstance(value, bool):
                 raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
-        count: Any = 1 if not divide else microbatches or (1 if is_plain and not bounded else "auto")
-        return cls(count, trim, fused, all_threads, split, microbatches is not None)
+        return cls(count, trim, fused, all_threads, split, microbatches is not None, skip)
 
 
 @dataclass(frozen=True)

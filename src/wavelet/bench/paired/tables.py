@@ -9,7 +9,7 @@ from wavelet.text.tables import Table, mebibytes, ratio, show, significant
 
 _GAINS = {
     "tuning": "Gain from tuning",
-    "trimming": "Gain from trimmed microbatches",
+    "trimming": "Gain from trimming or skipping",
     "second_wave": "Gain from the second wave",
     "over_tuned": "Wavelet over the tuned loop",
     "over_compiled": "Wavelet over the compiled loop",

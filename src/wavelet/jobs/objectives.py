@@ -1,0 +1,101 @@
+"""Benchmark jobs with other losses than a model's own: in-batch negatives, masked tokens and preferences."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from wavelet.jobs.batches import RandomBatches
+from wavelet.jobs.datafile import Examples
+from wavelet.jobs.job import Job
+from wavelet.jobs.pretrained import FineTuning, adamw, classification_loss, load_model, load_tokenizer, with_lora
+from wavelet.jobs.tokens import IGNORED
+
+Batch = dict[str, Tensor]
+_MASKED, _SCALE, _BETA = 0.15, 20.0, 0.01
+
+
+def contrastive_job(source: str, examples: Examples, settings: FineTuning, seed: int, batch_size: int | None) -> Job:
+    """Embed pairs of texts of one class, with the other pairs of the batch as negatives."""
+    assert examples.labels is not None
+    encode, texts, labels = _encoder(source, settings), examples.texts, examples.labels
+    classes: dict[str, list[str]] = {}
+    for text, label in zip(texts, labels, strict=True):
+        classes.setdefault(label, []).append(text)
+
+    def gather(indexes: Tensor) -> Batch:
+        alike = [classes[labels[index]] for index in indexes.tolist()]
+        sides = {
+            "anchor": encode([texts[index] for index in indexes.tolist()]),
+            "positive": encode([each[int(torch.randint(len(each), ()))] for each in alike]),
+        }
+        return {f"{side}_{name}": value for side, batch in sides.items() for name, value in batch.items()}
+
+    model = load_model("AutoModel", source, seed, add_pooling_layer=False)
+    return _job(model, settings, contrastive_loss, RandomBatches(len(texts), batch_size or 32, gather), seed)
+
+
+def masked_job(source: str, examples: Examples, settings: FineTuning, seed: int, batch_size: int | None) -> Job:
+    """Predict 15% of the tokens, which are masked."""
+    encode, mask_id = _encoder(source, settings), load_tokenizer(source, settings.max_length).mask_token_id
+
+    def gather(indexes: Tensor) -> Batch:
+        batch = encode([examples.texts[index] for index in indexes.tolist()])
+        ids = batch["input_ids"]
+        hidden = (torch.rand(ids.shape) < _MASKED) & batch["attention_mask"].bool()
+        return {**batch, "input_ids": ids.masked_fill(hidden, mask_id), "labels": ids.masked_fill(~hidden, IGNORED)}
+
+    loader = RandomBatches(len(examples.texts), batch_size or 8, gather)
+    return _job(load_model("AutoModelForMaskedLM", source, seed), settings, classification_loss, loader, seed)
+
+
+def preference_job(source: str, examples: Examples, settings: FineTuning, seed: int, batch_size: int | None) -> Job:
+    """Prefer each question's own answer to that of the question before it. ``batch_size`` counts pairs."""
+    assert examples.chats is not None
+    encode, answers = _encoder(source, settings), [chat[-1].content for chat in examples.chats]
+
+    def gather(indexes: Tensor) -> Batch:
+        prompts = 2 * [examples.texts[index] + "\n" for index in indexes.tolist()]
+        ends = [answers[index - shift] for shift in (0, 1) for index in indexes.tolist()]
+        batch = encode([prompt + end for prompt, end in zip(prompts, ends, strict=True)])
+        is_prompt = torch.arange(batch["input_ids"].size(1)) < encode(prompts)["attention_mask"].sum(1, keepdim=True)
+        return {**batch, "labels": batch["input_ids"].masked_fill(is_prompt | (batch["attention_mask"] == 0), IGNORED)}
+
+    model = load_model("AutoModelForCausalLM", source, seed)
+    model = with_lora(model, settings.lora, "CAUSAL_LM") if settings.lora else model
+    return _job(model, settings, preference_loss, RandomBatches(len(answers), batch_size or 2, gather), seed)
+
+
+def contrastive_loss(model: nn.Module, batch: Batch) -> Tensor:
+    """Cross-entropy over the similarities of mean-pooled embeddings."""
+
+    def embed(side: str) -> Tensor:
+        mask = batch[f"{side}_attention_mask"]
+        states = model(input_ids=batch[f"{side}_input_ids"], attention_mask=mask).last_hidden_state
+        return F.normalize((states * mask[..., None]).sum(1))
+
+    scores = _SCALE * embed("anchor") @ embed("positive").T
+    return F.cross_entropy(scores, torch.arange(len(scores), device=scores.device))
+
+
+def preference_loss(model: nn.Module, batch: Batch) -> Tensor:
+    """DPO without a reference model. The first half of the rows is preferred to the second."""
+    logits = model(input_ids=batch["input_ids"], attention_mask=batch["attention_mask"], use_cache=False).logits
+    targets = F.pad(batch["labels"][:, 1:], (0, 1), value=IGNORED)
+    surprise = F.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="none").view_as(targets).sum(1)
+    chosen, rejected = surprise.chunk(2)
+    return -F.logsigmoid(_BETA * (rejected - chosen)).mean()
+
+
+def _encoder(source: str, settings: FineTuning) -> Callable[[Sequence[str]], Batch]:
+    tokenizer = load_tokenizer(source, settings.max_length)
+    options = {"padding": True, "truncation": True, "return_tensors": "pt", "return_token_type_ids": False}
+    return lambda texts: dict(tokenizer(texts, **options))
+
+
+def _job(model: nn.Module, settings: FineTuning, loss: Any, loader: Any, seed: int) -> Job:
+    return Job(model, adamw(model, settings), loss, loader, clip_grad_norm=1.0, seed=seed)

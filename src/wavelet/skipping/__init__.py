@@ -1,0 +1,1 @@
+"""Computing only the tokens that the loss needs, inside an unmodified model and with the batch whole."""
