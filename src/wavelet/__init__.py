@@ -1,4 +1,4 @@
-"""Wavelet: train a PyTorch model faster in the memory that it already uses, in two interleaved waves of batches."""
+"""Train a PyTorch model faster and in less memory, with the gradient of your plain loop."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ for command in (jobs, train, profile, plan, advise, simulate, bench, doctor):
 def wavelet(
     context: typer.Context, version: Annotated[bool, typer.Option("--version", help="Print the version.")] = False
 ) -> None:
-    """Train PyTorch models in interleaved waves of batches."""
+    """Train a PyTorch model faster and in less memory, with the gradient of your plain loop."""
     if version:
         from wavelet.report.machine import versions
 

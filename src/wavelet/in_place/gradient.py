@@ -60,8 +60,8 @@ class BatchGradient:
     """The work that the executor runs for one batch.
 
     While microbatches accumulate, the earlier gradients are set aside, so that an error loses only this batch. A
-    whole batch adds to them directly, as the plain loop does, unless it is ``recoverable`` or ``is_repeated`` after a
-    split that failed.
+    whole batch adds to them directly, as the plain loop does, unless it skips tokens, is ``recoverable``, or
+    ``is_repeated`` after an attempt that failed.
 
     Attributes:
         is_spoiled: whether a backward has begun to add to the earlier gradients.
@@ -153,7 +153,7 @@ class BatchGradient:
             assert graph is not None
             self._set_aside(graph.leaves.values())
             factor = self._weigh(index, result)
-        if not (is_rehearsed or skip) and self._aside:
+        if not is_rehearsed and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
         # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
         is_only_chance = index == len(split.microbatches) - 1 and not any(self._shares[:-1])

@@ -178,7 +178,7 @@ class Skipper:
         # A loss may be what is left of larger terms, so small ones are compared absolutely.
         is_close = abs(skipped.loss - plain.loss) <= plain.tolerance * max(abs(plain.loss), verdict.loss / 10, 1e-2)
         if not (is_close and max(errors) <= plain.tolerance):
-            raise _Differs("the loss or its gradient depends on the padding")
+            raise _Differs("the loss depends on the padding, or draws random numbers")
         for name, value in plain.outputs.items():
             if not is_same_output(skipped.outputs.get(name), value, 2 * plain.tolerance):
                 raise Unchecked(f"the output {name!r} has values at the padding, or depends on them")
