@@ -160,6 +160,32 @@ def test_random_poolings_masks_and_layouts(seed):
                 assert engine.schedule.trimmed, engine.schedule
 
 
+def test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens():
+    def loss(model, batch):
+        return model(batch["ids"]).amax(2).max(1).values.mean()
+
+    model, batch = nn.Sequential(nn.Embedding(WORDS, 1), nn.Linear(1, 1, bias=False)), texts()
+    model[0].weight.data[:, 0], model[1].weight.data[:] = torch.arange(WORDS), 1  # the padding has the lowest score
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        assert_plain(engine, model, loss, batch)
+        model[0].weight.data[0] = 100
+        assert_plain(engine, model, loss, batch)
+    assert "depends on the padding" in engine.schedule.reason
+
+
+def test_a_write_through_data_keeps_all_tokens():
+    def loss(model, batch):
+        scores = logits(model, batch)
+        scores.data.clamp_(max=limit)
+        return F.cross_entropy(scores[:, 0], batch["classes"])
+
+    model = Text()
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        for limit in (1e9, 0.1):  # noqa: B007
+            assert_plain(engine, model, loss, texts())
+    assert ".data" in engine.schedule.reason
+
+
 def test_a_loss_that_begins_to_read_padding_is_repeated_with_all_tokens():
     def loss(model, batch):
         return classify(model, batch) + weight * logits(model, batch).square().mean()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import Any
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -26,13 +27,17 @@ METADATA = {
 class Ledger:
     """What skipping has done in one forward and its backward.
 
+    Args:
+        is_trial: whether this is a check, which has no dropout and fills the padding with values that stand out.
+
     Attributes:
         work, computed: the multiplications that linear layers have for all tokens, and those that were made.
         has_padding: whether any padding was skipped.
         failure: why the result cannot be used; empty if it can.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_trial: bool = False) -> None:
+        self.is_trial = is_trial
         self.work = self.computed = 0
         self.has_padding, self.failure = False, ""
 
@@ -115,6 +120,8 @@ class Rows:
             return values
         with torch.set_grad_enabled(self._modes[0]):
             dense = values.index_select(0, layout.place)
+            if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
+                dense = dense + _outliers(values.detach(), layout)
 
         def verify(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None and gradients[0].index_select(0, layout.skipped).count_nonzero():
@@ -124,6 +131,12 @@ class Rows:
             dense.grad_fn.register_prehook(verify)
         ledger.has_padding = True
         return dense
+
+
+def _outliers(values: Tensor, layout: Layout) -> Tensor:
+    """Return what takes each feature of the skipped tokens above or below all real ones."""
+    signs = torch.from_numpy(numpy.random.default_rng(0).choice([-3, 3], (layout.size, 1)))
+    return signs * ~layout.real[:, None] * values.abs().amax(0)
 
 
 class Storage:

@@ -44,6 +44,8 @@ _NEED_THE_GRAPH = {
     Tensor.requires_grad_,
     torch.autograd.grad,
 }
+_DATA = {getattr(Tensor.data, name) for name in ("__get__", "__set__")}
+"""A write through ``.data`` is not counted in a tensor's version, so packed rows would miss it."""
 _ALL = slice(None), slice(0, None), Ellipsis
 
 Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
@@ -55,12 +57,12 @@ class Skipping(TorchFunctionMode):
 
     Args:
         padding: of its batch.
-        drops: False turns dropout off, as a check needs.
+        is_trial: as for `Ledger`.
     """
 
-    def __init__(self, padding: Padding, *, drops: bool = True) -> None:
+    def __init__(self, padding: Padding, *, is_trial: bool = False) -> None:
         super().__init__()
-        self.ledger, self._padding, self._drops = Ledger(), padding, drops
+        self.ledger, self._padding = Ledger(is_trial=is_trial), padding
         self._layouts: dict[int, tuple[weakref.ref[Tensor], Layout]] = {}
         self._storages: list[weakref.ref[Storage]] = []
         self._selected: list[tuple[Storage, Tensor]] = []
@@ -70,7 +72,7 @@ class Skipping(TorchFunctionMode):
             **dict.fromkeys(_OVER_FEATURES, self._over_features),
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
-            **dict.fromkeys(_NEED_THE_GRAPH, self._refuse),
+            **dict.fromkeys(_NEED_THE_GRAPH | _DATA, self._refuse),
             **dict.fromkeys((F.linear, torch.addmm), self._linear),
             F.embedding: self._lookup,
             F.dropout: self._dropout,
@@ -224,7 +226,7 @@ class Skipping(TorchFunctionMode):
 
     def _mask(self, rate: float) -> Mask:
         """A check gets one that keeps everything, so that it sees the same operators."""
-        return Mask.draw(rate) if self._drops else Mask(0.0, 0)
+        return Mask(0.0, 0) if self.ledger.is_trial else Mask.draw(rate)
 
     def _dropout(self, func: Any, args: Any, kwargs: Any) -> Any:
         (values,), rate = args, kwargs["p"]  # torch passes them on in this form
@@ -286,4 +288,4 @@ class Skipping(TorchFunctionMode):
 
     def _refuse(self, func: Any, args: Any, kwargs: Any) -> Any:
         if Deferred in map(type, tree_leaves((args, kwargs))):
-            raise self.ledger.fail("the forward asks for the gradient of an activation")
+            raise self.ledger.fail("the forward uses the gradient or the .data of an activation")

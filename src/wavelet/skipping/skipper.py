@@ -46,11 +46,11 @@ class Skip:
     Args:
         verdict: of the check that allows it.
         padding_ids: the token ids that may mean padding.
-        drops: False turns dropout off.
+        is_trial: whether this is for a check.
     """
 
-    def __init__(self, verdict: Verdict, padding_ids: Sequence[int], *, drops: bool = True) -> None:
-        self.verdict, self._padding_ids, self._drops = verdict, padding_ids, drops
+    def __init__(self, verdict: Verdict, padding_ids: Sequence[int], *, is_trial: bool = False) -> None:
+        self.verdict, self._padding_ids, self._is_trial = verdict, padding_ids, is_trial
         self._ledger = Ledger()
 
     @property
@@ -66,7 +66,7 @@ class Skip:
     @contextmanager
     def forward(self, batch: Any) -> Iterator[None]:
         """Surround the call of the loss function. Compiled functions in it run as they were written."""
-        skipping = Skipping(Padding(batch, self._padding_ids), drops=self._drops)
+        skipping = Skipping(Padding(batch, self._padding_ids), is_trial=self._is_trial)
         self._ledger = skipping.ledger
         with eager(), skipping:
             yield
@@ -158,7 +158,7 @@ class Skipper:
         if since is not None and verdict.passed_at is None:
             warn(
                 f"skipping tokens passed its check at batch {since} but fails at batch {number}, counting from 0, "
-                f"because {verdict.refusal}. Gradients since batch {since} may differ from the plain loop's. To "
+                f"because {verdict.refusal}. Results since batch {since} may differ from the plain loop's. To "
                 "compute all tokens from the start, pass skip=False.",
                 ScheduleWarning,
             )
@@ -169,10 +169,10 @@ class Skipper:
             raise Unchecked(TOO_SMALL_TO_SKIP)
         if not math.isfinite(norm := norm_of(plain.gradient)) or not (norm or verdict.norm):
             raise Inconclusive("the gradient of the checked samples is zero or not finite")
-        skip = Skip(verdict, padding_ids, drops=False)
+        skip = Skip(verdict, padding_ids, is_trial=True)
         skipped = self._run(few, state, skip)
         if skip.computed > _MAX_COMPUTED:
-            raise Inconclusive("the loss needs nearly all of them")
+            raise Inconclusive("too few of them can be skipped")
         verdict.norm, verdict.loss = verdict.norm or norm, verdict.loss or abs(plain.loss)
         errors = Comparison(self.model, plain.gradient, [skipped.gradient], verdict.norm / 10).errors([1.0])[:2]
         # A loss may be what is left of larger terms, so small ones are compared absolutely.
@@ -181,7 +181,7 @@ class Skipper:
             raise _Differs("the loss depends on the padding, or draws random numbers")
         for name, value in plain.outputs.items():
             if not is_same_output(skipped.outputs.get(name), value, 2 * plain.tolerance):
-                raise Unchecked(f"the output {name!r} has values at the padding, or depends on them")
+                raise _Differs(f"the output {name!r} has values at the padding, or depends on them")
         verdict.operators = sorted({*verdict.operators, *skipped.operators})
 
     def _run(self, batch: Any, state: ModuleState, skip: Skip | None) -> _Run:
@@ -217,4 +217,4 @@ def _few(batch: Any, rows: Rows | str, padding_ids: Sequence[int]) -> Any:
     if isinstance(rows, str) or rows.size <= _SAMPLES:
         return batch
     order = sample_lengths(rows, find_sides(batch, padding_ids)).sum(1).argsort(stable=True).tolist()
-    return rows.select([order[part * len(order) // _SAMPLES] for part in (2, 0, 3, 1)])
+    return rows.select([order[part * (len(order) - 1) // (_SAMPLES - 1)] for part in (2, 0, 3, 1)])
