@@ -1,6 +1,7 @@
 """The sampled check: what it compares, how strictly, and when it is repeated."""
 
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -163,9 +164,8 @@ def test_a_mean_in_16_bits_is_told_by_its_divisor_at_the_first_check():
     assert checked_batches(loss, [texts(seed, longest=200) for seed in range(4)]) == [0]
 
 
-def test_as_large_model_lifts_the_thresholds_for_a_while(monkeypatch):
-    monkeypatch.setattr(cost, "MIN_WORK", 1.5e6)
-    with wavelet.Wavelet(Text(), None, classify) as engine:
+def test_as_large_model_lifts_the_thresholds_for_a_while():
+    with mock.patch.object(cost, "MIN_WORK", 1.5e6), wavelet.Wavelet(Text(), None, classify) as engine:
         with wavelet.testing.as_large_model():
             engine.backward(texts())
             assert engine.schedule.name == "tick-tock"

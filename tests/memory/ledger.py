@@ -3,6 +3,7 @@
 import random
 import threading
 import time
+import weakref
 
 import torch
 from torch import nn
@@ -49,7 +50,8 @@ class _Hold(torch.autograd.Function):
         ctx.entry = _Entry(block.ledger, block.saved)
         block.sleep()
         ctx.block = block
-        ctx.save_for_backward(torch.zeros(block.saved // 4))
+        ctx.save_for_backward(held := torch.zeros(block.saved // 4))
+        weakref.finalize(held.untyped_storage(), ctx.entry.strike)  # a gradient check may recompute, and drop it
         return x.clone()
 
     @staticmethod

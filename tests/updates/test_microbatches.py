@@ -95,7 +95,7 @@ def test_a_loss_that_couples_samples_runs_whole_from_then_on(first):
                 engine.step(texts(step))
                 assert engine.schedule.trimmed == (bool(microbatches) and step < first)
         found.append(models.trained_weights(model))
-    assert "differs from the whole batch" in engine.schedule.reason
+    assert "statistics of the whole batch" in engine.schedule.reason
     assert_close(*found, 1e-6 if first else 0)
 
 
