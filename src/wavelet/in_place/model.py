@@ -62,6 +62,7 @@ class Model:
             reshard(self.module)  # after an evaluation it still shows the gathered parameters
         self.modules = list(self.module.modules())
         self._optimized = self._optimized_ids()
+        self._has_compiled_parts: bool | None = None
         optimized = (
             each
             for group in self._optimizer.param_groups
@@ -107,7 +108,9 @@ class Model:
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""
-        return self._compiled is not None or has_compiled_parts(self.module)
+        if self._has_compiled_parts is None:
+            self._has_compiled_parts = has_compiled_parts(self.module)
+        return self._compiled is not None or self._has_compiled_parts
 
     def batch_norm(self) -> str:
         """Name a BatchNorm layer that is in training mode; empty without one."""

@@ -84,7 +84,7 @@ class Check:
         padding_ids: the token ids that may mean padding.
         needs_outputs: whether an output that cannot be merged fails the check.
         room: what the check may take, under a budget.
-        is_repeat: whether the losses of a quarter of the batch are enough.
+        is_repeat: whether the losses of a quarter of the batch, in two microbatches, are enough.
         is_wider: whether the gradients should include that of the longest sample.
     """
 
@@ -169,7 +169,7 @@ class Check:
         return self._narrow_down(verdict, errors, whole, parts)
 
     def compare_losses(
-        self, rows: Rows, verdict: Verdict, group: Callable[[Rows, Verdict], list[list[int]]]
+        self, rows: Rows, verdict: Verdict, group: Callable[[Rows, Verdict, bool], list[list[int]]]
     ) -> Verdict:
         """Keep the weightings under which the whole batch, or as much of it as fits, has the same loss when split."""
         verdict = replace(verdict, sizes=sorted({*verdict.sizes, rows.size}))
@@ -183,10 +183,10 @@ class Check:
             if size < rows.size:  # of all lengths, and with the longest
                 order = _by_length(rows, verdict.sides)[::-1]
                 rows = rows.subset(sorted(order[index * rows.size // size] for index in range(size)))
-            self._many = rows, group(rows, verdict)
+            self._many = rows, group(rows, verdict, self._is_repeat)
         rows, groups = self._many
         if min(map(len, groups)) < verdict.min_rows:
-            groups = group(rows, verdict)
+            groups = group(rows, verdict, self._is_repeat)
         microbatches = [make_microbatch(rows, each, verdict.sides, self._padding_ids) for each in groups]
         whole, *parts = (self._run(each, Sandbox(self._model)) for each in (_whole(rows), *microbatches))
         wanted, losses = float(whole.result.loss), [float(each.result.loss) for each in parts]

@@ -9,6 +9,7 @@ import warnings
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from itertools import chain
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -37,6 +38,10 @@ class _Held(NamedTuple):
     requires_grad: bool
     values: Tensor | None
     is_buffer: bool
+
+    def has_changed(self, *, by_value: bool) -> bool:
+        is_written = version_of(self.tensor) != self.version or (by_value and self.has_other_values)
+        return is_written or self.has_moved or self.tensor.requires_grad != self.requires_grad
 
     @property
     def has_moved(self) -> bool:
@@ -71,14 +76,18 @@ class _Snapshot:
                 self._hold(f"{path}.{name}", parameter, copies=False)
             for name, buffer in buffer_table(module).items():
                 self._hold(f"{path}.{name}", buffer, copies=True, is_buffer=True)
+        self._dicts = [now for _, now, _ in self._filled if isinstance(now, dict)]
+        self._values = list(chain.from_iterable(map(dict.values, self._dicts)))
+        self._others = [each for each in self._filled if not isinstance(each[1], dict)]
 
     def changes(self, *, by_value: bool) -> Iterator[tuple[str, bool]]:
         """Yield the name of what has changed, and whether it is a buffer."""
         for each in self._tensors:
-            is_written = version_of(each.tensor) != each.version or (by_value and each.has_other_values)
-            if is_written or each.has_moved or each.tensor.requires_grad != each.requires_grad:
+            if (by_value or each.values is not None) and each.has_changed(by_value=by_value):
                 yield each.name, each.is_buffer
-        for name, now, before in self._filled:
+        values = list(chain.from_iterable(map(dict.values, self._dicts)))  # far quicker than one dict at a time
+        are_same = len(values) == len(self._values) and all(map(operator.is_, values, self._values))
+        for name, now, before in self._others if are_same else self._filled:
             if not isinstance(now, dict):
                 if len(now) != len(before) or (
                     now != before if isinstance(now, set) else not all(map(_is_same, now, before))
@@ -180,7 +189,8 @@ class ModuleState:
         """Return the name of something that has changed, or an empty string.
 
         Args:
-            by_value: also compare the buffers' values, since not every write is counted in a tensor's version.
+            by_value: also look at the parameters, and at the buffers' values, since not every write is counted in a
+                tensor's version.
             strictly: False looks only at the buffers of the modules that were added later. A loss that updates a
                 metric only outside the check means to do so for each microbatch.
         """

@@ -128,9 +128,9 @@ class Wish:
         )
         return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, min_rows)
 
-    def checked_groups(self, rows: Rows, verdict: Verdict) -> list[list[int]]:
-        """Return the microbatches for a check, which needs at least two."""
-        groups = self.groups(rows, verdict)
+    def checked_groups(self, rows: Rows, verdict: Verdict, is_repeat: bool) -> list[list[int]]:
+        """Return the microbatches for a check, which needs at least two. For a repeat, two are enough."""
+        groups = [] if is_repeat else self.groups(rows, verdict)
         return groups if len(groups) > 1 else replace(self, count=2).groups(rows, verdict)
 
     def split(self, rows: Rows, verdict: Verdict, groups: Sequence[list[int]]) -> Split | None:
