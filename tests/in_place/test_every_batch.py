@@ -167,6 +167,22 @@ def test_a_weight_that_follows_a_schedule_is_not_checked_at_every_batch():
     assert engine.runtime.num_checks == 2
 
 
+@pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}])
+def test_a_sum_over_a_number_that_changes_with_each_batch_is_split(options, monkeypatch):
+    """As the Trainer divides by the labels of all accumulated batches. The budget has no room to compare losses."""
+    monkeypatch.setattr("wavelet.microbatches.cost.Cost.inference_bytes", lambda *_: 1e18)
+    model, items = Text(), 0
+
+    def loss(model, batch):
+        return next_token(model, batch, "sum") / items
+
+    with wavelet.Wavelet(model, None, loss, **options) as engine:
+        for items in (90, 70, 120):  # noqa: B007
+            assert_plain(engine, model, loss, texts())
+            assert engine.schedule.microbatches > 1
+    assert engine.runtime.num_checks == 2
+
+
 def test_a_target_that_is_longer_than_its_source_keeps_its_tokens():
     def loss(model, batch):
         scores = model(batch["target"], batch["target"] != 0) + pooled(model, batch)[:, None]

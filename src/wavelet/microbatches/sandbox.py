@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 import weakref
 from contextlib import nullcontext
-from typing import Any
+from functools import cache
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -46,6 +47,24 @@ class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
         return saved.detach() if saved.numel() <= MAX_WEIGHTS else None  # the loss's divisors and weights
 
 
+class _Operator(NamedTuple):
+    """What an operator's schema says, which is slow to read for each call."""
+
+    name: str
+    arguments: list[str]
+    written: list[str]
+    allocates: bool
+    communicates: bool
+
+
+@cache
+def _operator(func: Any) -> _Operator:
+    name, schema = func.overloadpacket.__name__, schema_of(func)
+    written = [each.name for each in schema.arguments if each.alias_info is not None and each.alias_info.is_write]
+    allocates = name == "lift_fresh" or not (func.is_view or schema.is_mutable)
+    return _Operator(name, [each.name for each in schema.arguments], written, allocates, "c10d" in func.namespace)
+
+
 class Sandbox(TorchDispatchMode):
     """Sees every operator. It turns dropout off, stops side effects before they happen, and counts the work.
 
@@ -70,9 +89,9 @@ class Sandbox(TorchDispatchMode):
         self.work = self.operators = self.weights = self.largest = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, schema = func.overloadpacket.__name__, schema_of(func)
-        given = dict(zip((each.name for each in schema.arguments), args, strict=False)) | (kwargs or {})
-        if refusal := self._side_effect(func, name, given):
+        operator = _operator(func)
+        name, given = operator.name, dict(zip(operator.arguments, args, strict=False)) | (kwargs or {})
+        if refusal := self._side_effect(operator, given):
             self.refusal = refusal
             raise Unchecked(refusal)
         if name == "bernoulli_" and args[0].is_floating_point() and _is_in_dropout():
@@ -80,11 +99,10 @@ class Sandbox(TorchDispatchMode):
         for rate in given.keys() & ({"p"} if name == "native_dropout" else {"dropout", "dropout_p"}):
             given[rate] = 0.0
         result = func(*list(given.values())[: len(args)], **{key: given[key] for key in kwargs or ()})
-        is_new = name == "lift_fresh" or not (func.is_view or schema.is_mutable)
-        made = _tensors(result) if is_new else []
+        made = _tensors(result) if operator.allocates else []
         self._own.update(map(_place, made))
         if self.in_forward:
-            self._follow_rounding(name, given, made, _tensors(result) if schema.is_mutable else [])
+            self._follow_rounding(name, given, made, _tensors(result) if operator.written else [])
             self._count(name, args, made)
         return result
 
@@ -108,8 +126,9 @@ class Sandbox(TorchDispatchMode):
         else:
             self._rough.difference_update(map(_place, made))  # a new tensor may get the place of a freed one
 
-    def _side_effect(self, func: Any, name: str, given: dict[str, Any]) -> str:
-        if "c10d" in func.namespace:
+    def _side_effect(self, operator: _Operator, given: dict[str, Any]) -> str:
+        name = operator.name
+        if operator.communicates:
             return "the loss communicates with other ranks"
         if given.get("generator") is not None:
             return "the loss draws from a random generator of its own"
@@ -121,15 +140,11 @@ class Sandbox(TorchDispatchMode):
             and given.get("training", "with_update" in name)
         ):
             return "the forward updates running statistics"
-        for argument in schema_of(func).arguments if schema_of(func).is_mutable else ():
-            if argument.alias_info is not None and argument.alias_info.is_write:
-                for place in {_place(each) for each in _tensors(given.get(argument.name))} - self._own:
-                    names = (
-                        repr(name)
-                        for name, each in (*self._model.named_parameters(), *self._model.named_buffers())
-                        if _place(each) == place
-                    )
-                    return f"the forward writes to {next(names, 'a tensor outside the model')}"
+        for argument in operator.written:
+            for place in {_place(each) for each in _tensors(given.get(argument))} - self._own:
+                tensors = (*self._model.named_parameters(), *self._model.named_buffers())
+                names = (repr(name) for name, each in tensors if _place(each) == place)
+                return f"the forward writes to {next(names, 'a tensor outside the model')}"
         return ""
 
     def _count(self, name: str, args: Any, made: list[Tensor]) -> None:

@@ -185,7 +185,8 @@ class Splitter:
         is_due = verdict.seen >= verdict.due or not (
             verdict.refusal or (_covers(verdict, rows, wish) and not _is_wider(rows, verdict))
         )
-        if is_due or not (verdict.refusal or rows.size in verdict.sizes):
+        if is_due or verdict.is_rescaled or not (verdict.refusal or rows.size in verdict.sizes):
+            verdict.is_rescaled = False
             self._check(rows, verdict, wish, gradients=is_due)
         for is_last_try in (is_due, True):
             if not verdict.weightings:

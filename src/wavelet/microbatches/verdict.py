@@ -52,6 +52,7 @@ class Verdict:
         form: the terms of the loss, which every microbatch must have.
         has_faint_term: whether a term had too little gradient at the last check for its values to say much.
         reads_padding: whether a backward has shown that the loss depends on the padding.
+        is_rescaled: whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
         widths: for each field, the most elements per sample in a checked batch.
         passed_at: the number of the batch at which gradients last matched; None if no later check can withdraw that.
         retries: how many checks in a row were undecided.
@@ -78,6 +79,7 @@ class Verdict:
     form: Form | None = None
     has_faint_term: bool = False
     reads_padding: bool = False
+    is_rescaled: bool = False
     widths: dict[str, float] = field(default_factory=dict)
     passed_at: int | None = None
     retries: int = 0

@@ -127,8 +127,8 @@ class Retry:
         else:
             self.was_checked = True
             verdict.calm, verdict.rechecks = verdict.seen + 2**verdict.rechecks // 4, verdict.rechecks + 1
-            if isinstance(error, Rescaled):
-                verdict.sizes = []
+            if isinstance(error, Rescaled) and not self.is_bounded:  # a budget may have no room to compare losses
+                verdict.is_rescaled = True
             else:
                 verdict.forget()
         if self.refusal and verdict is not None:
