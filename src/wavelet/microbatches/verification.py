@@ -115,6 +115,7 @@ class Retry:
     unskipped: str = ""
     cause: Exception | None = None
     was_checked: bool = False
+    was_rescaled: bool = False
 
     def after(self, error: Exception, verdict: Verdict | None) -> None:
         """Prepare the next attempt."""
@@ -124,13 +125,13 @@ class Retry:
             self.refusal, self.is_final = str(error), True
         elif self.was_checked or (verdict.seen < verdict.calm and not self.is_bounded):
             self.refusal = str(error)
+        elif isinstance(error, Rescaled) and not (self.is_bounded or self.was_rescaled):
+            # Part of the batch is enough to confirm a factor, if a budget leaves room to compare losses at all.
+            self.was_rescaled = verdict.is_rescaled = True
         else:
             self.was_checked = True
             verdict.calm, verdict.rechecks = verdict.seen + 2**verdict.rechecks // 4, verdict.rechecks + 1
-            if isinstance(error, Rescaled) and not self.is_bounded:  # a budget may have no room to compare losses
-                verdict.is_rescaled = True
-            else:
-                verdict.forget()
+            verdict.forget()
         if self.refusal and verdict is not None:
             verdict.failures += 1
             if (beyond := verdict.failures - _FAILURES_BEFORE_PAUSE) >= 0:
