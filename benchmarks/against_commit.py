@@ -87,12 +87,16 @@ def main() -> None:
         archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[1])
         shutil.unpack_archive(f"{folder}/tree.zip", folder)
+        shutil.copytree(Path(suite.__file__).parent, f"{folder}/src/wavelet/jobs", dirs_exist_ok=True)  # the same jobs
         for case in given.cases:
             found = cases[case] = measure(case, f"{folder}/src", given.data, given.rounds)
             shares = (f"{each:.1%}" for each in found["check_shares"].values())
             rows.append([f"`{case}`", spread(found["speeds"]), *shares, "yes" if found["same_schedules"] else "no"])
             print(*rows[-1], found["rounds"]["now"][-1]["schedule"], flush=True)
     print_markdown(f"Relative to {given.commit}", ["Case", "Speed", "Checks before", "Checks", "Same schedules"], rows)
+    if set(suite.IN_MEAN) <= cases.keys():
+        mean = statistics.geometric_mean(statistics.median(cases[each]["speeds"]) for each in suite.IN_MEAN)
+        print(f"Geometric mean over {', '.join(suite.IN_MEAN)}: {mean:.2f}")
     if given.json:
         results = {"commit": given.commit, "machine": machine(), "versions": versions(), "cases": cases}
         given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")

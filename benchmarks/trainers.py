@@ -15,13 +15,14 @@ import json
 import multiprocessing
 import os
 import random
+import socket
 import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -52,6 +53,8 @@ class Side:
     pipe: Connection
     done: int = 0
     started: float = 0.0
+    rebalances: bool = False
+    environment: dict[str, str] = field(default_factory=dict)
 
     def wait(self, report: Any = None) -> None:
         """Report, and wait for the next turn."""
@@ -91,6 +94,9 @@ class Side:
                     side.stepped(logs["loss"], getattr(made, "engine", None))
 
         quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_steps": 1}
+        if self.rebalances:  # the same samples in a step, sorted into two microbatches of equal cost
+            batch //= 2
+            quiet |= {"train_sampling_strategy": "batch_rebalance", "gradient_accumulation_steps": 2}
         args = config(
             self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, bf16=False, **quiet
         )
@@ -249,6 +255,7 @@ CASES: dict[str, tuple[str, Callable[[Side], None], int]] = {
     "accelerate-loss": ("Accelerate with loss=, MiniLM", partial(accelerate, splits=True), 2),
     "seq2seq": ("Seq2SeqTrainer, T5-small", seq2seq, 1),
     "sft-lora": ("SFTTrainer with LoRA, SmolLM2-135M", partial(sft, packing=False), 1),
+    "sft-two-ranks": ("SFTTrainer with LoRA on two ranks", partial(sft, packing=False), 1),
     "sft-packing": ("SFTTrainer with packing, DistilGPT-2", partial(sft, packing=True), 1),
     "dpo": ("DPOTrainer, DistilGPT-2", dpo, 1),
     "reward": ("RewardTrainer, MiniLM", reward, 1),
@@ -256,20 +263,43 @@ CASES: dict[str, tuple[str, Callable[[Side], None], int]] = {
     "contrastive": ("sentence-transformers, MiniLM", contrastive, 1),
 }
 """The title, the training function and the steps per round of each case."""
+RANKS, PEER = {"sft-two-ranks": 2}, "batch_rebalance"
+WITH_PEER = ("trainer",)
+"""The cases that also run with ``train_sampling_strategy="batch_rebalance"``."""
 
 
 def work(train: Callable[[Side], None], side: Side) -> None:
     with Path(f"{side.folder}.log").open("w", encoding="utf-8") as log:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(log.fileno(), stream.fileno())
+    os.environ.update(side.environment)
+    if side.environment:
+        torch.set_num_threads(int(side.environment["OMP_NUM_THREADS"]))
     transformers.set_seed(0)
     train(side)
 
 
+def environments(ranks: int) -> list[dict[str, str]]:
+    """Return what torchrun would give each rank on this machine; nothing for a single process."""
+    if ranks == 1:
+        return [{}]
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    threads = max(1, torch.get_num_threads() // ranks)
+    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": threads}
+    common |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), ranks)
+    return [{key: str(each) for key, each in {**common, "RANK": at, "LOCAL_RANK": at}.items()} for at in range(ranks)]
+
+
 def take_turns(
-    train: Callable[[Side], None], sources: dict[str, str | None], data: Path, turns: int, per_round: int
+    train: Callable[[Side], None],
+    sources: dict[str, str | None],
+    data: Path,
+    turns: int,
+    per_round: int,
+    ranks: int = 1,
 ) -> dict[str, list[Any]]:
-    """Run a process for each side in alternating order, and return their reports.
+    """Run the processes of each side in alternating order, and return the reports of its slowest rank.
 
     ``sources`` gives each side the folder that it imports Wavelet from: "" for this tree, None to train without it.
 
@@ -277,48 +307,57 @@ def take_turns(
         RuntimeError: a side has failed; the message is its output.
     """
     context = multiprocessing.get_context("spawn")
-    pipes: dict[str, Connection] = {}
+    pipes: dict[str, list[Connection]] = {name: [] for name in sources}
     reports: dict[str, list[Any]] = {name: [] for name in sources}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         for name, source in sources.items():
-            pipes[name], theirs = context.Pipe()
-            side = Side(source is not None, data, f"{folder}/{name}", turns * per_round, per_round, theirs)
-            process = context.Process(target=work, args=(train, side))
-            with mock.patch.object(sys, "path", [source, *sys.path] if source else sys.path):
-                process.start()
-            theirs.close()
-            stack.callback(process.join)
-            stack.callback(process.kill)  # Lightning catches SIGTERM
+            for rank, environment in enumerate(environments(ranks)):
+                ours, theirs = context.Pipe()
+                side = Side(source is not None, data, f"{folder}/{name}{rank}", turns * per_round, per_round, theirs)
+                side.rebalances, side.environment = name == PEER, environment
+                process = context.Process(target=work, args=(train, side))
+                with mock.patch.object(sys, "path", [source, *sys.path] if source else sys.path):
+                    process.start()
+                theirs.close()
+                pipes[name].append(ours)
+                stack.callback(process.join)
+                stack.callback(process.kill)  # Lightning catches SIGTERM
         try:
             for name in sources:
-                pipes[name].recv()
+                for pipe in pipes[name]:
+                    pipe.recv()
             for number in range(turns):
                 for name in list(sources)[:: (-1) ** number]:
                     time.sleep(0.05)  # until the other side's OpenMP threads stop spinning
-                    pipes[name].send(None)
-                    reports[name].append(pipes[name].recv())
+                    for pipe in pipes[name]:
+                        pipe.send(None)
+                    reports[name].append(max((pipe.recv() for pipe in pipes[name]), key=lambda each: each["seconds"]))
         except (EOFError, ConnectionError):
-            raise RuntimeError(f"{name}: {Path(folder, f'{name}.log').read_text('utf-8')[-2000:]}") from None
+            logs = (each.read_text("utf-8")[-2000:] for each in Path(folder).glob(f"{name}*.log"))
+            raise RuntimeError(f"{name}: {''.join(logs)}") from None
     return reports
 
 
 def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
     """Compare a case without and with Wavelet. If a side fails, return its output as ``error``."""
     title, train, per_round = CASES[case]
+    sources = {"unmodified": None, "wavelet": "", **dict.fromkeys([PEER] * (case in WITH_PEER))}
     try:
-        reports = take_turns(train, {"unmodified": None, "wavelet": ""}, data, rounds + 1, per_round)
+        reports = take_turns(train, sources, data, rounds + 1, per_round, RANKS.get(case, 1))
     except RuntimeError as error:
         return {"title": title, "error": str(error)}
-    plain, waves = reports.values()
-    first, *speeds = (one["seconds"] / other["seconds"] for one, other in zip(plain, waves, strict=True))
+    peer = {PEER: relative(reports["unmodified"], reports[PEER])} if PEER in reports else {}
+    found = relative(reports["unmodified"], reports["wavelet"])
+    return {"title": title, **found, **peer, "steps_per_round": per_round, "rounds": reports}
+
+
+def relative(plain: list[Any], other: list[Any]) -> dict[str, Any]:
+    first, *speeds = (one["seconds"] / each["seconds"] for one, each in zip(plain, other, strict=True))
     return {
-        "title": title,
         "speed": statistics.median(speeds),
         "speed_range": [min(speeds), max(speeds)],
         "first_round_speed": first,
-        "memory": waves[-1]["peak_bytes"] / plain[-1]["peak_bytes"],
-        "steps_per_round": per_round,
-        "rounds": reports,
+        "memory": other[-1]["peak_bytes"] / plain[-1]["peak_bytes"],
     }
 
 
@@ -326,7 +365,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--rounds", type=int, default=5, help="timed rounds, from 1 to 100")
+    parser.add_argument("--rounds", type=int, default=8, help="timed rounds, from 1 to 100")
     parser.add_argument("--json", type=Path, help="written after every case; other cases in it are kept")
     given = parser.parse_args()
     if not 1 <= given.rounds <= 100:
@@ -345,9 +384,10 @@ def main() -> None:
             "versions": versions(),
         }
         print(f"{case}: {found.get('error') or found['rounds']['wavelet'][-1]['schedule']}", file=sys.stderr)
-        if "error" not in found:
-            speed, first, memory = (f"{found[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
-            table.row(found["title"], speed, "{:.2f}–{:.2f}".format(*found["speed_range"]), first, memory)
+        for title, row in ((found["title"], found), (f"  {PEER} in place of Wavelet", found.get(PEER, {}))):
+            if "speed" in row:
+                speed, first, memory = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
+                table.row(title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, memory)
         if given.json:
             given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
     print(as_text(table))

@@ -25,6 +25,7 @@ def run(function, size, *arguments, codes=(0,)):
         outputs = [rank.communicate()[0].decode(errors="replace") for rank in ranks]
         for number, (rank, output) in enumerate(zip(ranks, outputs, strict=True)):
             assert rank.returncode in codes, f"rank {number} ended with {rank.returncode}:\n{output[-3000:]}"
+            assert (folder / f"result{number}").exists(), f"rank {number} has left no result:\n{output[-3000:]}"
         return [pickle.loads((folder / f"result{rank}").read_bytes()) for rank in range(size)]
 
 
@@ -101,6 +102,7 @@ def _be_a_rank(folder, rank, size, function, arguments):
     torch.set_num_threads(2)
     meet = f"file://{folder}/meet"
     dist.init_process_group("gloo", init_method=meet, rank=rank, world_size=size, timeout=timedelta(hours=1))
+    dist.barrier()  # or a rank with nothing to do may leave while another is still connecting to it
     result = function(rank, size, *arguments)
     (folder / f"result{rank}").write_bytes(pickle.dumps(result))
     # DDP lies in cycles and owns the group too: left to the end of Python, a thread of gloo's that gives up a hook's

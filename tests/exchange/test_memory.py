@@ -66,6 +66,8 @@ def _measure(rank, update, kind, arguments):
         twice = sum(tensor.nbytes for tensor in replaced if tensor is not None)
         del replaced
         peak = _peak_of(functools.partial(train, data[12:]))
+        # Gloo lets go of a bucket some time after the drain. One that it still had above would count twice as well.
+        twice += max(0, held - (held_bytes() - before))
         plan = engine.plan
     return {
         "promised_at_rest": plan.resting_bytes,

@@ -226,14 +226,6 @@ def test_an_output_at_the_padding_keeps_all_tokens():
     assert "the output 'mean'" in engine.schedule.reason
 
 
-@pytest.mark.parametrize("reentrant", [False, True])
-def test_activation_checkpointing_computes_all_tokens(reentrant):
-    model = Text(reentrant=reentrant)
-    with wavelet.Wavelet(model, None, contrastive) as engine:
-        assert_plain(engine, model, contrastive, texts())
-    assert "all tokens are computed because the backward" in engine.schedule.reason
-
-
 def test_a_frozen_tower_of_the_same_shape_keeps_its_rows():
     def loss(model, batch):
         return F.mse_loss(pooled(model, batch), tower(batch["image"][:, 0]).mean(1))

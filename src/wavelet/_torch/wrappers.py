@@ -40,6 +40,33 @@ def pass_through_ddp(wrapper: Any, loss: Tensor) -> Tensor:
     return passed
 
 
+def is_fsdp_module(module: nn.Module) -> bool:
+    """Whether ``fully_shard`` was called on this very module."""
+    return hasattr(module, "_get_fsdp_state")
+
+
+def reduces_each_backward(model: nn.Module) -> bool:
+    """Whether FSDP2 leaves the gradient of the next backward, and nothing else, in the shards' ``.grad``."""
+    groups = _groups(model)
+    held = (
+        each.unsharded_accumulated_grad is not None
+        or getattr(getattr(each, "_unsharded_param", None), "grad", None) is not None
+        for group in groups
+        for each in group.fsdp_params
+    )
+    is_on = all(each.reduce_grads and each.all_reduce_grads and each._partial_reduce_output is None for each in groups)
+    return is_on and not any(held)
+
+
+def abandon_forward(model: nn.Module) -> None:
+    """Let FSDP2 forget a forward that has raised, or that gets no backward."""
+    for state in _states(model):
+        if state._is_root and hasattr(state, "_reset_iter_state"):
+            state._reset_iter_state()
+    for group in _groups(model):
+        group.reshard()
+
+
 def can_gather(model: Any) -> bool:
     """Whether the model is FSDP2's root, and is an ordinary model once its weights are gathered."""
     if not hasattr(model, "_get_fsdp_state"):

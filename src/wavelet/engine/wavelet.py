@@ -56,8 +56,13 @@ class Wavelet:
             check fails, with a warning; 1 keeps batches whole. An asynchronous rule splits each wave's batch only if
             this is given.
         trim: whether to remove each microbatch's padding, where the check shows that the gradient stays the same.
-        skip: whether a batch that stays whole computes only the tokens that the loss needs. It does by default, unless
-            ``waves=1``, ``microbatches=1`` or ``trim=False``.
+        skip: whether linear layers compute only the tokens that the loss needs. They do by default, unless ``waves=1``,
+            ``microbatches=1`` or ``trim=False``.
+        fast_dropout: whether dropout on a CPU draws its masks from a faster generator, which torch's seeds. It does by
+            default, unless the options ask for whole batches without skipping.
+        chunk_loss: whether skipping computes a large head and its cross-entropy in chunks of tokens.
+        channels_last: whether convolutions on a CPU get channels-last activations; the default is as for
+            ``fast_dropout``.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
@@ -99,6 +104,9 @@ class Wavelet:
         microbatches: int | Literal["auto"] | None = None,
         trim: bool = True,
         skip: bool | None = None,
+        fast_dropout: bool | None = None,
+        chunk_loss: bool = True,
+        channels_last: bool | None = None,
         split: SplitFunction | None = None,
         fused: bool | None = None,
         all_threads: bool = True,
@@ -131,6 +139,9 @@ class Wavelet:
             is_plain=waves == 1,
             bounded=budget is not None,
             skip=skip,
+            fast_dropout=fast_dropout,
+            chunk_loss=chunk_loss,
+            channels_last=channels_last,
         )
         if update is None and isinstance(plan, Plan) and plan.asked is None:
             update = plan.update

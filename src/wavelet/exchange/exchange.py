@@ -51,6 +51,8 @@ class Setting:
         counts: returns what this rank's loss may be a mean over (see `wavelet.exchange.counts`). A count that all
             ranks have replaces their shares.
         embeddings: returns the indexes of the weights whose gradients have few rows that are not zero.
+        correction: returns what must be added to the gradients that `fold` has given up; None if they were right. If
+            it is given, all ranks tell each other in every exchange whether they have one.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Setting:
         listen: Callable[[int, Callable[[int], None]], None] | None = None,
         counts: Callable[[], Mapping[str, float]] | None = None,
         embeddings: Callable[[], Sequence[int]] = tuple,
+        correction: Callable[[], Gradients | None] | None = None,
     ) -> None:
         self.weights = [list(wave) for wave in weights]
         self.num_trajectories, self.newest, self.buffers = num_trajectories, newest, buffers
@@ -83,7 +86,7 @@ class Setting:
         self.unscale, self.inverse_scale = unscale, inverse_scale
         self.wait, self.changed = wait, changed
         self.listen = listen or self._register_hooks
-        self.counts, self.embeddings = counts, embeddings
+        self.counts, self.embeddings, self.correction = counts, embeddings, correction
 
     def _register_hooks(self, wave: int, listener: Callable[[int], None]) -> None:
         def accumulated(index: int, parameter: Tensor) -> None:

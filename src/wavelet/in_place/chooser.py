@@ -8,12 +8,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
 
 from wavelet import schedules
 from wavelet.devices import Cpu, Device
 from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.model import Model
+from wavelet.in_place.rewriter import LASTING, Rewriter
 from wavelet.microbatches import cost, weighting
 from wavelet.microbatches.check import elements_of
 from wavelet.microbatches.padding import padding_ids_of
@@ -23,17 +23,15 @@ from wavelet.microbatches.verdict import Verdict
 from wavelet.microbatches.verification import Retry
 from wavelet.schedules import Schedule
 from wavelet.schedules.builders import Tail
-from wavelet.skipping.skipper import TOO_SMALL_TO_SKIP, Skip, Skipper
+from wavelet.skipping.fast_path import FastPath
 from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.arguments import Options
-from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.graph import Graph
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
 
 _SHORTCUT_BATCHES = 64
-_NOT_ALONE = "skipping needs a single rank on a CPU"
 MAX_KINDS = 64
 """Kinds of batch that are checked. A batch that carries a unique string would otherwise be checked every time."""
 
@@ -51,7 +49,7 @@ class Choice(NamedTuple):
         verdict: what is known about batches of its kind, unless nothing needs to be.
         watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
         prepare: called before each forward.
-        skip: how a whole batch skips tokens, if it does.
+        fast: how its operators are rewritten, if they are.
     """
 
     split: Split
@@ -59,7 +57,7 @@ class Choice(NamedTuple):
     verdict: Verdict | None = None
     watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
     prepare: Callable[[], None] | None = None
-    skip: Skip | None = None
+    fast: FastPath | None = None
 
 
 class Chooser:
@@ -69,7 +67,7 @@ class Chooser:
         verdicts: for each kind of batch, which is its structure together with the model's modes.
         shortcuts: for a structure, how many more batches up to how many elements run as in the plain loop, and why.
         overlapped_bytes: returns how much the ranks can send during the last backward of the current batch.
-        can_repeat: whether a batch can be repeated after its last backward.
+        can_repeat: whether a batch can be repeated, or its gradient corrected, after its last backward.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
@@ -77,8 +75,12 @@ class Chooser:
         self._is_cpu = isinstance(device, Cpu)
         # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
         self.may_join = options.tuning.microbatches == "auto" and options.request is None
+        # DDP is passed only after the forwards of microbatches and of the fast path, so that they can be repeated.
+        tuning = options.tuning
+        is_tuned = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or tuning.channels_last)
+        self.passes_ddp_late = self.may_join or (is_tuned and options.request is None)
         self.splitter = Splitter(model.module, options.loss, device, model.others)
-        self.skipper = Skipper(model.module, options.loss, device, model.others, {})
+        self.rewriter = Rewriter(model, device, options)
         self.verdicts: dict[str, Verdict] = {}
         self.shortcuts: dict[str, tuple[int, int, str]] = {}
         self.overlapped_bytes: Callable[[], int] = int
@@ -100,16 +102,33 @@ class Chooser:
     def choose(self, batch: Any, retry: Retry) -> Choice:
         """Choose for a batch, given what its earlier attempts have shown."""
         split, verdict = self.split(batch, self.wish(), retry)
-        schedule = self.schedule(split, verdict)
         # Other reasons depend on the data of one batch, or on a check that must be repeated.
         lasts = verdict is None or not verdict.due or split.reason in (TOO_SMALL, NOT_FASTER)
-        skip = self._skip(batch, split, verdict, retry) if split.is_whole and self._options.tuning.skip else None
-        if isinstance(skip, str):
-            split.reason += f"; all tokens are computed because {skip}" * (skip != split.reason)
-        lasts &= not retry.refusal and (skip is None or skip in (_NOT_ALONE, TOO_SMALL_TO_SKIP))
+        fast, unskipped = self.rewrite(batch, split, verdict, retry)
+        schedule = self.schedule(split, verdict)
+        lasts &= not (retry.refusal or retry.without) and fast is None and unskipped in LASTING
         if split.is_whole and schedule.waves == 1 and lasts and len(self.shortcuts) < MAX_KINDS:
             self.shortcuts[str(structure_of(batch))] = _SHORTCUT_BATCHES, elements_of(batch), split.reason
-        return Choice(split, schedule, verdict, skip=skip if isinstance(skip, Skip) else None)
+        return Choice(split, schedule, verdict, fast=fast)
+
+    def rewrite(
+        self,
+        batch: Any,
+        split: Split,
+        verdict: Verdict | None,
+        retry: Retry,
+        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    ) -> tuple[FastPath | None, str]:
+        """Return a batch's fast path, and why that skips nothing, which is added to the reason of ``split``."""
+        if verdict is None:
+            return None, ""
+        with self._model.without_ddp():
+            fast, reason = self.rewriter.choose(self.kind(batch), batch, split, retry, self.splitter.number, saving)
+        if reason and reason != split.reason:
+            split.reason += (
+                f"; {'all tokens are computed' if split.is_whole else 'nothing is skipped'} because {reason}"
+            )
+        return fast, reason
 
     def wish(self) -> Wish:
         """Return how the options and the device want batches to be split."""
@@ -130,7 +149,7 @@ class Chooser:
 
     def split(self, batch: Any, wish: Wish, retry: Retry) -> tuple[Split, Verdict | None]:
         """Split a batch as far as that is known to be right, or as the user has asked."""
-        plain, kind = self._model.needs_plain_backward(may_join=self.may_join), self.kind(batch)
+        plain, kind = self._model.needs_plain_backward(may_join=self.passes_ddp_late), self.kind(batch)
         if not wish.count and self._model.is_compiled():
             plain = plain or "the model is compiled, and microbatches of new shapes would compile it again"
         if kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
@@ -147,6 +166,7 @@ class Chooser:
             if wish.count:
                 raise ValueError(f"microbatches={wish.count} was asked for, but {rows}.")
             return Split.whole(batch, rows), verdict
+        wish.skips = self.rewriter.may_skip(kind, retry)
         with self._model.without_ddp():
             split = (
                 Split.whole(batch, refusal) if refusal or verdict is None else self.splitter.split(rows, verdict, wish)
@@ -194,22 +214,6 @@ class Chooser:
             return found
         found |= weighting.count(batch, samples, padding_ids_of(self._model.modules))
         return {name: each for name, each in found.items() if name in verdict.weightings}
-
-    def _skip(self, batch: Any, split: Split, verdict: Verdict | None, retry: Retry) -> Skip | str | None:
-        """Return how a whole batch skips tokens, or why not; None if the reason for keeping it whole says that."""
-        model = self._model
-        if retry.unskipped:
-            return retry.unskipped
-        if verdict is None or retry.refusal or split.reason == TOO_SMALL or model.batch_norm():
-            return None
-        if not any(isinstance(each, nn.Embedding) for each in model.modules):
-            return None
-        if not (self._is_cpu and self.can_repeat) or model.is_sharded:
-            return _NOT_ALONE
-        if model.is_compiled() or any(map(has_compiled_parts, model.others.values())):
-            return "a module is compiled"
-        rows = Rows.of(batch, self._options.tuning.split)
-        return self.skipper.plan(self.kind(batch), batch, rows, padding_ids_of(model.modules), self.splitter.number)
 
     def _num_joined(self, split: Split) -> int:
         if not self.may_join or split.verdict is None or split.verdict.cost is None:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._torch.wrappers import pass_through_ddp
-from wavelet.devices import move
+from wavelet.devices import map_tensors, move
 from wavelet.devices.device import autocasting
 from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.chooser import Choice, obstacle_to_split_backward
@@ -21,6 +21,8 @@ from wavelet.microbatches.microbatch import Result, StaysWhole
 from wavelet.microbatches.outputs import merge_outputs
 from wavelet.microbatches.verification import Verification
 from wavelet.microbatches.weighting import count_of, total_of, weighted
+from wavelet.skipping.channels import as_written
+from wavelet.skipping.ledger import CHANNELS_LAST, NotRewritten
 from wavelet.training.arguments import Options
 from wavelet.training.loss import num_targets, split_result
 from wavelet.updates.gradients import add_, multiply_
@@ -44,6 +46,8 @@ class Demand:
         counts_targets: whether ``factor`` needs the targets of a whole batch too.
         inspect: called with the loss before the last backward.
         sends: whether other ranks get the gradient from the last backward on.
+        agree: under FSDP, takes why this rank's attempt has failed, and returns why any rank's has.
+        is_local: whether DDP is left out altogether.
     """
 
     factor: Callable[[float | None, float | None], float]
@@ -54,6 +58,8 @@ class Demand:
     counts_targets: bool = False
     inspect: Callable[[Tensor], None] | None = None
     sends: bool = False
+    agree: Callable[[str], str] | None = None
+    is_local: bool = False
 
 
 class BatchGradient:
@@ -66,6 +72,7 @@ class BatchGradient:
     Attributes:
         is_spoiled: whether a backward has begun to add to the earlier gradients.
         is_shared: whether other ranks have begun to get the gradient, so that the batch cannot be repeated.
+        factor: what the gradient is multiplied by, after the last forward.
     """
 
     def __init__(
@@ -81,21 +88,24 @@ class BatchGradient:
         self._model, self._options = model, options
         self._choice, self._split, self._demand = choice, choice.split, demand
         self.on_complete = demand.on_complete
-        self.direct = (choice.schedule.waves > 1 or choice.split.verdict is not None) and not model.wrappers
-        self._communicates = model.communicates and choice.split.verdict is None  # in each microbatch's backward
+        fast, is_rehearsed = choice.fast, choice.split.verdict is not None
+        skips = fast is not None and fast.skips
+        self.direct = (choice.schedule.waves > 1 or is_rehearsed or skips) and not model.communicates
+        self._bypasses_ddp = is_rehearsed or fast is not None or demand.is_local
+        # In each microbatch's backward.
+        self._communicates = bool(model.sharded_modules() if self._bypasses_ddp else model.communicates)
         self._skipped: list[tuple[nn.Module, bool]] = []
-        self.is_spoiled, self.is_shared = False, self._communicates
+        self.is_spoiled, self.is_shared, self.factor = False, self._communicates, 0.0
         self._verification: Verification | None = None
-        may_fail = recoverable or choice.skip is not None or not self._split.is_whole
-        if may_fail:
-            others, verdict = list(model.others.values()), self._split.verdict
+        may_fail = recoverable or skips or not self._split.is_whole
+        if may_fail or fast is not None:
             self._verification = Verification(
                 model.module,
-                others,
-                verdict,
+                list(model.others.values()),
+                self._split.verdict,
                 is_compiled=model.is_compiled(),
                 loss=options.loss,
-                covers_model=choice.skip is not None,
+                covers_model=fast is not None,
             )
         self.outputs: Mapping[str, Any] = {}
         self._is_recoverable = recoverable
@@ -115,40 +125,50 @@ class BatchGradient:
             Unchecked: the loss has done something that the check has not seen.
         """
         microbatch, split = self._split.microbatches[index], self._split
-        is_rehearsed, skip = split.verdict is not None, self._choice.skip
+        is_rehearsed, fast = split.verdict is not None, self._choice.fast
+        is_last = index == len(split.microbatches) - 1
         if not split.is_whole:
             torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
         own = {} if split.is_whole or is_rehearsed else self._take()
         if self._choice.prepare is not None:
             self._choice.prepare()
         # A loss function may change its batch, as by popping the labels, and a retry needs it as it was.
-        batch = move(microbatch.batch, None, copy=True) if self._is_recoverable or skip else microbatch.batch
+        batch = move(microbatch.batch, None, copy=True) if self._is_recoverable or fast else microbatch.batch
         self._skipped.clear()
-        bypass = self._model.without_ddp(self._skipped) if is_rehearsed else nullcontext()
+        calls = None if self._demand.is_local else self._skipped
+        bypass = self._model.without_ddp(calls) if self._bypasses_ddp else nullcontext()
         watched = nullcontext() if self._verification is None else self._verification.forward()
         with (
             self._choice.watch(index, turns) as watcher,
             bypass,
             watched,
-            skip.forward(batch) if skip else nullcontext(),
+            fast.forward(batch) if fast else nullcontext(),
         ):
             loss, given, outputs = run_loss(self._model, self._options, batch)
+        if fast is not None and CHANNELS_LAST in fast.ledger.used:
+            outputs = map_tensors(outputs, as_written)
         is_counted = given is None and (split.weighting == REPORTED or self._demand.counts_targets)
         reported = num_targets(loss, scaled=split.weighting == REPORTED) if is_counted else given
         if given is None and reported and not split.counts_targets:
             reported = len(microbatch.rows)
         result = Result(microbatch, loss.detach(), reported, outputs)
-        graph = None if split.is_whole and not (self.direct or self.on_complete or skip) else Graph(loss)
-        if skip is not None and graph is not None and self._verification is not None:
-            self._verification.require_same_buffers()
-            skip.before_backward(graph)
+        graph = (
+            None if split.is_whole and not (self.direct or self.on_complete or (fast and fast.skips)) else Graph(loss)
+        )
+        if fast is not None and fast.skips and graph is not None and self._verification is not None:
+            if split.is_whole:
+                with fast.verifying():
+                    self._verification.require_same_buffers()
+            fast.before_backward(graph, is_whole=split.is_whole)
             self._set_aside(graph.leaves.values())
         if is_rehearsed and graph is not None and self._verification is not None:
-            result = self._verification.after_forward(result, loss, graph, is_last=index == len(split.microbatches) - 1)
+            added = fast.added_operators if fast else set()
+            result = self._verification.after_forward(result, loss, graph, is_last=is_last, added=added)
         self._results.append(result)
         self._given.append(given)
         if split.is_whole:
             self._shares, self.outputs, factor = [1.0], outputs, self._demand.factor(given, reported)
+            self.factor = factor
         else:
             assert graph is not None
             self._set_aside(graph.leaves.values())
@@ -156,7 +176,7 @@ class BatchGradient:
         if not is_rehearsed and self._aside:
             self._scale_own(factor if self._demand.scales_own or not split.is_whole else 1.0, own)
         # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
-        is_only_chance = index == len(split.microbatches) - 1 and not any(self._shares[:-1])
+        is_only_chance = is_last and not any(self._shares[:-1])
         if not factor and not self._communicates and not (self._model.is_sharded and is_only_chance):
             return Forwarded(None, None, watcher)
         if factor != 1:
@@ -167,7 +187,7 @@ class BatchGradient:
         """Return what the last backward starts from. DDP sees the joined microbatches here, as one forward."""
         if self._demand.inspect is not None:
             self._demand.inspect(loss)
-        self.is_shared |= bool(self._model.wrappers)
+        self.is_shared |= bool(self._model.wrappers) and not self._demand.is_local
         if self._skipped:  # DDP reduces all of .grad during the backward, so it must be final by then
             loss, self._keeps_apart = loss * self._correction, False
             self.discard()
@@ -185,12 +205,18 @@ class BatchGradient:
             self.is_spoiled = True
         return self._demand.last_backward(self)
 
-    def verify(self) -> None:
-        """Raise `Unchecked` if the backwards have shown that the gradient is wrong, and the batch can be repeated."""
-        if self._choice.skip is not None:
-            self._choice.skip.verify()
+    def verify(self, *, can_correct: bool) -> None:
+        """Raise `Unchecked` if the backwards have shown that the gradient is wrong.
+
+        ``can_correct`` says whether that can be mended even if other ranks have the gradient.
+        """
+        if (fast := self._choice.fast) is not None:
+            if self._demand.agree is not None and (reason := self._demand.agree((fast.ledger.failure or ("",))[0])):
+                self.is_shared = False  # all ranks repeat it
+                raise NotRewritten(reason)
+            fast.ledger.verify()
         if self._verification is not None:
-            self._verification.after_backwards(can_repeat=not (self.is_shared or self._demand.sends))
+            self._verification.after_backwards(can_repeat=can_correct or not (self.is_shared or self._demand.sends))
 
     def undo(self) -> None:
         """Abandon the attempt."""
@@ -239,7 +265,8 @@ class BatchGradient:
             self._shares = [each / (total or 1.0) for each in self._shares]
             self.outputs = merge_outputs(self._results, split.verdict.outputs if split.verdict else None)
             weight, targets = total_of(self._given), total_of([each.reported for each in self._results])
-            self._correction = self._demand.factor(weight, targets) / (estimate * (total or 1.0))
+            self.factor = self._demand.factor(weight, targets)
+            self._correction = self.factor / (estimate * (total or 1.0))
         return share * estimate
 
     def _obstacle(self, graph: Graph | None) -> str:

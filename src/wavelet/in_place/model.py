@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from wavelet._torch.autograd import has_gradient_hooks
 from wavelet._torch.modules import BatchNorm, has_backward_hooks
-from wavelet._torch.wrappers import gathered, is_plain_ddp
+from wavelet._torch.wrappers import gathered, is_fsdp_module, is_plain_ddp
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import compiled_forward, has_compiled_parts
 from wavelet.waves.model_state import BufferSlots
@@ -30,6 +30,7 @@ class Model:
         ever_trained: the ids of those that have required a gradient at some time.
         wrappers: the DDP modules in it.
         size: the number of elements in all parameters.
+        has_tokens: whether it has an embedding table.
         others: the modules outside it that checks have seen the loss call, by their ids.
 
     Raises:
@@ -74,8 +75,14 @@ class Model:
         )
         self.ever_trained.update(id(each) for each in self.parameters if each.requires_grad)
         self.buffers = BufferSlots(self.module)
+        self.has_tokens = any(isinstance(each, nn.Embedding) for each in self.modules)
         self.is_lazy = any(map(is_lazy, self.parameters))
         self.size = sum(each.numel() for each in self.parameters if not is_lazy(each))
+
+    def sharded_modules(self) -> list[nn.Module]:
+        """Return the modules whose weights FSDP gathers during a forward."""
+        is_gathering = self.is_sharded and not self._is_gathered
+        return [each for each in self.modules if is_fsdp_module(each)] if is_gathering else []
 
     def is_stale(self) -> bool:
         """Whether the optimizer has other parameters than at the last `refresh`."""
@@ -91,11 +98,18 @@ class Model:
         """Whether a backward computes few weight gradients, as with LoRA."""
         return 4 * sum(each.numel() for each in self.parameters if each.requires_grad) < self.size
 
+    def has_plain_ddp(self) -> bool:
+        """Whether one DDP module synchronizes it, and can be passed after the forward."""
+        return not self.is_sharded and len(self.wrappers) == 1 and is_plain_ddp(self.wrappers[0])
+
     def needs_plain_backward(self, *, may_join: bool = False) -> str:
         """Say why batches must run whole; empty if they need not. With ``may_join`` one backward may take them all."""
-        suits_ddp = may_join and not self.is_sharded and len(self.wrappers) == 1 and is_plain_ddp(self.wrappers[0])
-        if self.communicates and not suits_ddp:
+        if self.communicates and not (may_join and self.has_plain_ddp()):
             return f"{'FSDP' if self.is_sharded else 'DistributedDataParallel'} communicates during the backward"
+        return self.needs_own_backward()
+
+    def needs_own_backward(self) -> str:
+        """Say what else than communication needs the plain loop's backward; empty if nothing does."""
         if self.is_lazy:
             return "the model has lazy parameters"
         if self.device.type not in ("cpu", "cuda") or any(each.device != self.device for each in self.parameters):

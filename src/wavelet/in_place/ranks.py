@@ -13,6 +13,7 @@ from wavelet._torch.tensors import version_of
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.exchange import Count, Exchange, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
+from wavelet.in_place.correction import add_gradients
 from wavelet.in_place.gradient import BatchGradient
 from wavelet.in_place.model import Model
 from wavelet.updates import Numbers, changed_entries, read_hyper_parameters
@@ -41,6 +42,7 @@ class Ranks:
         accumulate: int,
         timeout: float,
         bounded: bool,
+        corrects: bool,
     ) -> None:
         self._exchange, self._model, self._optimizer, self._wave = exchange, model, optimizer, waves - 1
         self._parameters, self._buffers = model.parameters, model.buffers.values()
@@ -49,6 +51,8 @@ class Ranks:
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
         self._gradient: BatchGradient | None = None
+        self._folded: set[int] = set()
+        self._correction: Gradients | None = None
         self.inverse_scale, self.share, self.num_batches = 1.0, Share(), 0
         self.counts: dict[str, float] = {}
         self.embeddings = embeddings_of(model.module)
@@ -72,6 +76,7 @@ class Ranks:
             listen=self._listen,
             counts=lambda: self.counts,
             embeddings=lambda: self.embeddings,
+            correction=(lambda: self._correction) if corrects else None,
         )
         self.remember_weights()
         exchange.attach(setting)
@@ -145,10 +150,17 @@ class Ranks:
         finally:
             self._gradient = None
 
+    def correct(self, correction: Gradients) -> None:
+        """Add to this rank's gradient. What belongs to parts that have been sent follows them in `finish`."""
+        add_gradients(self._parameters, [None if at in self._folded else each for at, each in enumerate(correction)])
+        if self._folded:
+            self._correction = [each if at in self._folded else None for at, each in enumerate(correction)]
+
     def finish(self) -> float:
         """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
         total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self.share)
         give_gradients(self._parameters, total)
+        self._folded, self._correction = set(), None
         return divisor
 
     @contextmanager
@@ -213,6 +225,7 @@ class Ranks:
         assert self._gradient is not None
         parameters = [self._parameters[index] for index in indexes]
         self._gradient.complete(parameters)
+        self._folded.update(indexes)
         return take_gradients(parameters)
 
     def _unscale(self, gradients: list[Tensor], wave: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import traceback
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -26,15 +27,29 @@ from wavelet.in_place.released import ReleasedSplit
 from wavelet.memory import NewPath
 from wavelet.memory.available import is_allocation_failure
 from wavelet.memory.plan import BudgetError
+from wavelet.microbatches.check import elements_of
+from wavelet.microbatches.microbatch import Unchecked
 from wavelet.microbatches.verdict import Verdict
 from wavelet.microbatches.verification import Retry, may_be_due_to_splitting
 from wavelet.schedules import Schedule
+from wavelet.skipping.fast_path import SkipVerdict
+from wavelet.skipping.ledger import TOKENS, NotRewritten
+from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.arguments import Options
+from wavelet.updates.gradients import Gradients, give_gradients, take_gradients
 from wavelet.waves.executor import Executor
 from wavelet.waves.model_state import ABSENT, Look, Slot, write
 
 logger = logging.getLogger("wavelet")
 _MAX_RETRIES = 5
+
+
+class _Sent(Exception):
+    """An attempt has failed its verification after other ranks had got its gradient."""
+
+    def __init__(self, error: Unchecked, gradient: BatchGradient) -> None:
+        super().__init__(error)
+        self.error, self.gradient = error, gradient
 
 
 class Runner:
@@ -45,6 +60,7 @@ class Runner:
         keeper: of the budget, if there is one.
         released: how batches are split, if a state of an earlier release says so.
         is_spoiled: whether the last batch failed after it had begun to add to earlier gradients.
+        corrects: whether the ranks take a correction for a gradient that they already have.
     """
 
     def __init__(
@@ -52,12 +68,14 @@ class Runner:
     ) -> None:
         self._model, self._device, self._options = model, device, options
         self.chooser = Chooser(model, device, options, waves)
+        self._skipper = self.chooser.rewriter.skipper
         self.keeper = (
             Keeper(model, optimizer, device, exchange, options, self.chooser, waves) if options.request else None
         )
         self.schedule = Schedule("undecided")
         self.released: ReleasedSplit | None = None
-        self.is_spoiled = False
+        self.is_spoiled = self.corrects = False
+        self._sent: Gradients | None = None
         self._executor, self._reuse = (
             Executor(model.device, options.timeout, bounded=self.keeper is not None),
             MemoryReuse(),
@@ -77,33 +95,42 @@ class Runner:
             accumulates: whether memory must be left for the gradient of earlier batches.
         """
         self._is_last, self._accumulates, self._num_failures = is_last, accumulates, 0
-        if self.chooser.may_join and len(self._model.wrappers) == 1:  # microbatches pass DDP only after their forwards
+        if self.chooser.passes_ddp_late and len(self._model.wrappers) == 1:
             broadcast_buffers_early(self._model.wrappers[0])
         return self._choose(batch, Retry())
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
-        """Run a batch. A split that fails or raises is undone, and the batch is checked again or runs whole."""
+        """Run a batch. An attempt that fails or raises is undone, and the batch is repeated in a slower way."""
         retry = Retry(is_bounded=self.keeper is not None)
         while True:
             is_new_path = self._can_repeat = False
             try:
-                return self._attempt(choice, demand, is_repeated=bool(retry.refusal or retry.unskipped))
+                return self._attempt(choice, demand, is_repeated=bool(retry.refusal or retry.without))
             except NewPath as error:
                 _forget(error)
                 is_new_path = True
+            except _Sent as sent:
+                demand = self._take_back(choice, sent)
+                _learn(retry, choice, sent.error)
             except Exception as error:
                 if self._can_repeat and may_be_due_to_splitting(error):
                     _forget(error)
-                    if choice.skip is None:
-                        retry.after(error, choice.split.verdict)
-                    else:
-                        retry.unskipped = choice.skip.failed(error)
+                    _learn(retry, choice, error)
                 elif not self._may_retry(error):
                     raise
             self._release()
             if is_new_path and self.keeper is not None:
                 self.keeper.gating.learn_path()
             choice = self._choose(batch, retry)
+
+    def take_correction(self) -> Gradients | None:
+        """After `run`, return what must be added to a gradient that other ranks already have; usually None."""
+        sent, self._sent = self._sent, None
+        if sent is None:
+            return None
+        correction = take_gradients(self._model.parameters)
+        give_gradients(self._model.parameters, sent)
+        return correction
 
     def close(self) -> None:
         """End the threads, and stop keeping freed memory."""
@@ -117,7 +144,7 @@ class Runner:
             "attributes": [(*slot, value) for slot, value in self._counted().items() if value is not ABSENT],
             "in_place": {
                 "verdicts": {kind: each.state_dict() for kind, each in self.chooser.verdicts.items()},
-                "skipping": {kind: each.state_dict() for kind, each in self.chooser.skipper.verdicts.items()},
+                "skipping": {kind: each.state_dict() for kind, each in self._skipper.verdicts.items()},
                 "shortcuts": dict(self.chooser.shortcuts),
                 "budget": self.keeper and self.keeper.state_dict(),
                 "released": self.released and vars(self.released),
@@ -132,9 +159,7 @@ class Runner:
         self._counters = set(counters)
         own = state.get("in_place") or {"verdicts": {}, "released": vars(ReleasedSplit.of(state))}
         self.chooser.verdicts = {kind: Verdict.from_state(each) for kind, each in own["verdicts"].items()}
-        self.chooser.skipper.verdicts = {
-            kind: Verdict.from_state(each) for kind, each in own.get("skipping", {}).items()
-        }
+        self._skipper.verdicts = {kind: SkipVerdict.from_state(each) for kind, each in own.get("skipping", {}).items()}
         if self.keeper is not None and own.get("budget"):
             self.keeper.load_state_dict(own["budget"])
         self.chooser.shortcuts = dict(own.get("shortcuts", {}))
@@ -165,7 +190,9 @@ class Runner:
                 raise error from retry.cause
             except Exception as error:
                 was_measured, self.keeper.meter.has_failed = self.keeper.meter.has_failed, False
-                if was_measured and may_be_due_to_splitting(error) and not retry.is_final:
+                if was_measured and isinstance(error, NotRewritten):
+                    retry.without[TOKENS] = str(error)
+                elif was_measured and may_be_due_to_splitting(error) and not retry.is_final:
                     _forget(error)
                     retry.after(error, None)
                     released = None
@@ -195,7 +222,28 @@ class Runner:
         gc.collect()
         self._device.give_back()
 
-    def _attempt(self, choice: Choice, demand: Demand, *, is_repeated: bool) -> BatchGradient:
+    def _take_back(self, choice: Choice, sent: _Sent) -> Demand:
+        """Leave the opposite of a wrong gradient in ``.grad``, and return the demand for the right one."""
+        self._sent, factor = take_gradients(self._model.parameters), sent.gradient.factor
+        again = choice._replace(fast=choice.fast and replace(choice.fast, verifies=False))
+        undo = self._undoing(again)[0]
+        opposite = Demand(lambda *_: -factor, -factor, is_local=True)
+        gradient = BatchGradient(self._model, self._options, again, opposite)
+        self._executor.run(again.schedule, gradient)
+        gradient.complete()
+        gradient.undo()
+        undo()
+        if not torch.equal(gradient.loss(), sent.gradient.loss()):
+            warn(
+                f"{sent.error}, which showed after other ranks had got this batch's gradient. The loss is different "
+                "when it is called again, so the corrected gradient may differ from the plain loop's. To compute all "
+                "tokens, pass trim=False.",
+                ScheduleWarning,
+            )
+        return Demand(lambda *_: factor, factor, is_local=True)
+
+    def _undoing(self, choice: Choice) -> tuple[Callable[[], None], Look | None]:
+        """Return what restores the random state, the buffers and the attributes, and what watches the latter."""
         model, random_state, counters = self._model, RandomState(self._device), self._counted()
         may_write = choice.split.verdict is None and not model.is_lazy
         if may_write and len(model.buffers):
@@ -203,21 +251,35 @@ class Runner:
                 self._buffers = [None] * len(model.buffers)
             model.buffers.save(self._buffers)
         look = Look(model.modules) if may_write and self._num_runs < 2 else None
-        gradient = BatchGradient(
-            model, self._options, choice, demand, recoverable=self.keeper is not None, is_repeated=is_repeated
-        )
-        try:
-            obstacle = self._executor.run(choice.schedule, gradient)
-            gradient.verify()
-        except BaseException as error:
-            gradient.undo()
-            self.is_spoiled = gradient.is_spoiled
-            is_plain = choice.split.is_whole and choice.skip is None
-            self._can_repeat = not (is_plain or gradient.is_spoiled or gradient.is_shared)
+
+        def undo() -> None:
             random_state.restore()
             write(counters | (look.changed() if look else {}), model.modules)
             if may_write and len(model.buffers):
                 model.buffers.load(self._buffers)
+
+        return undo, look
+
+    def _attempt(self, choice: Choice, demand: Demand, *, is_repeated: bool) -> BatchGradient:
+        undo, look = self._undoing(choice)
+        gradient = BatchGradient(
+            self._model, self._options, choice, demand, recoverable=self.keeper is not None, is_repeated=is_repeated
+        )
+        obstacle = None
+        try:
+            obstacle = self._executor.run(choice.schedule, gradient)
+            gradient.verify(can_correct=self.corrects)
+        except BaseException as error:
+            is_sent = obstacle is not None and gradient.is_shared and self.corrects
+            if is_sent:
+                gradient.complete()
+            gradient.undo()
+            undo()
+            if is_sent and isinstance(error, Unchecked):
+                raise _Sent(error, gradient) from None
+            self.is_spoiled = gradient.is_spoiled
+            is_plain = choice.split.is_whole and choice.fast is None
+            self._can_repeat = not (is_plain or gradient.is_spoiled or gradient.is_shared)
             if not choice.split.is_whole and hasattr(error, "add_note"):
                 error.add_note(
                     f"Wavelet ran this batch as {choice.schedule.microbatches} microbatches; microbatches=1 keeps it "
@@ -246,9 +308,12 @@ class Runner:
                 else schedules.serial(schedule.microbatches, torch.get_num_threads())
             )
         self.schedule = replace(schedule, trimmed=split.is_trimmed, reason=reason)
-        if (skip := choice.skip) is not None:
-            skip.verdict.failures = 0
-            self.schedule = replace(self.schedule, trimmed=skip.has_padding, computed=skip.computed)
+        if (fast := choice.fast) is not None and fast.skips:
+            fast.verdict.failures = 0
+            is_trimmed = split.is_trimmed or fast.ledger.has_padding
+            self.schedule = replace(self.schedule, trimmed=is_trimmed, computed=fast.computed)
+        elif fast is not None and not fast.ledger.used:
+            fast.verdict.idle = sum(elements_of(each.batch) for each in split.microbatches)
         if (key := (schedule.name, self.schedule.trimmed, reason)) not in self._logged:
             self._logged.add(key)
             logger.info("%s", self.schedule)
@@ -258,6 +323,15 @@ class Runner:
         return {
             (index, name): vars(self._model.modules[index]).get(name, ABSENT) for index, name in sorted(self._counters)
         }
+
+
+def _learn(retry: Retry, choice: Choice, error: Exception) -> None:
+    """Prepare the next attempt. The fast path is blamed unless the verification of microbatches has failed."""
+    is_of_split = isinstance(error, Unchecked) and not isinstance(error, NotRewritten) and not choice.split.is_whole
+    if choice.fast is None or is_of_split:
+        retry.after(error, choice.split.verdict)
+    else:
+        retry.without |= choice.fast.failed(error)
 
 
 def _forget(error: BaseException) -> None:

@@ -18,6 +18,7 @@ from wavelet.in_place.accumulated import Accumulated
 from wavelet.in_place.batch_weight import BatchWeight
 from wavelet.in_place.chooser import Choice, Chooser
 from wavelet.in_place.closure import update_with_closure
+from wavelet.in_place.correction import add_gradients, correct_under_ddp
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.model import Model
 from wavelet.in_place.ranks import Ranks
@@ -63,6 +64,8 @@ class InPlaceRuntime(Runtime):
         if options.exchange is not None:
             check_inside_model(optimizer, model)
         self.exchange = meet_ranks(options, model, optimizer, self._model.device, waves)
+        # The same on all ranks, since each exchange then has one more collective.
+        corrects = self._model.has_tokens and self._model.device.type == "cpu"
         if options.exchange is not None:
             self._ranks = Ranks(
                 self.exchange,
@@ -72,12 +75,14 @@ class InPlaceRuntime(Runtime):
                 accumulate=self.accumulate,
                 timeout=options.timeout,
                 bounded=options.request is not None,
+                corrects=corrects,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
         self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
         runner = ShardedRunner if self._model.is_sharded else Runner
         self._runner = runner(self._model, optimizer, self._device, self.exchange, options, waves)
-        self._runner.chooser.can_repeat &= self._ranks is None
+        self._runner.corrects = corrects and (self._ranks is not None or self._model.has_plain_ddp())
+        self.chooser.can_repeat = self._runner.corrects or (self._ranks is None and not self._model.wrappers)
 
     @property
     def schedule(self) -> Schedule:
@@ -93,18 +98,19 @@ class InPlaceRuntime(Runtime):
         keeper = self._runner.keeper
         return (
             self.chooser.splitter.checking
-            or self.chooser.skipper.checking
+            or self.chooser.rewriter.skipper.checking
             or (keeper is not None and keeper.meter.measuring)
         )
 
     @property
     def num_checks(self) -> int:
-        return self.chooser.splitter.num_checks + self.chooser.skipper.num_checks
+        return self.chooser.splitter.num_checks + self.chooser.rewriter.skipper.num_checks
 
     @property
     def check_seconds(self) -> float:
         keeper = self._runner.keeper
-        return self.chooser.splitter.seconds + self.chooser.skipper.seconds + (keeper.meter.seconds if keeper else 0.0)
+        checks = self.chooser.splitter.seconds + self.chooser.rewriter.skipper.seconds
+        return checks + (keeper.meter.seconds if keeper else 0.0)
 
     @property
     def plan(self) -> Plan | None:
@@ -284,8 +290,14 @@ class InPlaceRuntime(Runtime):
         return gradient
 
     def _run(self, batch: Any, choice: Choice, demand: Demand, *, sends: bool) -> BatchGradient:
+        runner, model = self._runner, self._model
         if (ranks := self._ranks) is None:
-            return self._runner.run(batch, choice, demand)
+            gradient, correction = runner.run(batch, choice, demand), runner.take_correction()
+            if runner.corrects and model.wrappers[0].require_backward_grad_sync:
+                correct_under_ddp(model.wrappers[0], model.parameters, correction)
+            elif correction is not None:
+                add_gradients(model.parameters, correction)
+            return gradient
 
         unreported = [batch]
 
@@ -298,7 +310,10 @@ class InPlaceRuntime(Runtime):
         ranks.before_forward()
         demand.last_backward, demand.on_complete = last_backward, ranks.on_complete if sends else None
         demand.sends = sends
-        return self._runner.run(batch, choice, demand)
+        gradient = runner.run(batch, choice, demand)
+        if (correction := runner.take_correction()) is not None:
+            ranks.correct(correction)
+        return gradient
 
     def _expect(self, *, sends: bool) -> None:
         """Tell the chooser which batch is next, and whether the ranks reduce the gradient during it."""

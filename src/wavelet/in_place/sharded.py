@@ -1,12 +1,13 @@
-"""Microbatches over FSDP2: the weights are gathered once per batch, and its gradient is reduce-scattered once.
+"""Batches over FSDP2. Where all ranks can skip tokens, the batch stays whole and FSDP2 works as it does alone.
 
-That holds all weights and gradients, and fewer activations. Where it would take more memory than FSDP2 does alone, the
-batch stays whole, so all of its samples pass through each partition while that is loaded.
+Otherwise microbatches are tried: the weights are gathered once per batch, and its gradient is reduce-scattered once.
+That holds all weights and gradients, and fewer activations, so it is done only where it takes no more memory.
 """
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -14,18 +15,22 @@ import torch
 from torch import Tensor
 
 from wavelet import schedules
-from wavelet._torch.wrappers import can_gather, kept_gathered, reduce_gathered
+from wavelet._torch.wrappers import abandon_forward, can_gather, kept_gathered, reduce_gathered, reduces_each_backward
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.transport.fsdp import sum_over_shards
-from wavelet.in_place.chooser import Choice
+from wavelet.in_place.chooser import MAX_KINDS, Choice
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.runner import Runner
+from wavelet.microbatches import cost
 from wavelet.microbatches.check import elements_of
+from wavelet.microbatches.microbatch import Inconclusive
 from wavelet.microbatches.splitter import Split
 from wavelet.microbatches.verification import Retry
+from wavelet.skipping.fast_path import FastPath
 from wavelet.waves.graph import Graph
 
 _TOO_LARGE = "FSDP's gathered weights would take more memory than microbatches save"
+_SKIPS, _ELSEWHERE = "under FSDP a batch that skips tokens stays whole", "skipping has failed on another rank"
 _SAVED = 0.75
 """The part of the activations that microbatches are expected to save, before they are known."""
 
@@ -59,6 +64,9 @@ class ShardedRunner(Runner):
 
     def choose(self, batch: Any, *, is_last: bool, accumulates: bool) -> Choice:
         """Choose how the batch runs if the ranks do not gather."""
+        if (fast := self._skipping(batch)) is not None:
+            self._reuse.start(self._model.parameters)
+            return self._whole(batch, _SKIPS)._replace(fast=fast)
         if not self._may_gather():
             return super().choose(batch, is_last=is_last, accumulates=accumulates)
         self._model.refresh()
@@ -67,6 +75,8 @@ class ShardedRunner(Runner):
         return self._whole(batch)
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
+        if choice.fast is not None:
+            return super().run(batch, choice, replace(demand, agree=self._failure_of_any))
         if not self._may_gather():
             with nullcontext() if choice.split.is_whole else kept_gathered(self._model.module):
                 return super().run(batch, choice, demand)
@@ -110,8 +120,48 @@ class ShardedRunner(Runner):
         is_wanted = self._model.device.type == "cpu" if count == "auto" else count > 1
         return is_wanted and self.released is None and can_gather(self._model.module)
 
-    def _whole(self, batch: Any) -> Choice:
-        return Choice(Split.whole(batch, self._gathering.reason), schedules.serial(1, torch.get_num_threads()))
+    def _whole(self, batch: Any, reason: str = "") -> Choice:
+        return Choice(
+            Split.whole(batch, reason or self._gathering.reason), schedules.serial(1, torch.get_num_threads())
+        )
+
+    def _skipping(self, batch: Any) -> FastPath | None:
+        """Return how the batch skips, if all ranks' do. Their checks gather weights, so they run together."""
+        model, rewriter, retry = self._model, self.chooser.rewriter, Retry()
+        model.refresh()
+        is_free = self._options.tuning.microbatches in ("auto", 1) and self.released is None and not model.wrappers
+        if not (is_free and rewriter.wants_skipping() and model.device.type == "cpu"):
+            return None
+        kind = self.chooser.kind(batch)
+        is_new = kind not in self._skipper.verdicts and len(self._skipper.verdicts) >= MAX_KINDS
+        is_tiny = cost.is_tiny(model.size, elements_of(batch))
+        objects = is_new or is_tiny or rewriter.obstacle(retry) or model.needs_own_backward()
+        if self._any(bool(objects) or not reduces_each_backward(model.module)):
+            return None
+        request = rewriter.request(kind, batch, Split.whole(batch, _SKIPS), retry, self.chooser.splitter.number)
+        if self._any(self._skipper.is_due(request)):
+            self._skipper.check(request._replace(together=self._together))
+        found = self._skipper.plan(request)
+        return None if self._any(isinstance(found, str)) or isinstance(found, str) else found
+
+    @contextmanager
+    def _together(self) -> Iterator[None]:
+        """Surround a phase of a check, so that no rank goes on to gather weights if another has raised."""
+        try:
+            yield
+        except Exception:
+            abandon_forward(self._model.module)
+            self._any(True)
+            raise
+        if self._any(False):
+            abandon_forward(self._model.module)
+            raise Inconclusive(_ELSEWHERE)
+
+    def _failure_of_any(self, reason: str) -> str:
+        return (reason or _ELSEWHERE) if self._any(bool(reason)) else ""
+
+    def _any(self, flag: bool) -> bool:
+        return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))
 
     def _fits(self, elements: float) -> bool:
         """Whether all weights, their gradients and so many elements' activations fit in the largest batch's memory."""
@@ -126,7 +176,7 @@ class ShardedRunner(Runner):
 
     def _agree(self, objection: str) -> bool:
         """Whether no rank objects. Otherwise they wait for longer each time, since an attempt may gather in vain."""
-        if not sum_over_shards(torch.tensor(float(bool(objection))), self._shard):
+        if not self._any(bool(objection)):
             return True
         known = self._gathering
         known.reason = objection or "another rank keeps its batch whole under FSDP"

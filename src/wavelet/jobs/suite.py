@@ -1,4 +1,4 @@
-"""The named jobs on pretrained models: ten for the benchmark, and one for the demo."""
+"""The named jobs on pretrained models: eleven for the benchmark, and one for the demo."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ JOBS = {
         FineTuning(task="lm", text_column="question", lora=8),
     ),
     "resnet50": Entry("ResNet-50 on noise images of 128 pixels", "microsoft/resnet-50"),
+    "dinov2": Entry("DINOv2-small on noise images of 112 pixels", "facebook/dinov2-small"),
     "distilbert-unpadded": Entry(
         "DistilBERT on Banking77 texts joined to 32 tokens", _DISTILBERT, _BANKING, FineTuning(max_length=32)
     ),
@@ -72,8 +73,12 @@ JOBS = {
         steps=5,
     ),
 }
-IN_MEAN = ("minilm", "distilbert", "distilgpt2", "lora", "resnet50")
-BENCHMARK = (*IN_MEAN, "distilbert-unpadded", "completion", "masked", "contrastive", "preference")
+IN_MEAN = (
+    *("minilm", "distilbert", "distilgpt2", "lora", "resnet50"),
+    *("distilbert-unpadded", "masked", "contrastive", "preference"),
+)
+BENCHMARK = (*IN_MEAN, "completion", "dinov2")
+_PIXELS = {"resnet50": 128, "dinov2": 112}
 _OBJECTIVES = {"masked": masked_job, "contrastive": contrastive_job, "preference": preference_job}
 
 
@@ -99,10 +104,10 @@ def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int
     settings = replace(entry.settings, **overrides)
     if entry.file is None and settings.data and not Path(settings.data).expanduser().is_dir():
         raise ValueError(f"The job {name} has its own data: name a model, such as {_MINILM}, to train on yours.")
-    if name in ("resnet50", *_OBJECTIVES) and (unused := overrides.keys() - {"data", "learning_rate"}):
+    if name in (*_PIXELS, *_OBJECTIVES) and (unused := overrides.keys() - {"data", "learning_rate"}):
         raise ValueError(f"The job {name} does not take --{min(unused).replace('_', '-')}: leave it out.")
-    if name == "resnet50":
-        return replace(_image_job(entry.model, settings, seed, batch_size or 16), name=name)
+    if name in _PIXELS:
+        return replace(_image_job(entry.model, _PIXELS[name], settings, seed, batch_size or 16), name=name)
     path = data_file(name, settings.data)
     examples = settings.read(path) if path else docstrings()
     if name in _OBJECTIVES:
@@ -137,10 +142,10 @@ def _joined(examples: Examples, length: int) -> Examples:
     return Examples([" ".join(text.split()[:length]) for text in joined], examples.labels)
 
 
-def _image_job(source: str, settings: FineTuning, seed: int, batch_size: int) -> PretrainedJob:
+def _image_job(source: str, pixels: int, settings: FineTuning, seed: int, batch_size: int) -> PretrainedJob:
     def noise(indexes: Tensor) -> dict[str, Tensor]:
-        return {"pixel_values": torch.randn(len(indexes), 3, 128, 128), "labels": indexes}
+        return {"pixel_values": torch.randn(len(indexes), 3, pixels, pixels), "labels": indexes}
 
-    model = load_model("AutoModelForImageClassification", source, seed)
+    model = load_model("AutoModelForImageClassification", source, seed, num_labels=1000)
     loader = RandomBatches(1000, batch_size, noise)
     return PretrainedJob(model, adamw(model, settings), classification_loss, loader, clip_grad_norm=1.0, seed=seed)

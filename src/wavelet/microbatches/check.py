@@ -114,7 +114,7 @@ class Check:
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
         """Count the work in a forward of the two shortest samples."""
-        few = _narrowed(rows, _by_length(rows, sides)[:2], sides)
+        few = narrowed(rows, _by_length(rows, sides)[:2], sides)
         sandbox, before = Sandbox(self._model), self._dropped.bytes
         self._run(_whole(few), sandbox)
         elements = max(1, elements_of(few.batch))
@@ -132,7 +132,7 @@ class Check:
         ``can_repeat`` says whether a batch can still be repeated when its backward shows that the loss reads padding.
         """
         self._cost, self._few = verdict.cost, self._few or self._choose(rows, verdict)
-        few = _narrowed(rows, self._few[: 2 * verdict.min_rows + 1], verdict.sides)
+        few = narrowed(rows, self._few[: 2 * verdict.min_rows + 1], verdict.sides)
         groups = list(range(verdict.min_rows)), list(range(verdict.min_rows, few.size))
         microbatches = [make_microbatch(few, each, verdict.sides, self._padding_ids) for each in groups]
         whole = self._run(_whole(few), Sandbox(self._model), backward=True, sides=verdict.sides)
@@ -340,7 +340,7 @@ def _loops_over_samples(whole: _Run, parts: Sequence[_Run]) -> bool:
     return len(parts) > 1 and sum(counts) == total
 
 
-def _narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:
+def narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:
     """Select samples with a little of their padding; the comparison of losses covers the rest of it."""
     widths = [width + 2 for width in needed_widths(rows.select(indexes), sides)]
     return rows.subset(indexes, lambda batch: trim(batch, sides, widths)[0])

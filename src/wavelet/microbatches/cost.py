@@ -33,6 +33,8 @@ _ONE_WAVE = 0.25
 _FOR_MEMORY = 1.01
 """More microbatches are preferred, for their memory, while they are predicted to take at most this much longer."""
 _MAX_CUTS = 64
+SKIPPED = 0.2
+"""What a skipped token still costs, in attention and in copies, relative to one that is computed."""
 
 Lengths = NDArray[numpy.int64]
 """With shape (samples, sides)."""
@@ -100,11 +102,16 @@ def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:
     return groups
 
 
-def best_groups(lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool) -> list[list[int]]:
-    """Choose the number of groups too, given the ``overhead`` of each in tokens and whether two waves can overlap."""
+def best_groups(
+    lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool, padding: float = 1.0
+) -> list[list[int]]:
+    """Choose the number of groups too, given the ``overhead`` of each in tokens and whether two waves can overlap.
+
+    ``padding`` is the cost of a token of padding, relative to a real one.
+    """
     options = [
         (groups, (tokens + len(groups) * overhead) * (1 + overlaps * _ONE_WAVE / len(groups)))
-        for groups, tokens in _groupings(lengths, max(1, min(max_count, len(lengths) // min_rows)), min_rows)
+        for groups, tokens in _groupings(lengths, max(1, min(max_count, len(lengths) // min_rows)), min_rows, padding)
         if not overlaps or len(groups) == 1 or len(groups) % 2 == 0  # an odd number leaves one wave more work
     ]
     if overlaps and len(options) > 2:
@@ -112,15 +119,18 @@ def best_groups(lengths: Lengths, max_count: int, min_rows: int, overhead: float
         options[:2] = [(groups, 1.08 * time) for groups, time in options[:2]]
     fastest = min(time for _, time in options)
     chosen = [groups for groups, time in options if time <= _FOR_MEMORY * fastest][-1]
-    return largest_first(lengths, chosen) if overlaps else chosen
+    return largest_first(lengths, chosen, padding) if overlaps else chosen
 
 
-def largest_first(lengths: Lengths, groups: list[list[int]]) -> list[list[int]]:
+def largest_first(lengths: Lengths, groups: list[list[int]], padding: float = 1.0) -> list[list[int]]:
     """Order groups by padded size. Neighbours then wait least for each other, and the lone last backward is short."""
-    return sorted(groups, key=lambda rows: -len(rows) * int(lengths[rows].max(0).sum()))
+    sizes = [padding * len(rows) * lengths[rows].max(0).sum() + (1 - padding) * lengths[rows].sum() for rows in groups]
+    return [groups[index] for index in numpy.argsort(-numpy.array(sizes), kind="stable")]
 
 
-def _groupings(lengths: Lengths, max_count: int, min_rows: int) -> Iterator[tuple[list[list[int]], float]]:
+def _groupings(
+    lengths: Lengths, max_count: int, min_rows: int, padding: float = 1.0
+) -> Iterator[tuple[list[list[int]], float]]:
     """Yield the best grouping for each count, with its number of padded tokens.
 
     Dynamic programming minimizes the sum of squared sizes, which asks both for little padding and for equal groups.
@@ -128,12 +138,13 @@ def _groupings(lengths: Lengths, max_count: int, min_rows: int) -> Iterator[tupl
     order = numpy.argsort(-lengths.sum(1), kind="stable")
     cuts = numpy.unique(numpy.linspace(0, len(order), max(_MAX_CUTS, 2 * max_count) + 1).round().astype(int))
     widths = numpy.maximum.reduceat(lengths[order], cuts[:-1])
+    real = numpy.concatenate([[0], lengths[order].sum(1).cumsum()])[cuts]
     sizes = numpy.full((len(cuts), len(cuts)), numpy.inf)
     for start in range(len(cuts) - 1):
         rows = cuts[start + 1 :] - cuts[start]
-        sizes[start, start + 1 :] = numpy.where(
-            rows >= min(min_rows, len(order)), rows * numpy.maximum.accumulate(widths[start:]).sum(1), numpy.inf
-        )
+        padded = rows * numpy.maximum.accumulate(widths[start:]).sum(1)
+        size = padding * padded + (1 - padding) * (real[start + 1 :] - real[start])
+        sizes[start, start + 1 :] = numpy.where(rows >= min(min_rows, len(order)), size, numpy.inf)
     best, choices = numpy.where(cuts == 0, 0.0, numpy.inf), []
     for _ in range(max_count):
         totals = best[:, None] + sizes**2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 import weakref
 from contextlib import nullcontext
 from functools import cache
@@ -70,6 +71,10 @@ class Sandbox(TorchDispatchMode):
 
     The modules stay in training mode, so that what a loss does only in training is checked too.
 
+    Args:
+        model: whose tensors a refusal names.
+        lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
+
     Attributes:
         refusal: the side effect that was stopped, in case the loss function has caught the exception.
         freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
@@ -77,9 +82,9 @@ class Sandbox(TorchDispatchMode):
         largest: the bytes of the largest tensor that was made.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, *, lets_fsdp_work: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._model = model
+        self._model, self._lets_fsdp_work = model, lets_fsdp_work
         self._own: set[int] = set()
         self._rough: set[int] = set()
         self.has_rounded = False
@@ -89,6 +94,8 @@ class Sandbox(TorchDispatchMode):
         self.work = self.operators = self.weights = self.largest = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if self._lets_fsdp_work and _is_in_fsdp():
+            return func(*args, **(kwargs or {}))
         operator = _operator(func)
         name, given = operator.name, dict(zip(operator.arguments, args, strict=False)) | (kwargs or {})
         if refusal := self._side_effect(operator, given):
@@ -175,6 +182,11 @@ def _is_in_dropout() -> bool:
         frame = frame.f_back
     names = frame.f_code.co_names
     return "bernoulli_" not in names or "drop" in frame.f_code.co_name or "stochastic_depth" in frame.f_code.co_name
+
+
+def _is_in_fsdp() -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return any(frame.f_globals.get("__name__", "").startswith("torch.distributed.fsdp") for frame in frames)
 
 
 def _tensors(value: Any) -> list[Tensor]:

@@ -89,6 +89,7 @@ class Wish:
         room: what a check may take, under a budget.
         fixed: the samples of each microbatch, where a budget has chosen them.
         can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
+        skips: whether the model will skip the padding that is left.
     """
 
     count: int | None
@@ -100,6 +101,7 @@ class Wish:
     room: Room | None = None
     fixed: list[list[int]] | None = None
     can_repeat: bool = True
+    skips: bool = False
 
     def is_worthwhile(self, rows: Rows, verdict: Verdict) -> bool:
         """Whether the batch would be split at all."""
@@ -123,9 +125,8 @@ class Wish:
         )
         most = max(2, verdict.cost.max_microbatches(lengths.sum() * per_token, self.threads))
         overhead = verdict.cost.overhead(self.threads) / per_token
-        groups = cost.best_groups(
-            lengths, most, min_rows, overhead, overlaps=self.overlaps and not verdict.cost.is_serial
-        )
+        overlaps, padding = self.overlaps and not verdict.cost.is_serial, cost.SKIPPED if self.skips else 1.0
+        groups = cost.best_groups(lengths, most, min_rows, overhead, overlaps=overlaps, padding=padding)
         return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, min_rows)
 
     def checked_groups(self, rows: Rows, verdict: Verdict, is_repeat: bool) -> list[list[int]]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Set
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from wavelet.microbatches.coefficients import Form
 from wavelet.microbatches.cost import Cost
@@ -15,6 +17,7 @@ from wavelet.waves.graph import Graph
 FIRST_RECHECK, GROWTH = 8, 8
 """A kind of batch is checked at its first occurrence, and again after 8, 64, 512, ... batches."""
 
+_Kind = TypeVar("_Kind", bound="Verdict")
 _RESHAPING = (
     "View",
     "UnsafeView",
@@ -112,19 +115,19 @@ class Verdict:
             due *= GROWTH
         return due
 
-    def require_checked(self, graph: Graph) -> None:
-        """Raise `Unchecked` if a loss has a kind of node that is new; the check that follows then covers it."""
-        if new := operators_of(graph) - {*self.operators}:
+    def require_checked(self, graph: Graph, added: Set[str] = frozenset()) -> None:
+        """Raise `Unchecked` if a loss has a kind of node that is new and not ``added``; the next check covers it."""
+        if new := operators_of(graph) - {*self.operators} - added:
             self.operators = sorted({*self.operators, *new})
             raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
         tuples = {"cost": self.cost and list(self.cost), "form": self.form and list(self.form)}
-        return {**vars(self), **tuples, "sides": list(map(list, self.sides))}
+        return {**copy.deepcopy(vars(self)), **tuples, "sides": list(map(list, self.sides))}
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Verdict:
+    def from_state(cls: type[_Kind], state: dict[str, Any]) -> _Kind:
         """Restore what `state_dict` returned."""
         cost, sides = state["cost"] and Cost(*state["cost"]), [Side(*each) for each in state["sides"]]
         verdict = replace(cls(**state), cost=cost, sides=sides, form=state.get("form") and Form(*state["form"]))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor, nn
@@ -58,15 +58,20 @@ class Verification:
         """Surround a call of the loss function. Torch warns of the hook that finds new modules if any are compiled."""
         return nullcontext() if self._is_compiled else self._state.watching()
 
-    def after_forward(self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool) -> Result:
-        """Verify a microbatch, and return its result with the loss's terms and without caches."""
+    def after_forward(
+        self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool, added: Set[str] = frozenset()
+    ) -> Result:
+        """Verify a microbatch, and return its result with the loss's terms and without caches.
+
+        ``added`` are the kinds of node that the fast path may have put into the graph.
+        """
         verdict = self._verdict
         assert verdict is not None
         assert verdict.form is not None
         assert self._coefficients is not None
         if changed := self._state.changed(by_value=is_last, strictly=False):
             raise StaysWhole(f"the forward changes {changed!r}")
-        verdict.require_checked(graph)
+        verdict.require_checked(graph, added)
         terms = read_terms(loss, graph, per_sample=verdict.form.per_sample)
         result = result._replace(outputs=without_caches(result.outputs), terms=terms)
         self._coefficients.verify(result)
@@ -105,14 +110,14 @@ class Retry:
         is_bounded: whether the whole batch may not fit, so that a check is always worth its time.
         refusal: why the batch is not split again; empty while it may be.
         is_final: whether that holds even if the user has asked for a number of microbatches.
-        unskipped: why the batch is repeated with all of its tokens; empty unless skipping has failed.
+        without: the parts of the fast path that have failed on this batch, each with the reason.
         cause: the error that a microbatch has raised.
     """
 
     is_bounded: bool = False
     refusal: str = ""
     is_final: bool = False
-    unskipped: str = ""
+    without: dict[str, str] = field(default_factory=dict)
     cause: Exception | None = None
     was_checked: bool = False
     was_rescaled: bool = False

@@ -1,1 +1,1 @@
-"""Computing only the tokens that the loss needs, inside an unmodified model and with the batch whole."""
+"""Rewriting the operators of an unmodified forward: skipping needless tokens, and faster CPU kernels for the rest."""

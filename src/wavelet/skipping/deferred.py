@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import numpy
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from wavelet._torch.tensors import tree_map_only, version_of, without_subclass_overrides, wrapper_of
-from wavelet.microbatches.microbatch import Unchecked
+from wavelet.microbatches.leaks import READS_PADDING
 from wavelet.skipping.layouts import Layout
+from wavelet.skipping.ledger import PREFIXES, Ledger, NotRewritten
 
 _MAX_DEPTH = 48
 """Operators that may wait behind each other. Computing them takes a few Python frames each."""
@@ -24,39 +25,52 @@ METADATA = {
 """What a deferred tensor can tell without being computed."""
 
 
-class Ledger:
-    """What skipping has done in one forward and its backward.
+class Moment:
+    """The grad mode and autocast under which an operator was called, and the tensors that it has yet to read."""
 
-    Args:
-        is_trial: whether this is a check, which has no dropout and fills the padding with values that stand out.
+    def __init__(self, ledger: Ledger, reads: Sequence[Tensor]) -> None:
+        self._ledger, self._modes = ledger, _modes()
+        self.reads(reads)
 
-    Attributes:
-        work, computed: the multiplications that linear layers have for all tokens, and those that were made.
-        has_padding: whether any padding was skipped.
-        failure: why the result cannot be used; empty if it can.
-    """
+    def reads(self, tensors: Sequence[Tensor]) -> None:
+        """Say which tensors must not change from now on."""
+        self._reads = [(each, version_of(each), each.requires_grad) for each in tensors]
 
-    def __init__(self, *, is_trial: bool = False) -> None:
-        self.is_trial = is_trial
-        self.work = self.computed = 0
-        self.has_padding, self.failure = False, ""
+    def verify(self) -> None:
+        """Fail if one of them has changed, or was freed as a sharded weight is."""
+        for each, version, requires_grad in self._reads:
+            if type(each) is nn.Parameter and each.numel() and not each.untyped_storage().nbytes():
+                raise NotRewritten("the forward frees a weight that a skipping layer has yet to read")
+            if version_of(each) != version or each.requires_grad != requires_grad:
+                self._ledger.stop("the forward changes a tensor that a skipping layer has yet to read")
 
-    def fail(self, reason: str) -> Unchecked:
-        """Note a failure, since the loss function may catch the error that this returns."""
-        self.failure = self.failure or reason
-        return Unchecked(reason)
+    def modes(self) -> AbstractContextManager[None]:
+        """Return a context with the modes of that moment."""
+        return nullcontext() if _modes() == self._modes else self._restored()
+
+    @contextmanager
+    def _restored(self) -> Iterator[None]:
+        has_gradients, is_cast, dtype = self._modes
+        with torch.set_grad_enabled(has_gradients), torch.autocast("cpu", dtype, is_cast):
+            yield
+
+
+def _modes() -> tuple[bool, bool, torch.dtype]:
+    return torch.is_grad_enabled(), torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu")
 
 
 class Rows:
     """A matrix with a row for each token, as the result of an operator on other such matrices. It never changes.
-
-    The operator runs later under the grad mode and autocast of this moment.
 
     Args:
         compute: takes the wanted rows of the packed matrix, or None for all, and then those rows of each operand.
         operands: other `Rows`.
         reads: the tensors that ``compute`` uses, which must not be written before it runs.
         like: the result for no token at all, which shows its dtype and features.
+
+    Attributes:
+        work: the multiplications for each row, if the operator is a linear layer.
+        frozen_weight: that layer's, with a row for each output, if nothing in the layer is trained.
     """
 
     def __init__(
@@ -70,17 +84,18 @@ class Rows:
     ) -> None:
         self.ledger, self.layout, self.like = ledger, layout, like.detach().requires_grad_(like.requires_grad)
         self._compute: Callable[..., Tensor] | None = compute
-        self._operands, self._reads = operands, [(each, version_of(each), each.requires_grad) for each in reads]
-        self._modes = torch.is_grad_enabled(), torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu")
+        self.operands, self._moment = operands, Moment(ledger, reads)
+        self.work = self._selected = 0
+        self.frozen_weight: Tensor | None = None
         self._known: tuple[Tensor | None, Tensor] | None = None
         self.depth: int = 1 + max((each.depth for each in operands), default=0)
-        if self.depth > _MAX_DEPTH:
-            self.get(None)
 
     @classmethod
     def of(cls, ledger: Ledger, layout: Layout, dense: Tensor) -> Rows:
         """Take the rows of a tensor that exists."""
         flat = dense.reshape(layout.size, dense.size(-1))
+        if len(layout.shared) and not _is_same(flat.detach(), layout.shared, layout.sources):
+            ledger.stop("samples with the same prefix have different activations for it", PREFIXES)
 
         def gather(wanted: Tensor | None) -> Tensor:
             if wanted is None:
@@ -90,47 +105,68 @@ class Rows:
         return cls(ledger, layout, gather, (), [flat], flat[:0].clone())
 
     def get(self, wanted: Tensor | None) -> Tensor:
-        """Return some rows of the packed matrix; all for None.
-
-        Raises:
-            Unchecked: an input has changed since the operator was called.
-        """
-        if any(version_of(each) != version or each.requires_grad != flag for each, version, flag in self._reads):
-            raise self.ledger.fail("the forward changes a tensor that a skipping layer has yet to read")
-        if self._known is not None and self._known[0] is wanted:
-            return self._known[1]
-        has_gradients, is_cast, dtype = self._modes
-        is_same = is_cast == torch.is_autocast_enabled("cpu") and dtype == torch.get_autocast_dtype("cpu")
-        with torch.set_grad_enabled(has_gradients), nullcontext() if is_same else torch.autocast("cpu", dtype, is_cast):
-            if self._compute is None:
-                assert self._known is not None
-                assert wanted is not None
-                return self._known[1].index_select(0, wanted)
-            values = self._compute(wanted, *(each.get(wanted) for each in self._operands))
+        """Return some rows of the packed matrix; all for None."""
+        if self._known is not None and (self._known[0] is wanted or self._compute is None):
+            self._moment.verify()
+            with self._moment.modes():
+                return self._known[1] if self._known[0] is wanted or wanted is None else self._known[1][wanted]
+        values = self.run(wanted, *(each.get(wanted) for each in self.operands))
         self._known = wanted, values
         if wanted is None:  # without padding the dense tensor is this memory, and may be written
-            self._compute, self._operands, self.depth = None, (), 0
-            self._reads = [(values, version_of(values), values.requires_grad)]
+            self._compute, self.operands, self.depth = None, (), 0
+            self._moment.reads([values])
+            self.ledger.repeated += self.work * self._selected
         return values
+
+    def run(self, wanted: Tensor | None, *operands: Tensor) -> Tensor:
+        """Apply the operator to some rows of its operands."""
+        assert self._compute is not None
+        self._moment.verify()
+        with self._moment.modes():
+            values = self._compute(wanted, *operands)
+        self.ledger.computed += self.work * len(values)
+        self._selected += 0 if wanted is None else len(values)
+        return values
+
+    def down_to_linear(self) -> list[Rows]:
+        """Return the last linear layer and the operators on its result up to this one; none if there are others."""
+        steps = [self]
+        while len(steps[0].operands) == 1 and not steps[0].work:
+            steps.insert(0, steps[0].operands[0])
+        return steps if len(steps[0].operands) == 1 else []
 
     def unpacked(self) -> Tensor:
         """Return a row for each position. Skipped ones repeat a real token, since zeros would hide ``x ** 2``."""
         values, layout, ledger = self.get(None), self.layout, self.ledger
         if layout.is_full:
             return values
-        with torch.set_grad_enabled(self._modes[0]):
+        with self._moment.modes():
             dense = values.index_select(0, layout.place)
             if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
                 dense = dense + _outliers(values.detach(), layout)
 
         def verify(gradients: tuple[Tensor | None, ...]) -> None:
-            if gradients[0] is not None and gradients[0].index_select(0, layout.skipped).count_nonzero():
-                ledger.fail("the loss depends on the padding")
+            if gradients[0] is not None and _is_used(gradients[0].index_select(0, layout.skipped)):
+                ledger.note(READS_PADDING)
 
-        if dense.grad_fn is not None:
-            dense.grad_fn.register_prehook(verify)
-        ledger.has_padding = True
+        if len(layout.skipped):
+            ledger.has_padding = True
+            if dense.grad_fn is not None:
+                dense.grad_fn.register_prehook(verify)
+        if len(layout.shared):
+            ledger.used.add(PREFIXES)
         return dense
+
+
+def _is_used(gradient: Tensor) -> bool:
+    return (
+        any(map(bool, gradient.aminmax())) if gradient.numel() and not gradient.is_complex() else bool(gradient.any())
+    )
+
+
+def _is_same(flat: Tensor, rows: Tensor, others: Tensor) -> bool:
+    first, second = flat.index_select(0, rows), flat.index_select(0, others)
+    return torch.equal(first, second) or bool(((first - second).abs().amax(1) <= 1e-6 * second.abs().amax(1)).all())
 
 
 def _outliers(values: Tensor, layout: Layout) -> Tensor:
@@ -140,12 +176,18 @@ def _outliers(values: Tensor, layout: Layout) -> Tensor:
 
 
 class Storage:
-    """What a deferred tensor shares with its views: its rows and, once that was needed, the tensor itself."""
+    """What a deferred tensor shares with its views: its rows and, once that was needed, the tensor itself.
 
-    def __init__(self, rows: Rows) -> None:
+    Args:
+        scope: the checkpointed block, or the whole forward, in which it was made.
+    """
+
+    def __init__(self, rows: Rows, scope: object) -> None:
         self._rows, self._version = rows, 0
         self._dense: Tensor | None = None
-        self.layout = rows.layout
+        self.layout, self.scope = rows.layout, scope
+        if rows.depth > _MAX_DEPTH:
+            rows.get(None)
 
     @property
     def is_written(self) -> bool:
@@ -166,18 +208,12 @@ class Storage:
         return self._dense
 
 
-class Deferred(Tensor):
-    """Stands for a tensor with a row of features for each token. Any operator that does not know it computes it."""
+class Lazy(Tensor):
+    """Stands for a tensor that is not computed yet. Any operator that does not know it computes it."""
 
-    source: Storage
-
-    @staticmethod
-    def of(storage: Storage, tokens: Sequence[int]) -> Deferred:
-        """Make one whose shape starts with ``tokens``."""
-        like = storage.rows().like
-        deferred: Deferred = wrapper_of(Deferred, (*tokens, like.size(1)), like)
-        deferred.source = storage
-        return deferred
+    def value(self) -> Tensor:
+        """Return the tensor."""
+        raise NotImplementedError
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -189,9 +225,32 @@ class Deferred(Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, *_: Any, **__: Any) -> Any:  # type: ignore[override]
-        raise Unchecked(f"{func} is called from code that skipping cannot see")
+        raise NotRewritten(f"{func} is called from code that skipping cannot see")
 
 
-def computed(value: Any) -> Any:
-    """Return ``value`` with ordinary tensors in the place of deferred ones."""
-    return tree_map_only(Deferred, lambda each: each.source.dense().view(each.shape), value)
+class Deferred(Lazy):
+    """Stands for a tensor with a row of features for each token."""
+
+    source: Storage
+
+    @staticmethod
+    def of(storage: Storage, tokens: Sequence[int]) -> Deferred:
+        """Make one whose shape starts with ``tokens``."""
+        like = storage.rows().like
+        deferred: Deferred = wrapper_of(Deferred, (*tokens, like.size(1)), like)
+        deferred.source = storage
+        return deferred
+
+    def value(self) -> Tensor:
+        return self.source.dense().view(self.shape)
+
+
+def computed(value: Any, compute: Callable[[Any], Tensor] = lambda each: each.value()) -> Any:
+    """Return ``value`` with ordinary tensors in the place of lazy ones."""
+    if isinstance(value, Tensor):
+        return compute(value) if isinstance(value, Lazy) else value
+    if type(value) in (tuple, list):
+        return type(value)(computed(each, compute) for each in value)
+    if type(value) is dict:
+        return {key: computed(each, compute) for key, each in value.items()}
+    return tree_map_only(Lazy, compute, value) if isinstance(value, (tuple, dict)) else value

@@ -1,10 +1,11 @@
-"""Which tokens of a batch are padding, and where the others lie when they are packed into one matrix."""
+"""Which tokens of a batch are padding or repeat a prefix, and where the others lie in one packed matrix."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -12,6 +13,8 @@ from wavelet.microbatches.padding import Side, find_sides
 from wavelet.microbatches.rows import fields_of
 
 _MASK = "attention_mask"
+MIN_SHARED = 0.05
+"""The share of the real tokens below which verifying that prefixes are equal costs more than sharing them saves."""
 
 
 class Layout:
@@ -20,20 +23,27 @@ class Layout:
     Args:
         real: with the shape of the token ids; False at the padding.
         vocabulary: the size of the table.
+        first: likewise, the flat position of the first token that has the same prefix; None to share nothing.
+        packs: whether to pack the tokens even if none is left out.
 
     Attributes:
-        live, skipped: the flat positions of the tokens that are packed, and of the others.
+        live, skipped: the flat positions of the tokens that are packed, and of the padding.
+        shared, sources: those of the tokens that repeat a prefix, and of the live ones that stand for them.
         place: for each flat position its row in the packed matrix. A skipped token has that of a neighbour.
         priority: where embeddings are added, the layout with the highest holds: that of the words, not the positions.
     """
 
-    def __init__(self, real: Tensor, vocabulary: int) -> None:
+    def __init__(self, real: Tensor, vocabulary: int, first: Tensor | None = None, *, packs: bool = False) -> None:
         self.grid, self.size = tuple(real.shape), real.numel()
         self.real = real = real.flatten()
-        self.live, self.skipped = real.nonzero()[:, 0], (~real).nonzero()[:, 0]
-        self.place = (real.cumsum(0) - 1).clamp(min=0)
-        self.is_full = not len(self.skipped)
-        self.priority = not self.is_full, vocabulary
+        positions = torch.arange(self.size, device="cpu")
+        first = positions if first is None else first.flatten()
+        is_live = real & (first == positions)
+        self.live, self.skipped, self.shared = positions[is_live], positions[~real], positions[real & ~is_live]
+        self.sources = first[self.shared]
+        self.place = (is_live.cumsum(0) - 1).clamp(min=0)[first]
+        self.is_full = len(self.live) == self.size and not packs
+        self.priority = len(self.live) < self.size, vocabulary
 
     def fits(self, shape: Sequence[int]) -> bool:
         """Whether a tensor of this shape has a row of features for each token."""
@@ -46,15 +56,33 @@ class Padding:
     def __init__(self, batch: Any, padding_ids: Sequence[int]) -> None:
         self._known: list[tuple[Tensor, Tensor]] = []
         self._fills: dict[tuple[float, bool], bool] = {}
+        self._ids: list[Tensor] = []
         for fields in _encodings(batch):
+            self._ids += filter(_may_be_ids, fields.values())
             for side in find_sides(fields, padding_ids):
                 self._add(side, fields)
 
-    def layout_of(self, ids: Tensor, vocabulary: int) -> Layout:
-        """Return the layout of token ids, which the loss may have shifted or joined."""
-        # In a square grid a transposed tensor cannot be told from one with the samples first.
-        found = next(self._real_tokens(ids), None) if ids.size(0) != ids.size(1) else None
-        return Layout(torch.ones_like(ids, dtype=torch.bool) if found is None else found, vocabulary)
+    def layout_of(self, ids: Tensor, vocabulary: int, *, min_shared: float | None = None) -> Layout:
+        """Return the layout of token ids, which the loss may have shifted or joined.
+
+        Prefixes are shared if at least the share ``min_shared`` of the tokens repeats one.
+        """
+        found = next(self._real_tokens(ids), None)
+        real = torch.ones_like(ids, dtype=torch.bool) if found is None else found
+        if min_shared is not None and _may_be_ids(ids) and (found is not None or any(map(ids.equal, self._ids))):
+            layout = Layout(real, vocabulary, _first_with_prefix(ids, real))
+            if len(layout.shared) >= min_shared * int(real.sum()):
+                return layout
+        return Layout(real, vocabulary)
+
+    def sharing_rows(self) -> list[int]:
+        """Return the two rows with the longest common prefix, if the batch has enough to share; otherwise none."""
+        for ids in self._ids[:1]:
+            layout = self.layout_of(ids, 0, min_shared=MIN_SHARED)
+            if len(layout.shared):
+                pairs = torch.stack([layout.sources, layout.shared], 1) // ids.size(1)
+                return pairs[pairs[:, 1] == pairs[:, 1].mode().values][-1].tolist()
+        return []
 
     def _add(self, side: Side, fields: Mapping[str, Tensor]) -> None:
         real = ~side.padding(fields)
@@ -73,6 +101,21 @@ class Padding:
             real = differs.cumsum(1) > 0 if left else differs.flip(1).cumsum(1).flip(1) > 0
             if is_padding and real.any(1).all():
                 yield real
+
+
+def _may_be_ids(field: Tensor) -> bool:
+    is_integer = field.dtype in (torch.int32, torch.int64)
+    return is_integer and field.dim() == 2 and field.numel() > 0 and bool(field.min() >= 0 and field.max() > 1)
+
+
+def _first_with_prefix(ids: Tensor, real: Tensor) -> Tensor:
+    """Return, for each token, the flat position of one and the same among those that end the same prefix."""
+    keys = torch.where(real, ids, -1).numpy()
+    order, first = numpy.lexsort(keys.T[::-1]), numpy.arange(keys.size).reshape(keys.shape)
+    common = (keys[order[1:]] == keys[order[:-1]]).cumprod(1).sum(1)
+    for before, row, length in zip(order, order[1:], common, strict=False):
+        first[row, :length] = first[before, :length]
+    return torch.from_numpy(first)
 
 
 def _encodings(batch: Any) -> list[dict[str, Tensor]]:

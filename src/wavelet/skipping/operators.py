@@ -14,12 +14,17 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional as F
-from torch.overrides import TorchFunctionMode
 
-from wavelet._torch.tensors import tree_leaves, version_of, without_subclass_overrides
-from wavelet.skipping.deferred import METADATA, Deferred, Ledger, Rows, Storage, computed
-from wavelet.skipping.dropout import Mask, attention
-from wavelet.skipping.layouts import Layout, Padding
+from wavelet._torch.interception import without_modes
+from wavelet._torch.tensors import version_of
+from wavelet.microbatches.leaks import READS_PADDING
+from wavelet.skipping.deferred import Deferred, Rows, Storage, computed
+from wavelet.skipping.dropout import Mask
+from wavelet.skipping.fused import FusedCall, PerToken
+from wavelet.skipping.heads import chunked_cross_entropy
+from wavelet.skipping.layouts import MIN_SHARED, Layout, Padding
+from wavelet.skipping.ledger import FUSED_HEADS, PREFIXES, SELECTION, Ledger
+from wavelet.skipping.mode import Rewriting
 
 
 def _named(*names: str) -> set[Any]:
@@ -37,128 +42,113 @@ _NORMS = {F.layer_norm, F.rms_norm}
 _OVER_FEATURES = _named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
 _RESHAPES = _named("view", "reshape", "flatten")
-_NEED_THE_GRAPH = {
-    Tensor.register_hook,
-    Tensor.retain_grad,
-    Tensor.backward,
-    Tensor.requires_grad_,
-    torch.autograd.grad,
-}
-_DATA = {getattr(Tensor.data, name) for name in ("__get__", "__set__")}
-"""A write through ``.data`` is not counted in a tensor's version, so packed rows would miss it."""
+_TRANSPOSES = _named("transpose", "swapaxes", "swapdims", "movedim", "moveaxis")
+_PERMUTES = _named("permute", "einsum")
 _ALL = slice(None), slice(0, None), Ellipsis
 
-Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
-"""Takes an operator and its arguments, and returns the result, or None to leave the call to torch."""
 
-
-class Skipping(TorchFunctionMode):
-    """Surrounds one forward.
+class Skipping(Rewriting):
+    """Surrounds one forward that skips tokens.
 
     Args:
-        padding: of its batch.
-        is_trial: as for `Ledger`.
+        ledger: of the attempt.
+        padding: of the batch; None to pack and compute every token.
+        is_bounded: whether to fail rather than take more memory than that would.
     """
 
-    def __init__(self, padding: Padding, *, is_trial: bool = False) -> None:
-        super().__init__()
-        self.ledger, self._padding = Ledger(is_trial=is_trial), padding
-        self._layouts: dict[int, tuple[weakref.ref[Tensor], Layout]] = {}
-        self._storages: list[weakref.ref[Storage]] = []
+    def __init__(self, ledger: Ledger, padding: Padding | None, *, is_bounded: bool) -> None:
+        super().__init__(ledger)
+        self._padding, self._is_bounded = padding, is_bounded
         self._selected: list[tuple[Storage, Tensor]] = []
-        self._handlers: dict[Any, Handler] = {
+        self._per_token: list[weakref.ref[PerToken]] = []
+        self._packed: tuple[weakref.ref[Tensor], tuple[Any, ...], Rows] | None = None
+        self._handlers |= {
             **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
             **dict.fromkeys(_ARITHMETIC, self._arithmetic),
             **dict.fromkeys(_OVER_FEATURES, self._over_features),
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
-            **dict.fromkeys(_NEED_THE_GRAPH | _DATA, self._refuse),
             **dict.fromkeys((F.linear, torch.addmm), self._linear),
             F.embedding: self._lookup,
-            F.dropout: self._dropout,
-            F.scaled_dot_product_attention: self._attention,
             F.cross_entropy: self._cross_entropy,
             Tensor.__getitem__: self._select,
         }
 
-    def finish(self) -> None:
-        """End the forward, outside the mode. What hooks have kept is computed now, before the weights change."""
+    def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
+        is_ours = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()
+        if is_ours and args and not kwargs and self._layout(args[0]) and FusedCall.suits(args := self._plain(args)):
+            with without_modes():
+                outputs = FusedCall(self.ledger, call, args).outputs()
+            if outputs is not None:
+                lazy = outputs if type(outputs) is tuple else (outputs,)
+                self._per_token += [weakref.ref(each) for each in lazy if each is not None]
+                return outputs
+        return super().apply(call, function, args, kwargs)
+
+    def _finish(self) -> None:
         if any(storage.is_written or version_of(each) for storage, each in self._selected):
-            self.ledger.fail("the forward writes to tokens that it has selected")
-        self._selected.clear()
-        done = self.ledger.computed
-        for each in self._storages:
-            if (storage := each()) is not None:
-                storage.dense()
-        self.ledger.computed = done  # what is still alive may depend on the garbage collector
+            self.ledger.note("the forward writes to tokens that it has selected")
+        self._selected, self._packed = [], None
+        for each in self._per_token:
+            computed(each())
+        super()._finish()
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as quantized weights
-            return self._dense(func, args, kwargs, has_deferred=Deferred in types)
-        with without_subclass_overrides():
-            if func in METADATA:
-                return func(*args, **kwargs)
-            handler = self._handlers.get(func) if args and "out" not in kwargs else None
-            if handler is not None and (result := handler(func, args, kwargs)) is not None:
-                return result
-            return self._dense(func, args, kwargs, has_deferred=Deferred in types)
-
-    def _dense(self, func: Any, args: Any, kwargs: Any, *, has_deferred: bool = True) -> Any:
-        """Call torch, and give the result the layout of the first argument that has one."""
-        layouts = [each for each in map(self._layout, args) if each is not None]
-        # Python functions announce only some of their tensors.
-        if has_deferred or Deferred in map(type, (*args, *kwargs.values())):
-            args, kwargs = computed((args, kwargs))
-        result = func(*args, **kwargs)
-        if layouts:
-            self._mark(result, max(layouts, key=lambda each: each.priority) if func in _ARITHMETIC else layouts[0])
-        return result
-
-    def _layout(self, value: Any) -> Layout | None:
-        if type(value) is Deferred:
-            return value.source.layout
-        if type(value) in (list, tuple) and value:
-            return self._layout(value[0])
-        known = self._layouts.get(id(value))
-        return known[1] if known is not None and known[0]() is value else None
-
-    def _mark(self, result: Any, layout: Layout | None) -> Any:
-        for each in result if type(result) in (list, tuple) else (result,):
-            if type(each) is Tensor and layout is not None:
-                self._layouts[id(each)] = weakref.ref(each), layout
-        return result
+    def _inherited(self, func: Any, args: Any, layouts: list[Layout]) -> Layout | None:
+        if func in _ARITHMETIC:
+            return max(layouts, key=lambda each: each.priority)
+        # In a square grid a tensor with the sequence first has the same shape as one with the samples first.
+        is_square = layouts[0].grid[0] == layouts[0].grid[1]
+        return None if is_square and _may_move_samples(func, args) else layouts[0]
 
     def _rows(self, value: Tensor, layout: Layout) -> Rows:
-        return value.source.rows() if isinstance(value, Deferred) else Rows.of(self.ledger, layout, value)
+        if isinstance(value, Deferred):
+            return value.source.rows()
+        if (rows := self._last_packed(value, layout)) is None:
+            rows = Rows.of(self.ledger, layout, value)
+            self._packed = weakref.ref(value), self._state_of(value, layout), rows
+        return rows
+
+    def _last_packed(self, value: Tensor, layout: Layout | None) -> Rows | None:
+        """Queries, keys, values and their adapters all read one tensor, which is packed once."""
+        last = self._packed
+        return last[2] if last and last[0]() is value and last[1] == self._state_of(value, layout) else None
+
+    def _state_of(self, value: Tensor, layout: Layout | None) -> tuple[Any, ...]:
+        return version_of(value), value.requires_grad, torch.is_grad_enabled(), layout, self._scope
 
     def _deferred(self, rows: Rows, like: Tensor) -> Deferred:
-        storage = Storage(rows)
-        self._storages.append(weakref.ref(storage))
+        self._scope.add(storage := Storage(rows, self._scope))
         return Deferred.of(storage, like.shape[:-1])
 
-    def _defer(self, func: Any, args: Any, kwargs: Any, places: list[int], layout: Layout, work: int = 0) -> Any:
-        """Defer an operator whose arguments at ``places`` have a row for each token, and ``work`` for each row."""
-        others, ledger = [None if index in places else each for index, each in enumerate(args)], self.ledger
+    def _defer(self, func: Any, args: Any, kwargs: Any, places: list[int], layout: Layout) -> Any:
+        """Defer an operator whose arguments at ``places`` have a row for each token."""
+        others = [None if index in places else each for index, each in enumerate(args)]
         reads = [each for each in (*others, *kwargs.values()) if isinstance(each, Tensor)]
         if Deferred in map(type, reads):
             return None
 
         def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
             given = dict(zip(places, operands, strict=True))
-            ledger.computed += work * len(operands[0])
             result: Tensor = func(*(given.get(index, each) for index, each in enumerate(others)), **kwargs)
             return result
 
         operands = [self._rows(args[index], layout) for index in places]
-        like = compute(None, *(each.like for each in operands))
-        ledger.work += work * layout.size
-        return self._deferred(Rows(ledger, layout, compute, operands, reads, like), args[places[0]])
+        rows = Rows(self.ledger, layout, compute, operands, reads, compute(None, *(each.like for each in operands)))
+        if func in (F.linear, torch.addmm):
+            rows.work = args[places[0] + 1].numel()
+            self.ledger.work += rows.work * layout.size
+            rows.frozen_weight = args[1] if func is F.linear and not any(x.requires_grad for x in reads) else None
+        return self._deferred(rows, args[places[0]])
 
     def _lookup(self, func: Any, args: Any, kwargs: Any) -> Any:
         if len(args) < 2 or args[0].dim() != 2 or not args[0].numel() or not args[0].is_cpu:
             return None
-        return self._mark(self._dense(func, args, kwargs), self._padding.layout_of(args[0], len(args[1])))
+        if self._padding is None:
+            layout = Layout(torch.ones_like(args[0], dtype=torch.bool), len(args[1]), packs=True)
+        else:
+            min_shared = None if PREFIXES not in self.ledger.parts else 0 if self.ledger.is_trial else MIN_SHARED
+            layout = self._padding.layout_of(args[0], len(args[1]), min_shared=min_shared)
+        return self._mark(self._dense(func, args, kwargs), layout)
 
     def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
         place = int(func is torch.addmm)
@@ -166,7 +156,7 @@ class Skipping(TorchFunctionMode):
             return None
         inputs, weight, layout = args[place], args[place + 1], self._layout(args[place])
         if layout is not None and layout.fits(inputs.shape) and self._layout(weight) is None:
-            return self._defer(func, args, kwargs, [place], layout, weight.numel())
+            return self._defer(func, args, kwargs, [place], layout)
         work = inputs.shape[:-1].numel() * weight.numel()
         self.ledger.work += work
         self.ledger.computed += work
@@ -224,31 +214,16 @@ class Skipping(TorchFunctionMode):
             return None
         return Deferred.of(first.source, shape[:-1])
 
-    def _mask(self, rate: float) -> Mask:
-        """A check gets one that keeps everything, so that it sees the same operators."""
-        return Mask(0.0, 0) if self.ledger.is_trial else Mask.draw(rate)
-
-    def _dropout(self, func: Any, args: Any, kwargs: Any) -> Any:
-        (values,), rate = args, kwargs["p"]  # torch passes them on in this form
-        if not 0 <= rate < 1:
-            return None
-        if not (rate and kwargs["training"]):
-            return values
-        if kwargs["inplace"] or not (values.is_cpu and values.is_floating_point()) or values.is_nested:
-            return None
-        mask, layout = self._mask(rate), self._layout(values)
-        if type(values) is not Deferred:
+    def _dropped(self, values: Tensor, mask: Mask) -> Any:
+        layout = self._layout(values)
+        rows = values.source.rows() if isinstance(values, Deferred) else self._last_packed(values, layout)
+        if rows is None:
             return self._mark(mask.apply(values), layout)
-        rows, size = values.source.rows(), len(values.source.layout.live)
+        size = len(rows.layout.live)
         dropped = Rows(
             self.ledger, rows.layout, lambda wanted, each: mask.apply(each, size, wanted), [rows], (), rows.like * 1
         )
         return self._deferred(dropped, values)
-
-    def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
-        layout, (args, kwargs) = self._layout(args[0]), computed((args, kwargs))
-        result = attention(self._mask, *args, **kwargs)
-        return self._mark(func(*args, **kwargs) if result is None else result, layout)
 
     def _select(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``x[:, 0]``, ``x[rows, positions]`` and ``x[mask]``."""
@@ -270,9 +245,9 @@ class Skipping(TorchFunctionMode):
                 return None
             index = index[:-1]
         positions = torch.arange(layout.size, device="cpu").view(values.shape[:-1])[index]
-        if positions.dim() > 1 or not layout.real[positions].all():  # a range of tokens, or some of the padding
+        if positions.dim() > 1 or not self._are_real(layout, positions):  # a range of tokens, or some of the padding
             return None
-        found = values.source.rows().get(layout.place[positions].flatten()).view(*positions.shape, values.size(-1))
+        found = self._source(values).get(layout.place[positions].flatten()).view(*positions.shape, values.size(-1))
         self._selected.append((values.source, found := found.clone()))
         return found
 
@@ -280,12 +255,35 @@ class Skipping(TorchFunctionMode):
         scores, targets = args
         if type(scores) is not Deferred or scores.dim() != 2 or targets.shape != scores.shape[:1]:
             return None
+        if self._padding is None and not targets.is_floating_point():
+            targets = targets.masked_fill(targets == kwargs["ignore_index"], 0)
         layout, labelled = scores.source.layout, (targets != kwargs["ignore_index"]).nonzero()[:, 0]
-        if targets.is_floating_point() or not layout.real[labelled].all() or kwargs["reduce"] is not None:
+        if targets.is_floating_point() or kwargs["reduce"] is not None or not self._are_real(layout, labelled):
             return None
-        losses = func(scores.source.rows().get(layout.place[labelled]), targets[labelled], **computed(kwargs))
+        rows, wanted, labels = self._source(scores), layout.place[labelled], targets[labelled]
+        losses = chunked_cross_entropy(rows, wanted, labels, kwargs, always=self._is_bounded)
+        if losses is None:
+            losses = func(rows.get(wanted), labels, **computed(kwargs))
         return losses.new_zeros(layout.size).index_copy(0, labelled, losses) if losses.dim() else losses
 
-    def _refuse(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if Deferred in map(type, tree_leaves((args, kwargs))):
-            raise self.ledger.fail("the forward uses the gradient or the .data of an activation")
+    def _are_real(self, layout: Layout, positions: Tensor) -> bool:
+        are_real = bool(layout.real[positions].all())
+        if self._is_bounded and not are_real:
+            self.ledger.stop(READS_PADDING)
+        return are_real
+
+    def _source(self, values: Deferred) -> Rows:
+        """Return the rows to select from. They are all computed first if the forward is known to need them later."""
+        rows = values.source.rows()
+        if SELECTION not in self.ledger.parts:
+            rows.get(None)
+        return rows
+
+
+def _may_move_samples(func: Any, args: Any) -> bool:
+    if func in _TRANSPOSES:
+        return len(args) != 3 or not all(type(each) is int and each % args[0].dim() for each in args[1:])
+    if func in _PERMUTES:
+        order = args[1] if len(args) == 2 and isinstance(args[1], (tuple, list)) else args[1:]
+        return not (order and type(order[0]) is int and order[0] == 0)
+    return False

@@ -5,93 +5,62 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from wavelet._torch.autograd import next_node_number, node_number
-from wavelet.devices import Device, move
+from wavelet.devices import Device, map_tensors, move
 from wavelet.microbatches import cost
-from wavelet.microbatches.check import TOLERANCE, TOLERANCE_IN_16_BITS, elements_of
+from wavelet.microbatches.check import TOLERANCE, TOLERANCE_IN_16_BITS, elements_of, narrowed
 from wavelet.microbatches.microbatch import Inconclusive, Unchecked, describe
 from wavelet.microbatches.module_state import ModuleState, rehearsal
 from wavelet.microbatches.outputs import is_same_output, without_caches
 from wavelet.microbatches.padding import find_sides, sample_lengths
 from wavelet.microbatches.projection import Comparison, Projection, norm_of, projector
-from wavelet.microbatches.rows import Rows
+from wavelet.microbatches.rows import Rows, fields_of
 from wavelet.microbatches.sandbox import Sandbox, eager
 from wavelet.microbatches.verdict import Verdict, operators_of
-from wavelet.skipping.deferred import Ledger
+from wavelet.skipping.fast_path import FastPath, SkipVerdict
 from wavelet.skipping.layouts import Padding
-from wavelet.skipping.operators import Skipping
+from wavelet.skipping.ledger import FUSED_HEADS, PREFIXES, SELECTION, NotRewritten
 from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.loss import split_result
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 
 TOO_SMALL_TO_SKIP = "the model and the batch are too small to gain from skipping"
-_SAMPLES = 4
+_GUESSES = (PREFIXES, FUSED_HEADS)
+"""The parts that are used only after a check has seen them at work."""
 _MAX_COMPUTED = 0.95
 """The share of the linear layers' work above which packing and unpacking cost more than skipping saves."""
-_MAX_FAILURES = 3
+_MAX_REPEATED = 0.03
+_PACKING = {"IndexSelectBackward0", "IndexBackward0", "SplitBackward0"}
 
 
-class Skip:
-    """One attempt at a batch with skipping. Its methods raise `Unchecked` if the batch must be repeated without.
+class Request(NamedTuple):
+    """A batch that would skip.
 
     Args:
-        verdict: of the check that allows it.
-        padding_ids: the token ids that may mean padding.
-        is_trial: whether this is for a check.
+        batch, rows: the batch, and its samples or why they cannot be told apart.
+        path: with the parts that the options allow.
+        split: the verdict under which it is split, which shows that its samples are independent.
+        number: of the batch, for warnings.
+        saving: surrounds the forwards of a check, to save memory.
+        together: surrounds each phase of a check under FSDP, and raises on all ranks if it has raised on one.
     """
 
-    def __init__(self, verdict: Verdict, padding_ids: Sequence[int], *, is_trial: bool = False) -> None:
-        self.verdict, self._padding_ids, self._is_trial = verdict, padding_ids, is_trial
-        self._ledger = Ledger()
-
-    @property
-    def computed(self) -> float:
-        """The share of the tokens that the linear layers have computed, weighted by their sizes."""
-        return min(1.0, self._ledger.computed / self._ledger.work) if self._ledger.work else 1.0
-
-    @property
-    def has_padding(self) -> bool:
-        """Whether padding was skipped."""
-        return self._ledger.has_padding
-
-    @contextmanager
-    def forward(self, batch: Any) -> Iterator[None]:
-        """Surround the call of the loss function. Compiled functions in it run as they were written."""
-        skipping = Skipping(Padding(batch, self._padding_ids), is_trial=self._is_trial)
-        self._ledger = skipping.ledger
-        with eager(), skipping:
-            yield
-        skipping.finish()
-        self.verify()
-
-    def before_backward(self, graph: Graph) -> None:
-        """Verify that the loss is the checked one, and that its backward runs no forward code, which would not skip."""
-        self.verdict.require_checked(graph)
-        if obstacle := graph.obstacle():
-            raise Unchecked(obstacle)
-
-    def verify(self) -> None:
-        """After the backward, verify that it has brought no gradient to a skipped token."""
-        if self._ledger.failure:
-            raise Unchecked(self._ledger.failure)
-
-    def failed(self, error: Exception) -> str:
-        """Say why the batch is repeated without skipping. The next one is checked, unless too many have failed."""
-        verdict = self.verdict
-        reason = str(error) if isinstance(error, Unchecked) else f"skipping raised {describe(error)}"
-        verdict.failures += 1
-        verdict.refusal, verdict.passed_at = reason, None
-        verdict.due = verdict.seen if verdict.failures < _MAX_FAILURES else verdict.next_due()
-        return reason
+    batch: Any
+    rows: Rows | str
+    path: FastPath
+    split: Verdict | None
+    number: int
+    saving: Callable[[], AbstractContextManager[Any]] = nullcontext
+    together: Callable[[], AbstractContextManager[Any]] = nullcontext
 
 
 class _Run(NamedTuple):
@@ -119,21 +88,30 @@ class Skipper:
     loss: Callable[[nn.Module, Any], Any]
     device: Device
     others: MutableMapping[int, nn.Module]
-    verdicts: dict[str, Verdict]
+    verdicts: dict[str, SkipVerdict]
     checking: bool = False
     num_checks: int = 0
     seconds: float = 0.0
 
-    def plan(self, kind: str, batch: Any, rows: Rows | str, padding_ids: Sequence[int], number: int) -> Skip | str:
-        """Return how batch ``number`` skips, or why it does not. A check runs first if one is due."""
-        verdict = self.verdicts.setdefault(kind, Verdict())
-        is_wider = not verdict.refusal and elements_of(batch) > 2 * verdict.widths.get("", math.inf)
-        if verdict.seen >= verdict.due or is_wider:
-            self._check(verdict, batch, rows, padding_ids, number)
-        verdict.seen += 1
-        return verdict.refusal or Skip(verdict, padding_ids)
+    def is_due(self, request: Request) -> bool:
+        """Whether the batch needs a check."""
+        verdict = request.path.verdict
+        if verdict.seen >= verdict.due or verdict.refusal:
+            return verdict.seen >= verdict.due
+        is_open = PREFIXES in _allowed(request.path) and PREFIXES not in verdict.confirmed
+        is_wider = elements_of(request.batch) > 2 * verdict.widths.get("", math.inf)
+        return is_wider or (is_open and bool(Padding(request.batch, request.path.padding_ids).sharing_rows()))
 
-    def _check(self, verdict: Verdict, batch: Any, rows: Rows | str, padding_ids: Sequence[int], number: int) -> None:
+    def plan(self, request: Request) -> FastPath | str:
+        """Return how the batch skips, or why it does not."""
+        verdict = request.path.verdict
+        verdict.seen += 1
+        parts = _allowed(request.path) - ({*_GUESSES} - {*verdict.confirmed})
+        return verdict.refusal or replace(request.path, parts=parts)
+
+    def check(self, request: Request) -> None:
+        """Compare a few samples with and without skipping, and update the verdict."""
+        verdict = request.path.verdict
         started, self.checking, since = time.perf_counter(), True, verdict.passed_at
         verdict.refusal, verdict.due = "", verdict.next_due()
         try:
@@ -142,10 +120,10 @@ class Skipper:
                 eager(),
                 without_autocast(self.device.device),
             ):
-                self._compare(verdict, _few(batch, rows, padding_ids), batch, state, padding_ids)
+                self._compare(request, state)
                 self.others.update((id(each), each) for each in state.called)
-            verdict.passed_at, verdict.retries = number, 0
-            verdict.widths[""] = max(elements_of(batch), verdict.widths.get("", 0))
+            verdict.passed_at, verdict.retries = request.number, 0
+            verdict.widths[""] = max(elements_of(request.batch), verdict.widths.get("", 0))
         except Exception as error:
             verdict.refusal = str(error) if isinstance(error, Unchecked) else f"the check raised {describe(error)}"
             if isinstance(error, Inconclusive):
@@ -156,54 +134,94 @@ class Skipper:
             self.checking, self.num_checks = False, self.num_checks + 1
             self.seconds += time.perf_counter() - started
         if since is not None and verdict.passed_at is None:
-            warn(
-                f"skipping tokens passed its check at batch {since} but fails at batch {number}, counting from 0, "
-                f"because {verdict.refusal}. Results since batch {since} may differ from the plain loop's. To "
-                "compute all tokens from the start, pass skip=False.",
-                ScheduleWarning,
-            )
+            _warn_of_withdrawal("skipping tokens", since, request.number, verdict.refusal)
 
-    def _compare(self, verdict: Verdict, few: Any, batch: Any, state: ModuleState, padding_ids: Sequence[int]) -> None:
-        plain = self._run(few, state, None)
-        if not cost.is_large(plain.work * elements_of(batch) / max(1, elements_of(few)), 1):
-            raise Unchecked(TOO_SMALL_TO_SKIP)
-        if not math.isfinite(norm := norm_of(plain.gradient)) or not (norm or verdict.norm):
-            raise Inconclusive("the gradient of the checked samples is zero or not finite")
-        skip = Skip(verdict, padding_ids, is_trial=True)
-        skipped = self._run(few, state, skip)
-        if skip.computed > _MAX_COMPUTED:
-            raise Inconclusive("too few of them can be skipped")
+    def _compare(self, request: Request, state: ModuleState) -> None:
+        verdict, parts = request.path.verdict, _allowed(request.path)
+        sharing = Padding(request.batch, request.path.padding_ids).sharing_rows() if PREFIXES in parts else []
+        parts -= set() if sharing else {PREFIXES}
+        few = _few(request, sharing)
+        plain = self._run(few, request, state, None)
+        with request.together():
+            if not cost.is_large(plain.work * elements_of(request.batch) / max(1, elements_of(few)), 1):
+                raise Unchecked(TOO_SMALL_TO_SKIP)
+            if not math.isfinite(norm := norm_of(plain.gradient)) or not (norm or verdict.norm):
+                raise Inconclusive("the gradient of the checked samples is zero or not finite")
         verdict.norm, verdict.loss = verdict.norm or norm, verdict.loss or abs(plain.loss)
+        path, skipped = self._first_match(few, request, state, plain, parts)
+        ledger = path.ledger
+        if sharing and PREFIXES not in ledger.used:
+            verdict.refused.setdefault(PREFIXES, "the checked samples share none")
+        verdict.confirmed = sorted({*verdict.confirmed, *ledger.used} & {*_GUESSES})
+        if ledger.repeated > _MAX_REPEATED * ledger.work:
+            verdict.refused[SELECTION] = "all tokens are needed later"
+        verdict.added = sorted({*verdict.added, *(skipped.operators - plain.operators), *_PACKING})
+        verdict.operators = sorted({*verdict.operators, *plain.operators, *verdict.added})
+        with request.together():
+            if ledger.computed - ledger.repeated > _MAX_COMPUTED * ledger.work or not ledger.work:
+                raise Inconclusive("too few of them can be skipped")
+
+    def _first_match(
+        self, few: Any, request: Request, state: ModuleState, plain: _Run, parts: Collection[str]
+    ) -> tuple[FastPath, _Run]:
+        """Try with all parts, and then without those that are guesses."""
+        path = replace(request.path, parts=parts, is_trial=True)
+        verdict = path.verdict
+        try:
+            skipped = self._run(few, request, state, path)
+            with request.together():
+                self._require_same(plain, skipped, path, few)
+            return path, skipped
+        except Exception as error:
+            named = {error.part} if isinstance(error, NotRewritten) else set()
+            if not (guesses := {*_GUESSES} & named or {*_GUESSES} & path.ledger.used):
+                raise
+            reason, differs = str(error) or describe(error), isinstance(error, _Differs)
+        state.restore()
+        found = self._first_match(few, request, state, plain, {*parts} - guesses)
+        verdict.refused |= dict.fromkeys(guesses, reason)
+        if differs and verdict.passed_at is not None and (withdrawn := guesses & {*verdict.confirmed}):
+            _warn_of_withdrawal(f"skipping with {min(withdrawn)}", verdict.passed_at, request.number, reason)
+        return found
+
+    def _require_same(self, plain: _Run, skipped: _Run, path: FastPath, few: Any) -> None:
+        verdict = path.verdict
         errors = Comparison(self.model, plain.gradient, [skipped.gradient], verdict.norm / 10).errors([1.0])[:2]
         # A loss may be what is left of larger terms, so small ones are compared absolutely.
         is_close = abs(skipped.loss - plain.loss) <= plain.tolerance * max(abs(plain.loss), verdict.loss / 10, 1e-2)
         if not (is_close and max(errors) <= plain.tolerance):
             raise _Differs("the loss depends on the padding, or draws random numbers")
+        masks = [side.padding(fields_of(few)) for side in find_sides(few, path.padding_ids)]
         for name, value in plain.outputs.items():
-            if not is_same_output(skipped.outputs.get(name), value, 2 * plain.tolerance):
-                raise _Differs(f"the output {name!r} has values at the padding, or depends on them")
-        verdict.operators = sorted({*verdict.operators, *skipped.operators})
+            found, wanted = (_at_real_tokens(each, masks) for each in (skipped.outputs.get(name), value))
+            if not is_same_output(found, wanted, 2 * plain.tolerance):
+                raise _Differs(f"the output {name!r} depends on the padding")
 
-    def _run(self, batch: Any, state: ModuleState, skip: Skip | None) -> _Run:
-        sandbox, first_node, batch = Sandbox(self.model), next_node_number(), move(batch, None, copy=True)
+    def _run(self, batch: Any, request: Request, state: ModuleState, path: FastPath | None) -> _Run:
+        is_sharded = bool(request.path.sharded)
+        sandbox, first_node = Sandbox(self.model, lets_fsdp_work=is_sharded), next_node_number()
+        batch = move(batch, self.device.device, copy=True)
         torch.clear_autocast_cache()
-        with sandbox, nullcontext() if skip is None else skip.forward(batch):
-            loss, _, outputs = split_result(self.loss(self.model, batch))
-        sandbox.in_forward, graph = False, Graph(loss)
-        if sandbox.refusal:
-            raise Unchecked(sandbox.refusal)
-        if changed := state.changed():
-            raise Inconclusive(f"the forward changes {changed!r}")
-        if any(node_number(node) < first_node for node in graph.nodes):
-            raise Unchecked("the loss uses a tensor that was computed with gradients before the call")
-        if obstacle := graph.obstacle():
-            raise Unchecked(obstacle)
-        graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if not sandbox.has_made(leaf)}
+        with request.together():
+            with sandbox, request.saving(), nullcontext() if path is None else path.forward(batch):
+                loss, _, outputs = split_result(self.loss(self.model, batch))
+            sandbox.in_forward, graph = False, Graph(loss)
+            if sandbox.refusal:
+                raise Unchecked(sandbox.refusal)
+            if changed := state.changed_buffer() if is_sharded else state.changed():
+                raise Inconclusive(f"the forward changes {changed!r}")
+            if any(node_number(node) < first_node for node in graph.nodes):
+                raise Unchecked("the loss uses a tensor that was computed with gradients before the call")
+            if path is not None:
+                path.before_backward(graph)
+            graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if not sandbox.has_made(leaf)}
+            project = projector(self.model, graph)
         is_rough = sandbox.is_rough(loss) or any(each.element_size() == 2 for each in graph.leaves.values())
-        with sandbox:
-            gradient = projector(self.model, graph)(loss)
-        if skip is not None:
-            skip.verify()
+        with request.together():
+            with sandbox:
+                gradient = project(loss)
+            if path is not None:
+                path.ledger.verify()
         tolerance = TOLERANCE_IN_16_BITS if is_rough else TOLERANCE
         return _Run(loss.item(), without_caches(outputs), gradient, operators_of(graph), sandbox.work, tolerance)
 
@@ -212,9 +230,44 @@ class _Differs(Unchecked):
     """Skipping has changed the result although no gradient reached a skipped token."""
 
 
-def _few(batch: Any, rows: Rows | str, padding_ids: Sequence[int]) -> Any:
-    """Return samples of several lengths, in no order, which a model that sorts them would depend on."""
-    if isinstance(rows, str) or rows.size <= _SAMPLES:
-        return batch
-    order = sample_lengths(rows, find_sides(batch, padding_ids)).sum(1).argsort(stable=True).tolist()
-    return rows.select([order[part * (len(order) - 1) // (_SAMPLES - 1)] for part in (2, 0, 3, 1)])
+def _allowed(path: FastPath) -> set[str]:
+    return {*path.parts} - {*path.verdict.refused}
+
+
+def _few(request: Request, sharing: list[int]) -> Any:
+    """Return samples of several lengths, in no order, which a model that sorts them would depend on.
+
+    Two are enough if they are known to be independent. The rows in ``sharing`` have a common prefix.
+    """
+    rows, count = request.rows, 2 if request.split else 4
+    if isinstance(rows, str) or rows.size <= count:
+        return request.batch
+    sides = request.split.sides if request.split else find_sides(request.batch, request.path.padding_ids)
+    order = sample_lengths(rows, sides).sum(1).argsort(stable=True).tolist()
+    places = (0.25 if request.path.is_bounded else 0.5, 0.0) if request.split else (0.6, 0.0, 1.0, 0.3)
+    chosen = [order[int(place * (len(order) - 1))] for place in places]
+    if rows.is_aligned and all(row < rows.size for row in sharing):
+        chosen = [*sharing, *chosen[::-1]] if sharing else chosen
+    chosen = list(dict.fromkeys([*chosen, *order]))[:count]
+    return narrowed(rows, chosen, sides).batch if request.split else rows.select(chosen)
+
+
+def _at_real_tokens(output: Any, paddings: Sequence[Tensor]) -> Any:
+    """Zero the padding of the tensors that have features for each token, such as logits."""
+
+    def zeroed(value: Any) -> Any:
+        if isinstance(value, Tensor) and value.is_floating_point() and value.dim() == 3:
+            fitting = [each for each in paddings if each.shape == value.shape[:2]]
+            return value.masked_fill(fitting[0][..., None], 0) if len(fitting) == 1 else value
+        return value
+
+    return map_tensors(output, zeroed, opens=lambda _: True)
+
+
+def _warn_of_withdrawal(what: str, since: int, number: int, reason: str) -> None:
+    warn(
+        f"{what} passed its check at batch {since} but fails at batch {number}, counting from 0, because {reason}. "
+        f"Results since batch {since} may differ from the plain loop's. To compute all tokens from the start, pass "
+        "skip=False.",
+        ScheduleWarning,
+    )

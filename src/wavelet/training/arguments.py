@@ -55,7 +55,6 @@ class Tuning:
 
     Args:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
-        skip: whether a batch that stays whole may skip tokens inside the model.
     """
 
     microbatches: int | Literal["auto"]
@@ -65,6 +64,9 @@ class Tuning:
     split: Callable[[Any], Any] | None
     is_explicit: bool
     skip: bool = False
+    fast_dropout: bool = False
+    chunk_loss: bool = False
+    channels_last: bool = False
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -84,6 +86,9 @@ class Tuning:
         is_plain: bool,
         bounded: bool,
         skip: Any = None,
+        fast_dropout: Any = None,
+        chunk_loss: Any = True,
+        channels_last: Any = None,
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
 
@@ -97,12 +102,14 @@ class Tuning:
         fused = not is_plain if fused is None else fused
         count: Any = 1 if not divide else microbatches or (1 if is_plain and not bounded else "auto")
         skip = bool(trim) and count != 1 if skip is None else skip
-        for name, value in (("trim", trim), ("skip", skip), ("fused", fused), ("all_threads", all_threads)):
+        fast = {"skip": skip, "fast_dropout": fast_dropout, "chunk_loss": chunk_loss, "channels_last": channels_last}
+        fast = {name: skip or count != 1 if each is None else each for name, each in fast.items()}
+        for name, value in {"trim": trim, "fused": fused, "all_threads": all_threads, **fast}.items():
             if not isinstance(value, bool):
                 raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
-        return cls(count, trim, fused, all_threads, split, microbatches is not None, skip)
+        return cls(count, trim, fused, all_threads, split, microbatches is not None, **fast)
 
 
 @dataclass(frozen=True)

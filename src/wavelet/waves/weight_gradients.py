@@ -18,6 +18,8 @@ from torch import Tensor, nn
 from wavelet._torch.autograd import has_gradient_hooks, has_hooks, saved
 from wavelet.waves.graph import Graph
 
+_CONTINUES = "wavelet: continues a product"
+
 
 class WeightGradient(ABC):
     """The gradients of the parameters that one node uses.
@@ -119,7 +121,12 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1) -> list[WeightGra
     ]
     while True:
         uses = Counter(leaf for each in found for leaf in each.leaves)
-        dense = Counter(leaf for each in found if not isinstance(each, Lookup) for leaf in each.leaves)
+        dense = Counter(
+            leaf
+            for each in found
+            if not isinstance(each, Lookup) and _CONTINUES not in each.node.metadata
+            for leaf in each.leaves
+        )
         kept = [
             each
             for each in found
@@ -128,6 +135,13 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1) -> list[WeightGra
         if len(kept) == len(found):
             return kept
         found = kept
+
+
+def continues_product(result: Tensor) -> None:
+    """Say that this is a further chunk of the product just before it, so that the two count as one use of a weight."""
+    node: Any = result.grad_fn
+    if node is not None:
+        node.metadata[_CONTINUES] = True
 
 
 def _product(node: Any, graph: Graph) -> WeightGradient | None:

@@ -12,7 +12,8 @@ from wavelet.jobs import suite
 
 GAINS = {
     "tuning": ("tuned", "written"),
-    "trimming": ("one-wave", "tuned"),
+    "skipping": ("one-wave", "tuned"),
+    "trimming": ("one-wave", "tuned"),  # the earlier key of the same figure
     "second_wave": ("default", "one-wave"),
     "over_tuned": ("default", "tuned"),
     "over_compiled": ("default", "compiled"),
@@ -40,7 +41,7 @@ def summarize(comparison: Comparison) -> dict[str, Any]:
 
 
 def means(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Geometric means of the rows and gains that every job has. Of the named jobs only the five main ones count."""
+    """Geometric means of the rows and gains that every job has. Of the named jobs only the nine main ones count."""
     jobs = [job for job in summaries if job["job"] in suite.IN_MEAN or job["job"] not in suite.JOBS]
     rows = {}
     for row in ROWS:

@@ -9,7 +9,7 @@ from wavelet.text.tables import Table, mebibytes, ratio, show, significant
 
 _GAINS = {
     "tuning": "Gain from tuning",
-    "trimming": "Gain from trimming or skipping",
+    "skipping": "Gain from skipping and the rest of the fast path",
     "second_wave": "Gain from the second wave",
     "over_tuned": "Wavelet over the tuned loop",
     "over_compiled": "Wavelet over the compiled loop",
@@ -34,8 +34,9 @@ def show_job(job: dict[str, Any]) -> None:
         print("* Other batches, grouped by length: compared by total time, not round by round.")
     for name, failure in job["failures"].items():
         print(f"{ROWS[name]} fails: {failure['reason']}")
-    for name, gain in job["gains"].items():
-        print(f"{_GAINS[name]}: {gain['ratio']:.2f} × ({_range(gain)})")
+    for name, title in _GAINS.items():
+        if gain := job["gains"].get(name):
+            print(f"{title}: {gain['ratio']:.2f} × ({_range(gain)})")
     if default := rows.get("default"):
         print(f"Schedule: {default['schedule']}")
         print(f"Gradient checks take {default['check_share']:.1%} of a {RUN_STEPS}-step run; the table includes them.")
@@ -61,8 +62,9 @@ def show_means(means: dict[str, Any]) -> None:
     for name, row in means["rows"].items():
         table.row(ROWS[name], ratio(row["ratio"]), ratio(row["memory_ratio"]), _percent(row["of_limit"]))
     show(table)
-    for name, gain in means["gains"].items():
-        print(f"{_GAINS[name]}: {gain['ratio']:.2f} ×")
+    for name, title in _GAINS.items():
+        if gain := means["gains"].get(name):
+            print(f"{title}: {gain['ratio']:.2f} ×")
 
 
 def _range(spread: dict[str, Any]) -> str:

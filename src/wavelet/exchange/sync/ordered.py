@@ -19,6 +19,7 @@ from wavelet.exchange.algorithms.all_reduce import AllReduce
 from wavelet.exchange.buckets import Bucket, Layout, Parcel
 from wavelet.exchange.compression.gradients import Coarse, Compression, Lower
 from wavelet.exchange.compression.power_sgd import PowerSGD
+from wavelet.exchange.corrections import summed_corrections
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.errors import ExchangeError
 from wavelet.exchange.exchange import Count, Gradients, Setting, Share
@@ -106,7 +107,7 @@ class OrderedAllReduce(AmongRanks):
         first = _nothing if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
         embeddings = self._embeddings(pattern)
-        size += NUM_COLLECTIVES * len(embeddings)
+        size += NUM_COLLECTIVES * len(embeddings) + (self._setting.correction is not None)
         flight = self._channel.open(Reduction, number, self._first - 1 + size, self._check)
         flight.parcel, flight.embeddings = parcel, embeddings
         flight.must_be_known = self._pattern not in (None, pattern)
@@ -158,6 +159,9 @@ class OrderedAllReduce(AmongRanks):
             self._complete(flight, wave, total)
         if wave in self._setting.predicting:
             self._setting.was_read(wave)
+        correction = self._setting.correction and self._setting.correction()
+        if self._setting.correction is not None:  # the last collective
+            self._channel.put(flight, wave, flight.size - 1, torch.tensor([float(bool(correction))], device="cpu"))
         self._channel.wait(flight, lambda: flight.known)
         weight = flight.total if flight.weight is None else flight.weight
         summed = self._summing(flight, wave, self._first + len(flight.parcel.flats))
@@ -180,6 +184,8 @@ class OrderedAllReduce(AmongRanks):
         if self._order is None and wave not in self._setting.predicting:
             self._learn_order(flight.made, len(total))
         gradients = [by_rows.get(index, each) for index, each in enumerate(flight.parcel.gradients())]
+        if self._setting.correction is not None:
+            self._correct(flight, wave, gradients, correction or [None] * len(gradients))
         flight.empty()
         return gradients, 1.0 if wave in self._setting.predicting else weight * self._factor
 
@@ -309,6 +315,17 @@ class OrderedAllReduce(AmongRanks):
         if wave not in self._setting.predicting and not isinstance(self._compression, PowerSGD):
             packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
             self._channel.put(flight, wave, number + self._first, packed)
+
+    def _correct(self, flight: Reduction, wave: int, gradients: Gradients, own: Gradients) -> None:
+        """Add the ranks' corrections to the exchanged ``gradients``, if any rank has one."""
+        self._channel.wait(flight, lambda: flight.done)
+        if flight.sent[flight.size - 1]:
+            own = [None if each is None else each * flight.parcel.factor for each in own]
+            for index, each in enumerate(
+                summed_corrections(self._setting.weights[wave], own, self._channel.ranks.group)
+            ):
+                if each is not None:
+                    gradients[index] = each if (known := gradients[index]) is None else known.add_(each)
 
     def _summing(self, flight: Reduction, wave: int, first: int) -> Callable[[Tensor], Tensor]:
         """Return a blocking all-reduce, whose calls are the collectives of ``flight`` from number ``first`` on."""

@@ -16,6 +16,7 @@ from wavelet.memory.available import is_allocation_failure
 from wavelet.memory.profile import shapes_in
 from wavelet.memory.recorders import BlockBytes
 from wavelet.microbatches.splitter import Split
+from wavelet.skipping.fast_path import FastPath
 
 _GROWTH = 4
 _BOUND_EXCESS = 1.1
@@ -33,7 +34,7 @@ class Fitting:
         select: makes a microbatch of some samples.
         min_rows: the fewest that it may have.
         room: the bytes for activations.
-        direct, threads: for the meter.
+        direct, threads, fast: for the meter.
     """
 
     meter: Meter
@@ -44,6 +45,7 @@ class Fitting:
     room: float
     direct: bool
     threads: int
+    fast: FastPath | None = None
 
     def fewest_recomputed(self, groups: Sequence[list[int]]) -> int:
         """Return how many blocks must be recomputed for every group to fit; all of them if that does not suffice."""
@@ -114,7 +116,7 @@ class Fitting:
             if is_risky and self.meter.activation_bytes(batch, blocks) > self.room:
                 footprint.measured.append((shapes, None))
             else:
-                self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads)
+                self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads, fast=self.fast)
         return footprint.peak(shapes)
 
     def _most(self, footprint: Footprint, samples: list[int], limit: float) -> int:

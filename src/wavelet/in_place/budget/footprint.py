@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from dataclasses import astuple, dataclass, field
 from typing import Any
 
+from torch import nn
+
 from wavelet.memory.profile import Shapes
 from wavelet.memory.recorders import BlockBytes, BlockSeconds
 
@@ -72,6 +74,10 @@ class Footprint:
         return BlockSeconds(
             tuple(factor * each for each in known.forward), tuple(factor * each for each in known.backward), 0.0
         )
+
+    def gates(self, model: nn.Module) -> list[nn.Module]:
+        """Return the modules that start the blocks."""
+        return [model.get_submodule(name) for name in self.blocks if name is not None]
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""

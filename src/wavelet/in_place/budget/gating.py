@@ -67,9 +67,8 @@ class Gating:
             now, known = RandomState(self._device), len(footprint.paths)
             drawn.restore()
             try:
-                fitting.meter.measure(
-                    footprint, split.microbatches[index].batch, blocks, direct=fitting.direct, threads=fitting.threads
-                )
+                how: Any = {"direct": fitting.direct, "threads": fitting.threads, "fast": fitting.fast}
+                fitting.meter.measure(footprint, split.microbatches[index].batch, blocks, **how)
             finally:
                 now.restore()
             if len(footprint.paths) == known:  # it cannot be repeated, and must not stop every attempt

@@ -35,7 +35,10 @@ from wavelet.microbatches.cost import largest_first
 from wavelet.microbatches.padding import needed_widths, sample_lengths, trim
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.splitter import Split, Wish
+from wavelet.microbatches.verdict import Verdict
 from wavelet.microbatches.verification import Retry
+from wavelet.skipping.fast_path import FastPath
+from wavelet.skipping.ledger import TOKENS
 from wavelet.training.arguments import Options
 
 _ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
@@ -104,7 +107,9 @@ class Keeper:
         wish.room = Room(int(max(0, room) if room < math.inf else self._used), partial(recomputing, blocks))
         if split is None:
             split, verdict = self._chooser.split(batch, wish, retry)
-        fitting, groups = self._fitting(batch, split, room)
+        # A given plan was measured as the model is written.
+        fast = None if self._given else self._chooser.rewrite(batch, split, verdict, retry, wish.room.recomputing)[0]
+        fitting, groups = self._fitting(batch, split, room, fast)
         recomputed = 0
         if room == math.inf:
             for each in split.microbatches:
@@ -119,25 +124,21 @@ class Keeper:
                 fitting.settle(group, recomputed)
         bounds = fitting.bounds(split, recomputed)
         profile = self._profile(split, fitting, recomputed, resting, held)
+        if profile.peak > allowed and fast is not None:
+            without = {**retry.without, TOKENS: "the budget has no room for the packed tokens"}
+            return self.choose(batch, replace(retry, without=without), accumulates=accumulates)
         if profile.peak > allowed:
             raise _too_small(profile, resting, split, recomputed)
-        schedule = self._chooser.schedule(split, verdict, shares_work=False)
         typical = median(map(peak_of, bounds)) if self._waves == 2 else profile.peak
-        if recomputed or (room < _LEAST_FOR_OVERLAP * typical and self._given is None):
-            schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
-            if recomputed or not split.is_whole:
-                split.reason += (
-                    f"; the budget needs {recomputed} of {len(blocks)} blocks recomputed"
-                    if recomputed
-                    else "; the budget has room for one wave"
-                )
+        is_tight = room < _LEAST_FOR_OVERLAP * typical and self._given is None
+        schedule = self._schedule(split, verdict, recomputed, len(blocks), is_tight=is_tight)
         chains = [chain_of(replace(profile, bytes=each), self._waves) for each in bounds]
         interlocks = [self._plan(profile, schedule, resting, allowed)] * len(bounds)
         if schedule.waves == self._waves == 2 and self._given is None:  # small ones need not wait as the largest must
             interlocks[1:] = [interlock_between(*pair, self._used) for pair in pairwise(chains)]
-        return Choice(
-            split, schedule, verdict, partial(self.gating.watch, split, fitting, recomputed, chains, interlocks, [])
-        )
+        watch = partial(self.gating.watch, split, fitting, recomputed, chains, interlocks, [])
+        gates = fitting.footprint(recomputed).gates(self._model.module)
+        return Choice(split, schedule, verdict, watch, fast=fast and replace(fast, gates=gates))
 
     def shrink(self) -> None:
         """An allocation has failed: plan with half of what the last batch was allowed to hold."""
@@ -170,6 +171,18 @@ class Keeper:
             self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
             self._cap, self._used, self._min_count = state["cap"], state["used"], state["min_count"]
 
+    def _schedule(
+        self, split: Split, verdict: Verdict | None, recomputed: int, blocks: int, *, is_tight: bool
+    ) -> schedules.Schedule:
+        """Return the chooser's schedule, or one wave with the reason added to that of ``split``."""
+        if not (recomputed or is_tight):
+            return self._chooser.schedule(split, verdict, shares_work=False)
+        if recomputed:
+            split.reason += f"; the budget needs {recomputed} of {blocks} blocks recomputed"
+        elif not split.is_whole:
+            split.reason += "; the budget has room for one wave"
+        return schedules.serial(len(split.microbatches), torch.get_num_threads())
+
     def _allowed(self, resting: Resting, held: int) -> float:
         """Return the bytes for activations; infinite under a ratio, which follows from the microbatches."""
         if self._given is not None:
@@ -184,11 +197,12 @@ class Keeper:
             each.detach().sum()
         return max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
-    def _fitting(self, batch: Any, split: Split, room: float) -> tuple[Fitting, list[list[int]]]:
+    def _fitting(self, batch: Any, split: Split, room: float, fast: FastPath | None) -> tuple[Fitting, list[list[int]]]:
         """Return the fitting for a batch, and the samples of its microbatches, the longest first."""
         found, verdict = Rows.of(batch, self._options.tuning.split), split.verdict
         rows = Rows(batch, 1, lambda _: batch, is_aligned=False) if isinstance(found, str) else found
         sides, kind = verdict.sides if verdict else [], f"{self._chooser.kind(batch)}/{verdict is not None}"
+        kind += "" if fast is None else f"/{sorted(fast.parts)}"
 
         def select(samples: list[int]) -> Any:
             some = batch if split.is_whole and len(samples) == rows.size else rows.select(samples)
@@ -209,7 +223,8 @@ class Keeper:
         lengths = sample_lengths(rows, sides).sum(1).tolist()
         groups = [sorted(each.rows or range(rows.size), key=lambda row: -lengths[row]) for each in split.microbatches]
         groups.sort(key=lambda group: -max((lengths[row] for row in group), default=0))
-        return Fitting(self.meter, footprint, blocks, select, min_rows, room, verdict is not None, threads), groups
+        direct = verdict is not None or fast is not None
+        return Fitting(self.meter, footprint, blocks, select, min_rows, room, direct, threads, fast), groups
 
     def _cut(
         self, batch: Any, split: Split, wish: Wish, fitting: Fitting, groups: list[list[int]]

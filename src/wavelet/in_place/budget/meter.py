@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -24,6 +25,7 @@ from wavelet.memory.recorders import BytesRecorder, SecondsRecorder
 from wavelet.microbatches.module_state import rehearsal
 from wavelet.microbatches.padding import with_padding
 from wavelet.microbatches.sandbox import DroppedActivations, eager
+from wavelet.skipping.fast_path import FastPath
 from wavelet.training.arguments import Options
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import use_threads, without_autocast
@@ -54,24 +56,37 @@ class Meter:
         return dropped.bytes
 
     def measure(
-        self, footprint: Footprint, batch: Any, recomputed: Sequence[nn.Module], *, direct: bool, threads: int
+        self,
+        footprint: Footprint,
+        batch: Any,
+        recomputed: Sequence[nn.Module],
+        *,
+        direct: bool,
+        threads: int,
+        fast: FastPath | None,
     ) -> None:
-        """Add a measurement; ``direct`` and ``threads`` are as in the real backward.
+        """Add a measurement; ``direct``, ``threads`` and ``fast`` are as in the real forward and backward.
 
         Without padding, attention skips its mask and takes less memory. The measurement must bound padded microbatches
         too, so it gets some padding unless the model rejects that.
         """
         padded = with_padding(batch)
         try:
-            self._measure(footprint, padded, recomputed, direct=direct, threads=threads)
+            self._measure(footprint, padded, recomputed, direct, threads, fast)
             return
         except Exception as error:
             if padded is batch or is_allocation_failure(error):
                 raise
-        self._measure(footprint, batch, recomputed, direct=direct, threads=threads)
+        self._measure(footprint, batch, recomputed, direct, threads, fast)
 
     def _measure(
-        self, footprint: Footprint, batch: Any, recomputed: Sequence[nn.Module], *, direct: bool, threads: int
+        self,
+        footprint: Footprint,
+        batch: Any,
+        recomputed: Sequence[nn.Module],
+        direct: bool,
+        threads: int,
+        fast: FastPath | None,
     ) -> None:
         module, shapes, is_coarse = self._model.module, shapes_in(batch), bool(recomputed) or self._model.is_compiled()
 
@@ -83,7 +98,9 @@ class Meter:
                 stack.enter_context(recording)
                 edges = BlockEdges(module, footprint.blocks or (None,), () if counts_calls else None)
                 stack.callback(edges.remove)
-                with recomputing(recomputed), edges.forward(watcher):
+                path = replace(fast, gates=footprint.gates(module)) if fast and footprint.blocks else None
+                rewritten = nullcontext() if path is None else path.forward(own, measuring=True)
+                with recomputing(recomputed), edges.forward(watcher), rewritten:
                     loss = run_loss(self._model, self._options, own)[0]
                 self._backward(loss, stack, watcher, direct=direct)
                 watcher.fell()

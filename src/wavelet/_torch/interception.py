@@ -1,0 +1,82 @@
+"""What a ``TorchFunctionMode`` is not told of: activation checkpointing and custom autograd functions."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch.autograd import Function, forward_ad
+from torch.utils import checkpoint
+
+without_modes = torch._C.DisableTorchFunction
+
+_GENERATOR = "_checkpoint_without_reentrant_generator"
+_lock, _local = threading.Lock(), threading.local()
+_originals: dict[str, Any] = {}
+_users: list[None] = []
+
+
+class Listener(Protocol):
+    """Runs the calls that it intercepts."""
+
+    def checkpoint(self, start: Callable[..., Any], function: Any, args: Any, kwargs: Any) -> Iterator[None]:
+        """Yield once, for the block's forward. ``start`` makes torch's context for it from the other arguments."""
+
+    def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
+        """Return ``call(*args, **kwargs)``, which applies the custom ``function``."""
+
+
+@contextmanager
+def intercepting(mode: Any) -> Iterator[None]:
+    """Enter a mode that is also a `Listener`, on this thread. Torch is as it was once no thread is inside."""
+    outer, _local.listener = getattr(_local, "listener", None), mode
+    with _lock:
+        if not _users:
+            _originals.update(generator=getattr(checkpoint, _GENERATOR), apply=vars(Function)["apply"])
+            _replace(_generator, classmethod(_apply))
+        _users.append(None)
+    try:
+        with nullcontext() if mode in torch.overrides._get_current_function_mode_stack() else mode:
+            yield
+    finally:
+        _local.listener = outer
+        with _lock:
+            _users.pop()
+            if not _users:
+                _replace(**_originals)
+
+
+def saved_tensor_hooks() -> Any:
+    """Return the innermost hooks of this thread, or None."""
+    return torch._C._autograd._top_saved_tensors_default_hooks(True)
+
+
+def is_out_of_reach() -> bool:
+    """Whether this is the forward of a custom function, inference mode, or a ``torch.func`` transform."""
+    return not torch._C._is_fwd_grad_enabled() or torch._C._are_functorch_transforms_active()
+
+
+def within_reach() -> AbstractContextManager[None]:
+    """Make the forward of a custom function count as ordinary code."""
+    return forward_ad._set_fwd_grad_enabled(True)
+
+
+def _replace(generator: Any, apply: Any) -> None:
+    setattr(checkpoint, _GENERATOR, generator)
+    Function.apply = apply  # type: ignore[method-assign]
+
+
+def _generator(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    listener, original = getattr(_local, "listener", None), _originals["generator"]
+    if listener is None:
+        return original(function, *args, **kwargs)
+    return listener.checkpoint(contextmanager(original), function, args, kwargs)
+
+
+def _apply(function: type, /, *args: Any, **kwargs: Any) -> Any:
+    listener, call = getattr(_local, "listener", None), partial(_originals["apply"].__func__, function)
+    return call(*args, **kwargs) if listener is None else listener.apply(call, function, args, kwargs)
