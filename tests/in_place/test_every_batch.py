@@ -164,7 +164,7 @@ def test_a_weight_that_follows_a_schedule_is_not_checked_at_every_batch():
             weight *= 1.1
             assert_plain(engine, model, loss, texts())
             assert engine.schedule.microbatches > 1
-    assert engine.runtime.num_checks == 2
+    assert engine.runtime.chooser.splitter.num_checks == 2
 
 
 @pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}])
@@ -180,7 +180,7 @@ def test_a_sum_over_a_number_that_changes_with_each_batch_is_split(options, monk
         for items in (90, 70, 120):  # noqa: B007
             assert_plain(engine, model, loss, texts())
             assert engine.schedule.microbatches > 1
-    assert engine.runtime.num_checks == 2
+    assert engine.runtime.chooser.splitter.num_checks == 2
 
 
 def test_a_target_that_is_longer_than_its_source_keeps_its_tokens():

@@ -46,7 +46,8 @@ def train(rank, size, how):
     warnings.simplefilter("ignore")
     model = sharded(how)
     count = {"given": 2 + rank, "checkpointed": 2, "cast": 3}.get(how)
-    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.3), next_token, microbatches=count) as engine:
+    options = {"microbatches": count, "skip": None if how in ("skipping", "given") else False}
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.3), next_token, **options) as engine:
         for step in range(STEPS):
             with torch.no_grad():  # an evaluation in between goes through FSDP as usual
                 next_token(model, texts())
@@ -61,7 +62,7 @@ def test_ranks_train_as_one_process_and_weights_travel_once():
     """There are three groups of weights. A whole batch gathers the two layers again for its backward."""
     once = True, [3, 3]
     cases = {"auto": once, "given": once, "odd batch": once, "checkpointed": once, "no targets": once}
-    cases |= {"large": (False, [5, 3]), "cast": (False, [3, 9])}
+    cases |= {"skipping": (True, [5, 3]), "large": (False, [5, 3]), "cast": (False, [3, 9])}
     for how, ranks in zip(cases, run_all(train, 2, [(each,) for each in cases]), strict=True):
         plain = model_for(how)
         optimizer = torch.optim.SGD(plain.parameters(), lr=0.3)

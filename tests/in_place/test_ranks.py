@@ -123,10 +123,9 @@ def fail_on_one_rank(rank, size, how):
 
 
 def test_ranks_stay_in_step_when_one_repeats_its_batch_whole():
-    """A term that is still zero is not trimmed, since a gradient that has been sent cannot be taken back."""
     cases = ["raises", "raises under DDP", "padding", "padding under DDP"]
     for how, (first, second) in zip(cases, run_all(fail_on_one_rank, 2, [(each,) for each in cases]), strict=True):
-        assert first == ([True] * 5, "raises" in how)
+        assert first == ([True] * 5, True)
         assert second[0] == [True, "raises" not in how, True, True, True]
 
 

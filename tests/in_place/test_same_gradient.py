@@ -76,8 +76,10 @@ def test_what_can_be_split_and_trimmed_is(name):
     model = Text()
     with wavelet.Wavelet(model, None, LOSSES[name]) as engine:
         assert_plain(engine, model, LOSSES[name], texts())
-    assert (engine.schedule.name == "tick-tock", engine.schedule.trimmed) == (name not in WHOLE, name not in UNTRIMMED)
-    assert (engine.schedule.computed < 1) == (name in WHOLE)
+    assert (engine.schedule.name == "tick-tock") == (name not in WHOLE)
+    assert ("padding stays" in engine.schedule.reason) == (name in UNTRIMMED)
+    # A mean over the padding only counts it, so the padding can be skipped although it cannot be trimmed.
+    assert (engine.schedule.computed < 1) == engine.schedule.trimmed == (name not in UNTRIMMED or "mean over" in name)
 
 
 @pytest.mark.parametrize("seed", range(6 * len(LOSSES)))

@@ -57,7 +57,7 @@ def test_the_batch_stays_whole_and_the_check_leaves_no_trace(change, reason):
         classify(plain, texts(seed)).backward()
     model = Text(dropout=0.1)
     change(model)
-    with wavelet.Wavelet(model, None, classify) as engine:
+    with wavelet.Wavelet(model, None, classify, fast_dropout=False) as engine:
         for seed in range(3):
             engine.backward(texts(seed))
     assert reason in str(engine.schedule)
@@ -81,7 +81,7 @@ def test_batch_norm_gets_a_split_backward():
     torch.manual_seed(1)
     models.loss(plain, batch).backward()
     torch.manual_seed(1)
-    with wavelet.Wavelet(model, None, models.loss) as engine:
+    with wavelet.Wavelet(model, None, models.loss, fast_dropout=False, channels_last=False) as engine:
         engine.backward(batch)
     assert "whole batches, 2 waves (split backward): BatchNorm in '1'" in str(engine.schedule)
     assert_close(gradients(model), gradients(plain))

@@ -99,7 +99,7 @@ def test_a_square_batch(transposes):
     model = nn.ModuleList([nn.Embedding(WORDS, 4), nn.Linear(4, 9), nn.Linear(4, 9).requires_grad_(False)])
     with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
         for size in (12, 14):
-            assert_plain(engine, model, loss, batch := texts(size=size))
+            assert_plain(engine, model, loss, batch := texts(size=size, longest=11, padding="fixed"))
             assert engine.schedule.trimmed
     assert batch["ids"].shape == (14, 14)
 
@@ -172,7 +172,7 @@ def test_samples_that_begin_to_differ_in_their_prefix_are_repeated_without_shari
 class Largest(Products):
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         result = func(*args, **(kwargs or {}))
-        if isinstance(result, torch.Tensor) and result.shape[1:] == (self.outputs,):
+        if isinstance(result, torch.Tensor) and result.is_cpu and result.shape[1:] == (self.outputs,):
             self.rows = max(self.rows, len(result))
         return result
 

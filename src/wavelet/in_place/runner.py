@@ -101,7 +101,7 @@ class Runner:
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
         """Run a batch. An attempt that fails or raises is undone, and the batch is repeated in a slower way."""
-        retry = Retry(is_bounded=self.keeper is not None)
+        retry, self._sent = Retry(is_bounded=self.keeper is not None), None
         while True:
             is_new_path = self._can_repeat = False
             try:
@@ -326,12 +326,12 @@ class Runner:
 
 
 def _learn(retry: Retry, choice: Choice, error: Exception) -> None:
-    """Prepare the next attempt. The fast path is blamed unless the verification of microbatches has failed."""
-    is_of_split = isinstance(error, Unchecked) and not isinstance(error, NotRewritten) and not choice.split.is_whole
-    if choice.fast is None or is_of_split:
-        retry.after(error, choice.split.verdict)
-    else:
+    """Prepare the next attempt. An error that no verification has raised may be due to the split or the fast path."""
+    is_whole, is_rewritten = choice.split.is_whole, isinstance(error, NotRewritten)
+    if choice.fast is not None and (is_whole or is_rewritten or not isinstance(error, Unchecked)):
         retry.without |= choice.fast.failed(error)
+    if not (is_whole or is_rewritten):
+        retry.after(error, choice.split.verdict)
 
 
 def _forget(error: BaseException) -> None:

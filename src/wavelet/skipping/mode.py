@@ -17,11 +17,12 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import CheckpointFunction
 
+from wavelet._torch.autograd import StopRecomputationError
 from wavelet._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, within_reach, without_modes
 from wavelet._torch.tensors import tree_leaves, without_subclass_overrides
 from wavelet.microbatches import cost
 from wavelet.skipping.channels import ChannelsLast, as_written
-from wavelet.skipping.deferred import METADATA, Deferred, Lazy, Storage, computed
+from wavelet.skipping.deferred import METADATA, Deferred, Lazy, Rows, Storage, computed
 from wavelet.skipping.dropout import Mask, attention
 from wavelet.skipping.layouts import Layout
 from wavelet.skipping.ledger import CHANNELS_LAST, DROPOUT, PREFIXES, Ledger
@@ -44,6 +45,10 @@ class Scope:
 
     Args:
         kept: the numbers of the storages to keep alive, since the first run of the block has computed them.
+
+    Attributes:
+        flushed: the numbers of those that `flush` has computed.
+        packed: the last tensor that was packed, what must hold to use its rows again, and those rows.
     """
 
     def __init__(self, kept: Collection[int] = ()) -> None:
@@ -52,6 +57,7 @@ class Scope:
         self._held: list[Storage] = []
         self._count = 0
         self.flushed: set[int] = set()
+        self.packed: tuple[weakref.ref[Tensor], tuple[Any, ...], Rows] | None = None
 
     def add(self, storage: Storage) -> None:
         """Note a storage that was made here."""
@@ -59,10 +65,14 @@ class Scope:
         self._held += [storage] * (self._count in self._kept)
         self._count += 1
 
+    def clear(self) -> None:
+        """Forget all storages and rows."""
+        self._waiting, self._held, self.packed = [], [], None
+
     def flush(self) -> None:
         """Compute the storages that are still alive, and note their numbers."""
         alive = [(number, storage) for number, each in self._waiting if (storage := each()) is not None]
-        self._waiting.clear()
+        self._waiting, self.packed = [], None
         with without_modes():
             for _, storage in alive:
                 storage.dense()
@@ -127,7 +137,10 @@ class Rewriting(TorchFunctionMode):
             counts = ledger.work, ledger.computed, ledger.repeated
             try:
                 with self._block(inputs, layouts[len(layouts) - len(inputs) :], kept):
-                    function(*inputs, **named)
+                    try:
+                        function(*inputs, **named)
+                    except StopRecomputationError:  # in the context managers it would hold the graph in a cycle
+                        self._scope.clear()
             finally:
                 ledger.work, ledger.computed, ledger.repeated = counts
 
@@ -170,6 +183,7 @@ class Rewriting(TorchFunctionMode):
             self._scope.flush()
             kept.update(self._scope.flushed)
         finally:
+            self._scope.clear()
             self._scope = outer
 
     @contextmanager

@@ -61,7 +61,6 @@ class Skipping(Rewriting):
         self._padding, self._is_bounded = padding, is_bounded
         self._selected: list[tuple[Storage, Tensor]] = []
         self._per_token: list[weakref.ref[PerToken]] = []
-        self._packed: tuple[weakref.ref[Tensor], tuple[Any, ...], Rows] | None = None
         self._handlers |= {
             **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
             **dict.fromkeys(_ARITHMETIC, self._arithmetic),
@@ -88,7 +87,7 @@ class Skipping(Rewriting):
     def _finish(self) -> None:
         if any(storage.is_written or version_of(each) for storage, each in self._selected):
             self.ledger.note("the forward writes to tokens that it has selected")
-        self._selected, self._packed = [], None
+        self._selected.clear()
         for each in self._per_token:
             computed(each())
         super()._finish()
@@ -105,16 +104,16 @@ class Skipping(Rewriting):
             return value.source.rows()
         if (rows := self._last_packed(value, layout)) is None:
             rows = Rows.of(self.ledger, layout, value)
-            self._packed = weakref.ref(value), self._state_of(value, layout), rows
+            self._scope.packed = weakref.ref(value), self._state_of(value, layout), rows
         return rows
 
     def _last_packed(self, value: Tensor, layout: Layout | None) -> Rows | None:
         """Queries, keys, values and their adapters all read one tensor, which is packed once."""
-        last = self._packed
+        last = self._scope.packed
         return last[2] if last and last[0]() is value and last[1] == self._state_of(value, layout) else None
 
     def _state_of(self, value: Tensor, layout: Layout | None) -> tuple[Any, ...]:
-        return version_of(value), value.requires_grad, torch.is_grad_enabled(), layout, self._scope
+        return version_of(value), value.requires_grad, torch.is_grad_enabled(), layout
 
     def _deferred(self, rows: Rows, like: Tensor) -> Deferred:
         self._scope.add(storage := Storage(rows, self._scope))

@@ -214,7 +214,7 @@ class Skipper:
                 raise Unchecked("the loss uses a tensor that was computed with gradients before the call")
             if path is not None:
                 path.before_backward(graph)
-            graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if not sandbox.has_made(leaf)}
+            graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if _is_trained(leaf, sandbox)}
             project = projector(self.model, graph)
         is_rough = sandbox.is_rough(loss) or any(each.element_size() == 2 for each in graph.leaves.values())
         with request.together():
@@ -228,6 +228,11 @@ class Skipper:
 
 class _Differs(Unchecked):
     """Skipping has changed the result although no gradient reached a skipped token."""
+
+
+def _is_trained(leaf: Tensor, sandbox: Sandbox) -> bool:
+    """A leaf that the forward has made is not, unless it is a weight that FSDP has gathered."""
+    return isinstance(leaf, nn.Parameter) or not sandbox.has_made(leaf)
 
 
 def _allowed(path: FastPath) -> set[str]:
