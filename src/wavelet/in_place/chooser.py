@@ -166,7 +166,7 @@ class Chooser:
             if wish.count:
                 raise ValueError(f"microbatches={wish.count} was asked for, but {rows}.")
             return Split.whole(batch, rows), verdict
-        wish.skips = self.rewriter.may_skip(kind, retry)
+        wish.skipping = self.rewriter.time_per_token(kind, retry)
         with self._model.without_ddp():
             split = (
                 Split.whole(batch, refusal) if refusal or verdict is None else self.splitter.split(rows, verdict, wish)

@@ -23,6 +23,7 @@ from wavelet.training.arguments import Options
 from wavelet.waves.compiling import has_compiled_parts
 
 NOT_ON_CPU, COMPILED = "skipping needs a CPU", "a module is compiled"
+_AS_FAST = "trimming alone is about as fast, in less memory"
 LASTING = ("", NOT_ON_CPU, COMPILED, TOO_SMALL_TO_SKIP)
 """The reasons against skipping that do not depend on the data of one batch."""
 
@@ -38,10 +39,10 @@ class Rewriter:
         self._model, self._options, self._is_cpu = model, options, isinstance(device, Cpu)
         self.skipper = Skipper(model.module, options.loss, device, model.others, {})
 
-    def may_skip(self, kind: str, retry: Retry) -> bool:
-        """Whether a batch is expected to skip, before any check that it needs."""
-        verdict = self.skipper.verdicts.get(kind)
-        return self.wants_skipping() and not (self.obstacle(retry) or (verdict and verdict.refusal))
+    def time_per_token(self, kind: str, retry: Retry) -> float | None:
+        """Return the relative time of a real token under skipping; 0 before its first check, and None without it."""
+        verdict = self.skipper.verdicts.get(kind, SkipVerdict())
+        return None if verdict.refusal or not self.wants_skipping() or self.obstacle(retry) else verdict.per_token
 
     def wants_skipping(self) -> bool:
         """Whether the options allow skipping, and the model has tokens that it can skip."""
@@ -70,6 +71,8 @@ class Rewriter:
         reason = self.obstacle(retry)
         if not self.wants_skipping():
             return None if reason in (NOT_ON_CPU, COMPILED) else self._without_skipping(kind, batch, retry), ""
+        if not (reason or split.needs_skipping):
+            return self._without_skipping(kind, batch, retry), _AS_FAST
         if not reason:
             request = self.request(kind, batch, split, retry, number)._replace(saving=saving)
             if self.skipper.is_due(request):

@@ -20,6 +20,8 @@ PER_WEIGHT = 50
 """The work of reading one weight from memory and packing it for a product."""
 PER_OPERATOR = 5e5
 """The work of calling one operator from Python."""
+PER_REWRITTEN = 3e6
+"""The same in a forward that skips tokens, whose Python code also keeps the other wave from the GIL."""
 PER_BYTE = 800
 """The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 GPU_THREADS = 256
@@ -33,6 +35,10 @@ _ONE_WAVE = 0.25
 _FOR_MEMORY = 1.01
 """More microbatches are preferred, for their memory, while they are predicted to take at most this much longer."""
 _MAX_CUTS = 64
+_SATURATING = 6e7
+"""The mean work per operator and wave's thread from which one wave keeps all threads as busy as two do."""
+AS_FAST = 1.05
+"""Of two ways that are predicted to be within this factor, the one with less memory is taken."""
 SKIPPED = 0.2
 """What a skipped token still costs, in attention and in copies, relative to one that is computed."""
 
@@ -73,9 +79,14 @@ class Cost(NamedTuple):
         """Return into how many microbatches a batch can be split while each stays large."""
         return int(min(MAX_MICROBATCHES, elements * self.per_element / max(1e-9, MIN_WORK * threads * self.operators)))
 
-    def overhead(self, threads: int) -> float:
+    def saturates(self, elements: float, threads: int) -> bool:
+        """Whether a whole batch's operators are so large that a second wave gains nothing."""
+        return elements * self.per_element >= _SATURATING * threads * self.operators
+
+    def overhead(self, threads: int, *, skips: bool = False) -> float:
         """Return the fixed cost of a microbatch, in elements of the batch."""
-        fixed = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + PER_OPERATOR * threads * self.operators
+        calls = (PER_REWRITTEN if skips else PER_OPERATOR) * threads * self.operators
+        fixed = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + calls
         return min(fixed, 10 * MIN_WORK * threads * self.operators) / self.per_element
 
 
@@ -102,9 +113,16 @@ def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:
     return groups
 
 
+class Grouping(NamedTuple):
+    """The samples of each microbatch, and the time that they are predicted to take, in tokens."""
+
+    groups: list[list[int]]
+    time: float
+
+
 def best_groups(
     lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool, padding: float = 1.0
-) -> list[list[int]]:
+) -> Grouping:
     """Choose the number of groups too, given the ``overhead`` of each in tokens and whether two waves can overlap.
 
     ``padding`` is the cost of a token of padding, relative to a real one.
@@ -114,12 +132,12 @@ def best_groups(
         for groups, tokens in _groupings(lengths, max(1, min(max_count, len(lengths) // min_rows)), min_rows, padding)
         if not overlaps or len(groups) == 1 or len(groups) % 2 == 0  # an odd number leaves one wave more work
     ]
-    if overlaps and len(options) > 2:
-        # Two waves of half a batch each save no memory, so they must be clearly faster.
+    if overlaps and len(options) > 2 and padding == 1:
+        # Without skipping, two waves of half a batch each save no memory, so they must be clearly faster.
         options[:2] = [(groups, 1.08 * time) for groups, time in options[:2]]
     fastest = min(time for _, time in options)
-    chosen = [groups for groups, time in options if time <= _FOR_MEMORY * fastest][-1]
-    return largest_first(lengths, chosen, padding) if overlaps else chosen
+    chosen, time = [each for each in options if each[1] <= _FOR_MEMORY * fastest][-1]
+    return Grouping(largest_first(lengths, chosen, padding) if overlaps else chosen, time)
 
 
 def largest_first(lengths: Lengths, groups: list[list[int]], padding: float = 1.0) -> list[list[int]]:

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Callable, MutableMapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -48,6 +49,7 @@ class Split:
         verdict: the check that allows this split; None for a whole batch and for a split that the user forced.
         is_whole: whether the one microbatch is the user's batch itself.
         counts_targets: whether a cross-entropy reports its targets, or only whether it has any.
+        needs_skipping: False if the microbatches were chosen to run without, since that is as fast in less memory.
     """
 
     microbatches: list[Microbatch]
@@ -57,6 +59,7 @@ class Split:
     verdict: Verdict | None = None
     is_whole: bool = False
     counts_targets: bool = True
+    needs_skipping: bool = True
 
     @property
     def is_trimmed(self) -> bool:
@@ -89,7 +92,7 @@ class Wish:
         room: what a check may take, under a budget.
         fixed: the samples of each microbatch, where a budget has chosen them.
         can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
-        skips: whether the model will skip the padding that is left.
+        skipping: the time of a real token if the model skips, relative to that if it does not; None if it cannot.
     """
 
     count: int | None
@@ -101,7 +104,7 @@ class Wish:
     room: Room | None = None
     fixed: list[list[int]] | None = None
     can_repeat: bool = True
-    skips: bool = False
+    skipping: float | None = None
 
     def is_worthwhile(self, rows: Rows, verdict: Verdict) -> bool:
         """Whether the batch would be split at all."""
@@ -111,28 +114,32 @@ class Wish:
         is_large = cost.is_large(elements * verdict.cost.per_element, self.threads)
         return is_large and verdict.cost.max_microbatches(elements, self.threads) > 1
 
-    def groups(self, rows: Rows, verdict: Verdict) -> list[list[int]]:
-        """Return the samples of each microbatch."""
+    def groups(self, rows: Rows, verdict: Verdict) -> tuple[list[list[int]], bool]:
+        """Return the samples of each microbatch, and whether skipping is worth its cost in them."""
         lengths = sample_lengths(rows, verdict.sides).numpy()
         # For a single sample, a count of the samples cannot be told from a count of zero that is clamped to one.
         has_pairs = verdict.form and verdict.form.counts_samples and rows.size >= 2 * (self.count or self.min_count)
         min_rows = 2 if has_pairs else verdict.min_rows
-        if self.count or verdict.cost is None:
-            return cost.group(lengths, self.count or self.min_count, min_rows)
-        fields = fields_of(rows.batch)
-        per_token = (
-            max(1, elements_of(rows.batch)) / rows.size / max(1, sum(side.width(fields) or 0 for side in verdict.sides))
-        )
-        most = max(2, verdict.cost.max_microbatches(lengths.sum() * per_token, self.threads))
-        overhead = verdict.cost.overhead(self.threads) / per_token
-        overlaps, padding = self.overlaps and not verdict.cost.is_serial, cost.SKIPPED if self.skips else 1.0
-        groups = cost.best_groups(lengths, most, min_rows, overhead, overlaps=overlaps, padding=padding)
-        return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, min_rows)
+        if self.count or (known := verdict.cost) is None:
+            return cost.group(lengths, self.count or self.min_count, min_rows), True
+        fields, elements = fields_of(rows.batch), max(1, elements_of(rows.batch))
+        per_token = elements / rows.size / max(1, sum(side.width(fields) or 0 for side in verdict.sides))
+        most = max(2, known.max_microbatches(lengths.sum() * per_token, self.threads))
+        overlaps = self.overlaps and not known.is_serial
+        if overlaps and (lengths == lengths[0]).all() and known.saturates(elements, self.threads):
+            most = 1
+        best = partial(cost.best_groups, lengths, most, min_rows, overlaps=overlaps)
+        (groups, time), skips = best(known.overhead(self.threads) / per_token), True
+        if self.skipping is not None:
+            skipped = best(known.overhead(self.threads, skips=True) / per_token, padding=cost.SKIPPED)
+            skips = len(groups) <= len(skipped.groups) or time > cost.AS_FAST * self.skipping * skipped.time
+            groups = skipped.groups if skips else groups
+        return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, min_rows), skips
 
     def checked_groups(self, rows: Rows, verdict: Verdict, is_repeat: bool) -> list[list[int]]:
         """Return the microbatches for a check, which needs at least two. For a repeat, two are enough."""
-        groups = [] if is_repeat else self.groups(rows, verdict)
-        return groups if len(groups) > 1 else replace(self, count=2).groups(rows, verdict)
+        groups = [] if is_repeat else self.groups(rows, verdict)[0]
+        return groups if len(groups) > 1 else replace(self, count=2).groups(rows, verdict)[0]
 
     def split(self, rows: Rows, verdict: Verdict, groups: Sequence[list[int]]) -> Split | None:
         """Make the microbatches; None if the weightings that have matched so far disagree about them."""
@@ -192,8 +199,9 @@ class Splitter:
         for is_last_try in (is_due, True):
             if not verdict.weightings:
                 break
-            if split := wish.split(rows, verdict, wish.fixed or wish.groups(rows, verdict)):
-                verdict.retries = 0
+            groups, skips = (wish.fixed, True) if wish.fixed else wish.groups(rows, verdict)
+            if split := wish.split(rows, verdict, groups):
+                verdict.retries, split.needs_skipping = 0, skips
                 return split
             if is_last_try:
                 verdict.refusal, verdict.weightings = _UNDECIDED, []

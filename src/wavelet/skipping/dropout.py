@@ -64,4 +64,6 @@ def attention(
         attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device="cpu").tril()
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = torch.zeros_like(attn_mask, dtype=scores.dtype).masked_fill_(~attn_mask, -math.inf)
-    return draw(dropout_p).apply(safe_softmax(scores if attn_mask is None else scores + attn_mask)) @ value
+    has_empty_rows = attn_mask is not None and bool(attn_mask.detach().amax(-1).isneginf().any())
+    scores = scores if attn_mask is None else scores + attn_mask
+    return draw(dropout_p).apply(safe_softmax(scores) if has_empty_rows else scores.softmax(-1)) @ value

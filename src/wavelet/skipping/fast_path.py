@@ -20,7 +20,9 @@ from wavelet.skipping.operators import Skipping
 from wavelet.waves.graph import Graph
 
 _MAX_FAILURES = 3
-_OF_DROPOUT = {f"{name}Backward0" for name in ("Mul", "Add", "Bmm", "Transpose", "SafeSoftmax")} | {"MulBackward1"}
+_OF_DROPOUT = {f"{name}Backward0" for name in ("Mul", "Add", "Bmm", "Transpose", "Softmax", "SafeSoftmax")} | {
+    "MulBackward1"
+}
 
 
 @dataclass
@@ -31,12 +33,14 @@ class SkipVerdict(Verdict):
         confirmed: the optional parts that a check has seen at work.
         refused: the parts that have failed, each with the reason. They are not tried again.
         idle: the elements of a batch in which no operator was large enough to rewrite.
+        per_token: the time of a real token relative to that without skipping, as the last check estimates it.
         added: the kinds of autograd node that skipping has added in the checks.
     """
 
     confirmed: list[str] = field(default_factory=list)
     refused: dict[str, str] = field(default_factory=dict)
     idle: int = 0
+    per_token: float = 0.0
     added: list[str] = field(default_factory=list)
 
 

@@ -31,6 +31,7 @@ class Ledger:
         used: the parts that have changed an operator.
         work, computed, repeated: the multiplications that linear layers have for all tokens, those that were made,
             and those that were made for selected tokens before all were needed after all.
+        at_padding: the part of ``work`` that is for padding.
         has_padding: whether any padding was skipped.
         failure: the reason and the part, if the result cannot be used.
     """
@@ -38,7 +39,7 @@ class Ledger:
     def __init__(self, parts: Collection[str], *, is_trial: bool = False, is_lenient: bool = False) -> None:
         self.parts, self.is_trial, self.is_lenient = parts, is_trial, is_lenient
         self.used: set[str] = set()
-        self.work = self.computed = self.repeated = 0
+        self.work = self.computed = self.repeated = self.at_padding = 0
         self.has_padding = False
         self.failure: tuple[str, str] | None = None
 

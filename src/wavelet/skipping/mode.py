@@ -134,7 +134,7 @@ class Rewriting(TorchFunctionMode):
         layouts, ledger = list(map(self._layout, args)), self.ledger
 
         def recompute(*inputs: Any, **named: Any) -> None:
-            counts = ledger.work, ledger.computed, ledger.repeated
+            counts = ledger.work, ledger.computed, ledger.repeated, ledger.at_padding
             try:
                 with self._block(inputs, layouts[len(layouts) - len(inputs) :], kept):
                     try:
@@ -142,7 +142,7 @@ class Rewriting(TorchFunctionMode):
                     except StopRecomputationError:  # in the context managers it would hold the graph in a cycle
                         self._scope.clear()
             finally:
-                ledger.work, ledger.computed, ledger.repeated = counts
+                ledger.work, ledger.computed, ledger.repeated, ledger.at_padding = counts
 
         with start(recompute, *self._plain(args), **self._plain(kwargs)), self._block((), (), kept):
             yield

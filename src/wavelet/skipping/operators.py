@@ -136,6 +136,7 @@ class Skipping(Rewriting):
         if func in (F.linear, torch.addmm):
             rows.work = args[places[0] + 1].numel()
             self.ledger.work += rows.work * layout.size
+            self.ledger.at_padding += rows.work * len(layout.skipped)
             rows.frozen_weight = args[1] if func is F.linear and not any(x.requires_grad for x in reads) else None
         return self._deferred(rows, args[places[0]])
 

@@ -27,7 +27,7 @@ from wavelet.microbatches.sandbox import Sandbox, eager
 from wavelet.microbatches.verdict import Verdict, operators_of
 from wavelet.skipping.fast_path import FastPath, SkipVerdict
 from wavelet.skipping.layouts import Padding
-from wavelet.skipping.ledger import FUSED_HEADS, PREFIXES, SELECTION, NotRewritten
+from wavelet.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECTION, NotRewritten
 from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.loss import split_result
 from wavelet.waves.executor import without_autocast
@@ -39,7 +39,9 @@ _GUESSES = (PREFIXES, FUSED_HEADS)
 _MAX_COMPUTED = 0.95
 """The share of the linear layers' work above which packing and unpacking cost more than skipping saves."""
 _MAX_REPEATED = 0.03
-_PACKING = {"IndexSelectBackward0", "IndexBackward0", "SplitBackward0"}
+_WITH_DROPOUT = 0.93
+"""The time that is left when dropout is ours, and draws no masks for the padding."""
+_ALWAYS_ADDED = {"IndexSelectBackward0", "IndexBackward0", "SplitBackward0", "SoftmaxBackward0", "SafeSoftmaxBackward0"}
 
 
 class Request(NamedTuple):
@@ -155,10 +157,13 @@ class Skipper:
         verdict.confirmed = sorted({*verdict.confirmed, *ledger.used} & {*_GUESSES})
         if ledger.repeated > _MAX_REPEATED * ledger.work:
             verdict.refused[SELECTION] = "all tokens are needed later"
-        verdict.added = sorted({*verdict.added, *(skipped.operators - plain.operators), *_PACKING})
+        needed = (ledger.computed - ledger.repeated) / max(1, ledger.work - ledger.at_padding)
+        verdict.per_token = needed * (_WITH_DROPOUT if DROPOUT in ledger.used else 1)
+        verdict.added = sorted({*verdict.added, *(skipped.operators - plain.operators), *_ALWAYS_ADDED})
         verdict.operators = sorted({*verdict.operators, *plain.operators, *verdict.added})
         with request.together():
-            if ledger.computed - ledger.repeated > _MAX_COMPUTED * ledger.work or not ledger.work:
+            has_padding = request.split is not None and ledger.has_padding  # two narrowed samples have less of it
+            if not has_padding and ledger.computed - ledger.repeated >= _MAX_COMPUTED * ledger.work:
                 raise Inconclusive("too few of them can be skipped")
 
     def _first_match(
