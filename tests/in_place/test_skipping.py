@@ -121,6 +121,13 @@ def pooling(pool):
     return lambda model, batch: F.cross_entropy(pool(logits(model, batch), batch["attention_mask"]), batch["classes"])
 
 
+def routed(x, mask):
+    """Two experts with room for half of the tokens each, which the padding takes too."""
+    chosen = F.one_hot(x[..., :2].argmax(-1)).flatten(0, 1)
+    fits = (chosen * (chosen.cumsum(0) <= len(chosen) // 2)).sum(1).view_as(mask)
+    return (x * (fits * mask)[..., None]).sum(1)
+
+
 IGNORE_PADDING = [
     classify,
     contrastive,
@@ -145,6 +152,7 @@ OTHERS = [
     pooling(lambda x, mask: x[:, 0] - x.detach().mean(1)),
     pooling(lambda x, mask: F.avg_pool1d(x.transpose(1, 2), 3, 1, 1).mul(mask[:, None]).sum(2)),
     pooling(lambda x, mask: F.batch_norm(x.transpose(1, 2), None, None, training=True)[..., 0]),
+    pooling(routed),
     pooling(lambda x, mask: Doubled.apply(x)[:, 0]),
 ]
 

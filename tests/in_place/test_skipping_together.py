@@ -79,10 +79,10 @@ def test_torch_is_as_before_after_a_forward_that_raises():
     assert (vars(torch.autograd.Function)["apply"], checkpoint._checkpoint_without_reentrant_generator) == before
 
 
-@pytest.mark.parametrize(("apply", "skips"), [(lambda x: Doubled.apply(x), True), (Doubled.apply, False)])
-def test_a_custom_function_gets_a_computed_tensor(apply, skips):
+@pytest.mark.parametrize(("alias", "skips"), [(None, True), (Doubled.apply, False)])
+def test_a_custom_function_gets_a_computed_tensor(alias, skips):
     def loss(model, batch):
-        return F.cross_entropy(apply(logits(model, batch))[:, 0], batch["classes"])
+        return F.cross_entropy((alias or Doubled.apply)(logits(model, batch))[:, 0], batch["classes"])
 
     engine, _ = run_counted(Text(), loss, texts(), 0, **WHOLE)
     assert engine.schedule.trimmed == skips

@@ -1,6 +1,8 @@
 """The trainers of TRL and sentence-transformers, each against the unmodified one."""
 
+import os
 import random
+from unittest import mock
 
 import pytest
 import sentence_transformers
@@ -12,6 +14,9 @@ from huggingface_hub import constants
 from peft import LoraConfig
 from sentence_transformers.sentence_transformer import losses
 
+from wavelet.microbatches import cost
+
+from ..exchange.ranks import command
 from .compare import ARGUMENTS, PREDICTED, assert_trains_alike
 
 SIZES = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -62,7 +67,7 @@ def compare(folder, name, data, more=dict, options=None, **arguments):
 @pytest.mark.parametrize("more", [dict, lora])
 def test_sft(tmp_path, more):
     schedules = compare(tmp_path, "SFT", rows(21, "prompt", "completion"), more, gradient_accumulation_steps=2)
-    assert all(each.microbatches > 1 and each.trimmed for each in schedules)
+    assert all(each.microbatches > 1 and each.trimmed and each.computed < 1 for each in schedules)
 
 
 @pytest.mark.parametrize(("strategy", "splits"), [("bfd", False), ("wrapped", True)])
@@ -87,6 +92,24 @@ def test_dpo_with_lora(tmp_path):
 def test_reward_with_margins(tmp_path):
     data = rows(13, "chosen", "rejected", margin=[number / 10 for number in range(13)])
     assert all(each.microbatches > 1 for each in compare(tmp_path, "Reward", data))
+
+
+def on_ranks(folder):
+    constants.HF_HUB_OFFLINE, cost.MIN_WORK = True, 0
+    for name, columns, more in (
+        ("SFT", ("prompt", "completion"), lora),
+        ("DPO", ("prompt", "chosen", "rejected"), reference),
+        ("Reward", ("chosen", "rejected"), dict),
+    ):
+        data = rows(48, *columns)
+        with mock.patch.object(cost, "MAX_MICROBATCHES", 2 + 2 * int(os.environ["RANK"])):
+            schedules = compare(folder, name, data, more, dataloader_drop_last=True)
+        assert all(each.computed < 1 for each in schedules), name
+
+
+@pytest.mark.distributed
+def test_two_ranks_skip_and_log_what_trl_does(tmp_path):
+    command(tmp_path, function=on_ranks)
 
 
 def test_an_asynchronous_rule_does_not_separate_pairs(tmp_path):

@@ -41,6 +41,7 @@ class TrainerSteps:
         self._plain_step, self._plain_loss = trainer.training_step, trainer.compute_loss
         self._plain_backward = trainer.accelerator.backward
         self._pending: Any = None
+        self._metrics: trl.Parts = {}
         stack.enter_context(replaced(trainer, "training_step", self._training_step))
 
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -68,8 +69,9 @@ class TrainerSteps:
                 self._gradient.synchronize()
             return
         scale = float(loss) * scale_of(self._plain_backward, loss.device)
+        self._metrics.clear()
         computed = self._gradient.backward(*pending, scale=scale, sync=sync)
-        trl.merge_metrics(self._trainer, computed.recordings)
+        trl.merge_metrics(self._trainer, computed.recordings, self._metrics)
         loss.mul_(computed.step.loss)
 
     def _compute(
@@ -84,9 +86,11 @@ class TrainerSteps:
                     kwargs = self._as_mean(whole, inputs, kwargs, recording)
                 if self.engine.checking:
                     stack.enter_context(_unchanged(trainer, recording))
-                stack.enter_context(trl.recorded_metrics(trainer, inputs, recording))
+                stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, self._metrics))
                 for name in filter(partial(hasattr, trainer), _LOGGING):
                     stack.enter_context(replaced(trainer, name, recording.postponed(name, getattr(trainer, name))))
+            else:
+                stack.enter_context(trl.whole_metrics(trainer, inputs, self._metrics))
             with trainer.compute_loss_context_manager():
                 return self._plain_loss(model, copy.copy(inputs), **kwargs)
 

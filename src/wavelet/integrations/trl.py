@@ -7,11 +7,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from wavelet.in_place.model import replaced_attributes
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import num_labels
+
+Parts = dict[str, list[tuple[float, int]]]
+"""For each metric of one batch, its values and what each is a mean over."""
 
 _EXTREMES = {"min_reward": min, "max_reward": max}
 _CHECKPOINTING_SWITCHES = [
@@ -27,6 +32,13 @@ def is_a(trainer: Any, *names: str) -> bool:
 def has_pairs(trainer: Any) -> bool:
     """Whether batches hold all chosen answers, followed by all rejected ones."""
     return is_a(trainer, "DPOTrainer", "RewardTrainer")
+
+
+def has_own_loss(trainer: Any) -> bool:
+    """Whether the loss is one of TRL's that call the other ranks only for metrics, which `merge_metrics` can do."""
+    methods = (getattr(type(trainer), name, None) for name in ("compute_loss", "_compute_loss"))
+    is_unchanged = all(each is None or each.__module__.startswith("trl.") for each in methods)
+    return is_a(trainer, "SFTTrainer", "DPOTrainer", "RewardTrainer") and is_unchanged and not trainer.compute_loss_func
 
 
 def switches_adapters(trainer: Any) -> bool:
@@ -61,17 +73,39 @@ def separate_metrics(trainer: Any) -> Iterator[dict[str, list[float]]]:
 
 
 @contextmanager
-def recorded_metrics(trainer: Any, inputs: Mapping[str, Any], recording: Recording) -> Iterator[None]:
-    """Record the metrics of a microbatch. Those that `merge_metrics` does not know are left to the engine."""
+def _on_this_rank(trainer: Any) -> Iterator[dict[str, list[float]]]:
+    """Collect the metrics apart, and if possible without the other ranks, which may call the loss less often."""
+    gathers = dict.fromkeys(("gather", "gather_for_metrics"), torch.atleast_1d) if has_own_loss(trainer) else {}
+    with separate_metrics(trainer) as metrics, replaced_attributes(trainer.accelerator, **gathers):
+        yield metrics
+
+
+@contextmanager
+def whole_metrics(trainer: Any, inputs: Mapping[str, Any], parts: Parts) -> Iterator[None]:
+    """Put the metrics of a whole batch into ``parts``, in place of those of an earlier attempt."""
+    if not has_own_loss(trainer):
+        yield
+        return
     weights = _weights(trainer, inputs)
-    with separate_metrics(trainer) as metrics, ExitStack() as stack:
+    with _on_this_rank(trainer) as metrics:
+        yield
+    parts.clear()
+    parts.update((name, [(each, weights.get(name, 1)) for each in values]) for name, values in metrics.items())
+
+
+@contextmanager
+def recorded_metrics(trainer: Any, inputs: Mapping[str, Any], recording: Recording, parts: Parts) -> Iterator[None]:
+    """Record the metrics of a microbatch. The engine merges those of an unknown kind, which then go into ``parts``."""
+    weights = _weights(trainer, inputs)
+    with _on_this_rank(trainer) as metrics, ExitStack() as stack:
         if is_a(trainer, "DPOTrainer", "KTOTrainer"):
             # TRL turns checkpointing off and on around its reference only to avoid a warning. That leaves new objects
             # in the modules, which would fail the check.
             switches = dict.fromkeys(_CHECKPOINTING_SWITCHES, lambda *_, **__: None)
             stack.enter_context(replaced_attributes(trainer.model, **switches))
         yield
-    append = recording.postponed("metric", lambda name, value: trainer._metrics["train"][name].append(value))
+    parts.clear()
+    append = recording.postponed("metric", lambda name, value: parts.setdefault(name, []).append((value, 1)))
     known = recording.notes["metrics"] = {}
     for name, values in metrics.items():
         if name in weights and len(values) == 1:
@@ -81,18 +115,24 @@ def recorded_metrics(trainer: Any, inputs: Mapping[str, Any], recording: Recordi
                 append(name, value)
 
 
-def merge_metrics(trainer: Any, recordings: Sequence[Recording]) -> None:
-    """Give the trainer the known metrics of a batch that was split."""
+def merge_metrics(trainer: Any, recordings: Sequence[Recording], parts: Parts) -> None:
+    """Give the trainer the metrics of a batch: those in ``parts``, of its microbatches and of the other ranks."""
     for name in recordings[0].notes["metrics"] if recordings else ():
-        parts, logged = [each.notes["metrics"][name] for each in recordings], trainer._metrics["train"][name]
-        total = sum(value * weight for value, weight in parts if weight)
+        parts[name] = [each.notes["metrics"][name] for each in recordings]
+    everyones: list[Any] = [parts]
+    if has_own_loss(trainer) and trainer.accelerator.num_processes > 1:
+        everyones *= trainer.accelerator.num_processes
+        dist.all_gather_object(everyones, parts)
+    for name in parts:
+        found, logged = [pair for each in everyones for pair in each.get(name, ())], trainer._metrics["train"][name]
+        total = sum(value * weight for value, weight in found if weight)
         if name == "num_tokens":
             trainer._total_train_tokens += total
             logged[:] = [trainer._total_train_tokens]
         elif name in _EXTREMES:
-            logged.append(_EXTREMES[name](value for value, _ in parts))
+            logged.append(_EXTREMES[name](value for value, _ in found))
         else:
-            logged.append(total / (sum(weight for _, weight in parts) or 1))
+            logged.append(total / (sum(weight for _, weight in found) or 1))
 
 
 def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
