@@ -37,7 +37,7 @@ def test_means_cover_the_same_main_jobs_in_every_row():
         [
             summary("minilm", {"written": run(8, 8, 8), "tuned": run(4, 4, 4), "grouped": fast, "compiled": fast}),
             summary("resnet50", {"written": run(2, 2, 2), "tuned": fast}),
-            summary("distilbert-unpadded", {"written": run(9, 9, 9), "tuned": fast}),
+            summary("completion", {"written": run(9, 9, 9), "tuned": fast}),
         ]
     )
     ratios = {name: row["ratio"] for name, row in found["rows"].items()}

@@ -34,6 +34,12 @@ def written_as_a_copy(maps):
     return maps.flatten(1)
 
 
+def with_own_backward(maps):
+    written = written_through_a_view(maps * 1)
+    written.square().mean().backward(retain_graph=True)
+    return written
+
+
 CASES = {
     "a view": (lambda maps: maps.view(len(maps), -1), {}, True),
     "turned off": (lambda maps: maps.flatten(1), {"channels_last": False}, False),
@@ -41,6 +47,7 @@ CASES = {
     "a hook": (lambda maps: maps.flatten(1), {}, False),
     "written through a view": (written_through_a_view, {}, False),
     "written as a copy": (written_as_a_copy, {}, False),
+    "a backward of its own": (with_own_backward, {}, False),
     "strides": (lambda maps: maps.as_strided((len(maps), 64), (64, 1)), {}, False),
 }
 

@@ -40,8 +40,9 @@ def failing(engines, where, at, error, whole=False):
         is_repeated = whole and len(calls) > at >= 0 and len(batch["ids"]) == 12
         if engines[0].checking or not (len(calls) == at + 1 or is_repeated):
             return next_token(model, batch)
-        hook = fail if where == "forward" else lambda module, _, output: output.register_hook(fail) and None
-        with model.layers[0].register_forward_hook(hook):
+        hook = fail if where == "forward" else lambda module, inputs, _: inputs[0].register_hook(fail) and None
+        # The input of attention's output layer is never deferred, so it can have a hook.
+        with model.layers[-1].out.register_forward_hook(hook):
             return next_token(model, batch)
 
     return loss
@@ -142,7 +143,7 @@ def test_refused_options(options, message):
 
 @pytest.mark.parametrize(("reentrant", "is_split"), [(None, True), (False, False), (True, False)])
 def test_without_padding_a_batch_is_split_only_if_it_gets_a_second_wave(monkeypatch, reentrant, is_split):
-    monkeypatch.setattr("wavelet.microbatches.cost.Cost.overhead", lambda *_: 20.0)
+    monkeypatch.setattr("wavelet.microbatches.cost.Cost.overhead", lambda *_, **__: 20.0)
     model = Text(reentrant=reentrant)
     with wavelet.Wavelet(model, None, next_token) as engine:
         assert_plain(engine, model, next_token, texts(padding="none"))

@@ -18,8 +18,9 @@ from wavelet.microbatches import cost
 
 from ..exchange.ranks import run, run_all
 from ..models import assert_same, trained_weights
-from .test_every_batch import distance_over_padding, needs_labels, partly_labelled
+from .test_every_batch import distance_over_padding
 from .test_executor import failing
+from .test_undoing import needs_labels, partly_labelled
 from .texts import Text, assert_close, classify, gradients, joined, masked_mean, next_token, schedule_as_large, texts
 
 pytestmark = pytest.mark.distributed

@@ -169,6 +169,57 @@ def test_samples_that_begin_to_differ_in_their_prefix_are_repeated_without_shari
     assert shares[0] < shares[1] < 1
 
 
+class Scaled(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, scales):
+        ctx.scales = scales
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient * ctx.scales, None
+
+
+def added_to_a_view(x, flags, gate):
+    x = x.clone()
+    x[int(flags.long().argmax())].add_(gate * flags.any())
+    return x
+
+
+def added_in_place(x, flags, gate):
+    x = x.clone()
+    x[:, :, 0] += (gate * flags)[:, 0]
+    return x
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda x, flags, gate: torch.where(flags, x.detach(), x),
+        lambda x, flags, gate: x + gate * flags,
+        lambda x, flags, gate: x + x * gate * flags,
+        lambda x, flags, gate: Scaled.apply(x, 1 + flags),
+        lambda x, flags, gate: torch.stack([a.detach() if b else a for a, b in zip(x, flags, strict=True)]),
+        added_in_place,
+        added_to_a_view,
+    ],
+)
+def test_a_prefix_with_equal_values_and_different_gradients_is_not_shared(change):
+    def loss(model, batch):
+        def hook(module, _, output):
+            return change(output, batch["flags"], model.gate)
+
+        with model.model.layers[0].register_forward_hook(hook):
+            return own_loss(model, {name: each for name, each in batch.items() if name != "flags"})
+
+    model = llama()
+    model.gate = nn.Parameter(torch.zeros(()))
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        for flagged in (-1, 2, 6):
+            assert_plain(engine, model, loss, {**answers(), "flags": (torch.arange(8) == flagged).view(8, 1, 1)})
+    assert engine.schedule.trimmed
+
+
 class Largest(Products):
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         result = func(*args, **(kwargs or {}))

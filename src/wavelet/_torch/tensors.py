@@ -47,6 +47,12 @@ def wrapper_of(kind: type[Tensor], shape: tuple[int, ...], like: Tensor) -> Any:
     )
 
 
+def reshaped_in_place(tensor: Tensor, shape: tuple[int, ...]) -> Tensor:
+    """Give a tensor that nothing else holds another shape, without making the result a view."""
+    result: Tensor = torch.ops.aten._unsafe_view(tensor, shape)
+    return result
+
+
 def safe_softmax(scores: Tensor) -> Tensor:
     """Return the softmax over the last dimension, with zeros for a row that is masked entirely, as attention has."""
     return torch._safe_softmax(scores, -1)

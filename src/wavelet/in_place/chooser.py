@@ -24,6 +24,7 @@ from wavelet.microbatches.verification import Retry
 from wavelet.schedules import Schedule
 from wavelet.schedules.builders import Tail
 from wavelet.skipping.fast_path import FastPath
+from wavelet.skipping.ledger import TOKENS
 from wavelet.text.warnings import ScheduleWarning, warn
 from wavelet.training.arguments import Options
 from wavelet.waves.graph import Graph
@@ -120,10 +121,10 @@ class Chooser:
         saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
     ) -> tuple[FastPath | None, str]:
         """Return a batch's fast path, and why that skips nothing, which is added to the reason of ``split``."""
-        if verdict is None:
-            return None, ""
-        with self._model.without_ddp():
-            fast, reason = self.rewriter.choose(self.kind(batch), batch, split, retry, self.splitter.number, saving)
+        fast, reason = None, retry.without.get(TOKENS, "")
+        if verdict is not None:
+            with self._model.without_ddp():
+                fast, reason = self.rewriter.choose(self.kind(batch), batch, split, retry, self.splitter.number, saving)
         if reason and reason != split.reason:
             split.reason += (
                 f"; {'all tokens are computed' if split.is_whole else 'nothing is skipped'} because {reason}"

@@ -70,9 +70,9 @@ class Rewriter:
             return None, ""
         reason = self.obstacle(retry)
         if not self.wants_skipping():
-            return None if reason in (NOT_ON_CPU, COMPILED) else self._without_skipping(kind, batch, retry), ""
+            return None if reason in (NOT_ON_CPU, COMPILED) else self._without_skipping(kind, batch, split, retry), ""
         if not (reason or split.needs_skipping):
-            return self._without_skipping(kind, batch, retry), _AS_FAST
+            return self._without_skipping(kind, batch, split, retry), _AS_FAST
         if not reason:
             request = self.request(kind, batch, split, retry, number)._replace(saving=saving)
             if self.skipper.is_due(request):
@@ -80,7 +80,7 @@ class Rewriter:
             if not isinstance(found := self.skipper.plan(request), str):
                 return found, ""
             reason = found
-        return None if reason in LASTING else self._without_skipping(kind, batch, retry), reason
+        return None if reason in LASTING else self._without_skipping(kind, batch, split, retry), reason
 
     def request(self, kind: str, batch: Any, split: Split, retry: Retry, number: int) -> Request:
         """Describe a batch that would skip."""
@@ -98,10 +98,11 @@ class Rewriter:
         path = FastPath(verdict, parts, padding_ids, sharded, is_bounded=is_bounded)
         return Request(batch, Rows.of(batch, tuning.split), path, split.verdict, number)
 
-    def _without_skipping(self, kind: str, batch: Any, retry: Retry) -> FastPath | None:
-        """A budget has measured the forward as it is written, and under FSDP none can be repeated alone."""
+    def _without_skipping(self, kind: str, batch: Any, split: Split, retry: Retry) -> FastPath | None:
+        """A budget has measured the forward as it is written, and only a checked one can leave out DDP or FSDP."""
         tuning, modules, verdict = self._options.tuning, self._model.modules, self._verdict(kind)
-        if self._options.request is not None or self._model.sharded_modules() or elements_of(batch) < 2 * verdict.idle:
+        communicates = self._model.communicates and split.verdict is None
+        if self._options.request is not None or communicates or elements_of(batch) < 2 * verdict.idle:
             return None
         is_convolutional = tuning.channels_last and sum(isinstance(each, nn.Conv2d) for each in modules) > 1
         wanted = {

@@ -59,7 +59,7 @@ class ShardedRunner(Runner):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._gathering = Gathering()
+        self._gathering, self._unskipped = Gathering(), ""
         self._shard = next(each for each in self._model.parameters if hasattr(each, "device_mesh"))
 
     def choose(self, batch: Any, *, is_last: bool, accumulates: bool) -> Choice:
@@ -122,13 +122,15 @@ class ShardedRunner(Runner):
 
     def _whole(self, batch: Any, reason: str = "") -> Choice:
         return Choice(
-            Split.whole(batch, reason or self._gathering.reason), schedules.serial(1, torch.get_num_threads())
+            Split.whole(batch, reason or self._gathering.reason + self._unskipped),
+            schedules.serial(1, torch.get_num_threads()),
         )
 
     def _skipping(self, batch: Any) -> FastPath | None:
         """Return how the batch skips, if all ranks' do. Their checks gather weights, so they run together."""
         model, rewriter, retry = self._model, self.chooser.rewriter, Retry()
         model.refresh()
+        self._unskipped = ""
         is_free = self._options.tuning.microbatches in ("auto", 1) and self.released is None and not model.wrappers
         if not (is_free and rewriter.wants_skipping() and model.device.type == "cpu"):
             return None
@@ -142,7 +144,10 @@ class ShardedRunner(Runner):
         if self._any(self._skipper.is_due(request)):
             self._skipper.check(request._replace(together=self._together))
         found = self._skipper.plan(request)
-        return None if self._any(isinstance(found, str)) or isinstance(found, str) else found
+        if self._any(isinstance(found, str)) or isinstance(found, str):
+            self._unskipped = f"; all tokens are computed because {found if isinstance(found, str) else _ELSEWHERE}"
+            return None
+        return found
 
     @contextmanager
     def _together(self) -> Iterator[None]:

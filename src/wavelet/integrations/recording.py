@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from wavelet.devices import map_tensors
 from wavelet.microbatches.microbatch import Unchecked
-from wavelet.microbatches.outputs import is_cache
+from wavelet.microbatches.outputs import SHAPES, is_cache
 
 
 class Pending:
@@ -94,7 +94,7 @@ class Recording:
             layout: list[Any] = []
             self._calls[index] = call._replace(arguments=_map(call.arguments, partial(take, call.name, layout)))
             # All microbatches must agree on this: trimmed columns would come back as zeros, which a metric counts.
-            outputs[f"shapes in {call.name}"] = str(layout)
+            outputs[SHAPES + call.name] = str(layout)
         return outputs
 
     def replay(self, outputs: Mapping[str, Any]) -> Any:

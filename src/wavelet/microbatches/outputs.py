@@ -17,6 +17,8 @@ from wavelet.devices import map_tensors
 from wavelet.microbatches.microbatch import Microbatch, Result, Unchecked
 from wavelet.microbatches.weighting import all_shares
 
+SHAPES = "shapes in "
+"""Begins the name of an output that describes the arguments of a postponed call."""
 Ways = dict[str, list[list[str]]]
 """For each output and each value inside it, the ways of merging that have always matched.
 
@@ -27,6 +29,11 @@ A way for rows may end in ``=`` and the value that the whole batch has where pad
 def is_cache(value: Any) -> bool:
     """Whether an output is a model's cache for generation, such as its attention keys and values."""
     return any(kind.__name__.endswith("Cache") for kind in type(value).__mro__)
+
+
+def needs_padding(outputs: Mapping[str, Any]) -> bool:
+    """Whether the outputs are the arguments of postponed calls, such as metrics, which may count the padding."""
+    return any(str(name).startswith(SHAPES) for name in outputs)
 
 
 def without_caches(outputs: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
-from wavelet._torch.tensors import tree_map_only, version_of, without_subclass_overrides, wrapper_of
+from wavelet._torch.tensors import reshaped_in_place, tree_map_only, version_of, without_subclass_overrides, wrapper_of
 from wavelet.microbatches.leaks import READS_PADDING
 from wavelet.skipping.layouts import Layout
 from wavelet.skipping.ledger import PREFIXES, Ledger, NotRewritten
@@ -109,7 +109,8 @@ class Rows:
         if self._known is not None and (self._known[0] is wanted or self._compute is None):
             self._moment.verify()
             with self._moment.modes():
-                return self._known[1] if self._known[0] is wanted or wanted is None else self._known[1][wanted]
+                known, values = self._known
+                return values if known is wanted or wanted is None else values.index_select(0, wanted)
         values = self.run(wanted, *(each.get(wanted) for each in self.operands))
         self._known = wanted, values
         if wanted is None:  # without padding the dense tensor is this memory, and may be written
@@ -155,7 +156,8 @@ class Rows:
                 dense.grad_fn.register_prehook(verify)
         if len(layout.shared):
             ledger.used.add(PREFIXES)
-        return dense
+        with self._moment.modes():
+            return reshaped_in_place(dense, (*layout.grid, dense.size(1)))
 
 
 def _is_used(gradient: Tensor) -> bool:
@@ -201,7 +203,7 @@ class Storage:
         return self._rows
 
     def dense(self) -> Tensor:
-        """Return the tensor, with shape (positions, features)."""
+        """Return the tensor, with the positions in one dimension or two."""
         if self._dense is None:
             self._dense = self._rows.unpacked()
             self._version = version_of(self._dense)
@@ -242,7 +244,8 @@ class Deferred(Lazy):
         return deferred
 
     def value(self) -> Tensor:
-        return self.source.dense().view(self.shape)
+        dense = self.source.dense()
+        return dense if dense.shape == self.shape else dense.view(self.shape)
 
 
 def computed(value: Any, compute: Callable[[Any], Tensor] = lambda each: each.value()) -> Any:

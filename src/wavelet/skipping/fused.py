@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from wavelet._torch.tensors import wrapper_of
 from wavelet.skipping.deferred import METADATA, Lazy, Moment
-from wavelet.skipping.ledger import FUSED_HEADS, Ledger
+from wavelet.skipping.ledger import FUSED_HEADS, Ledger, NotRewritten
 
 
 class FusedCall:
@@ -95,6 +95,8 @@ class PerToken(Lazy):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in (Tensor.register_hook, Tensor.retain_grad):
+            raise NotRewritten("a hook sees the gradient of a fused head", FUSED_HEADS)
         first = args[0] if args and func not in METADATA else None
         if type(first) is PerToken and not kwargs and torch.is_grad_enabled() >= first.requires_grad:
             if func in (Tensor.view, Tensor.reshape) and not isinstance(args[1], torch.dtype):

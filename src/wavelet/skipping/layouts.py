@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 import numpy
@@ -31,6 +32,8 @@ class Layout:
         shared, sources: those of the tokens that repeat a prefix, and of the live ones that stand for them.
         place: for each flat position its row in the packed matrix. A skipped token has that of a neighbour.
         priority: where embeddings are added, the layout with the highest holds: that of the words, not the positions.
+        ids: those that were looked up.
+        unshared: the same padding without the shared prefixes, if there are any.
     """
 
     def __init__(self, real: Tensor, vocabulary: int, first: Tensor | None = None, *, packs: bool = False) -> None:
@@ -44,10 +47,19 @@ class Layout:
         self.place = (is_live.cumsum(0) - 1).clamp(min=0)[first]
         self.is_full = len(self.live) == self.size and not packs
         self.priority = len(self.live) < self.size, vocabulary
+        self.ids: Tensor | None = None
+        self.unshared = Layout(real.view(self.grid), vocabulary) if len(self.shared) else None
+        if self.unshared is not None:
+            self.unshared.priority = self.priority
 
     def fits(self, shape: Sequence[int]) -> bool:
         """Whether a tensor of this shape has a row of features for each token."""
         return tuple(shape[:-1]) in (self.grid, (self.size,))
+
+    def spans(self, shape: Sequence[int]) -> bool:
+        """Whether a tensor of this shape may have entries for each token, in any arrangement."""
+        pairs = set(pairwise(shape))
+        return bool(pairs & {self.grid, self.grid[::-1]}) or any(each and each % self.size == 0 for each in shape)
 
 
 class Padding:
@@ -62,7 +74,9 @@ class Padding:
             for side in find_sides(fields, padding_ids):
                 self._add(side, fields)
 
-    def layout_of(self, ids: Tensor, vocabulary: int, *, min_shared: float | None = None) -> Layout:
+    def layout_of(
+        self, ids: Tensor, vocabulary: int, *, min_shared: float | None = None, packs: bool = False
+    ) -> Layout:
         """Return the layout of token ids, which the loss may have shifted or joined.
 
         Prefixes are shared if at least the share ``min_shared`` of the tokens repeats one.
@@ -73,7 +87,7 @@ class Padding:
             layout = Layout(real, vocabulary, _first_with_prefix(ids, real))
             if len(layout.shared) >= min_shared * int(real.sum()):
                 return layout
-        return Layout(real, vocabulary)
+        return Layout(real, vocabulary, packs=packs)
 
     def sharing_rows(self) -> list[int]:
         """Return the two rows with the longest common prefix, if the batch has enough to share; otherwise none."""

@@ -163,7 +163,8 @@ class Rewriting(TorchFunctionMode):
         if CHANNELS_LAST in self.ledger.used:
             with without_modes():
                 args = tuple(map(as_written, args))
-        return self._mark(call(*args, **kwargs), next(filter(None, layouts), None))
+        layout = next(filter(None, layouts), None)  # its backward may treat each sample in a way of its own
+        return self._mark(call(*args, **kwargs), layout and (layout.unshared or layout))
 
     def _finish(self) -> None:
         """What hooks have kept is computed now, before the weights change."""
@@ -219,15 +220,15 @@ class Rewriting(TorchFunctionMode):
 
     def _dense(self, func: Any, args: Any, kwargs: Any, *, has_deferred: bool = True) -> Any:
         """Call torch, and give the result the layout of its arguments."""
-        layouts = [each for each in map(self._layout, args) if each is not None] if self._layouts else []
         # Python functions announce only some of their tensors.
-        if has_deferred or Deferred in map(type, (*args, *kwargs.values())):
-            args, kwargs = computed((args, kwargs))
-        result = func(*args, **kwargs)
-        return self._mark(result, self._inherited(func, args, layouts)) if layouts else result
+        is_lazy = has_deferred or Deferred in map(type, (*args, *kwargs.values()))
+        plain, named = computed((args, kwargs)) if is_lazy else (args, kwargs)
+        result = func(*plain, **named)
+        return self._pass_on(func, args, kwargs, result) if self._layouts else result
 
-    def _inherited(self, func: Any, args: Any, layouts: list[Layout]) -> Layout | None:
-        return layouts[0]
+    def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
+        """Give an operator's result its layout, and return it."""
+        return result
 
     def _layout(self, value: Any) -> Layout | None:
         if type(value) is Deferred:
@@ -281,6 +282,6 @@ class Rewriting(TorchFunctionMode):
             self._require_unshared(args[0], "the model has dropout")
         if not self._is_fast(args[0]):
             return None
-        layout, (args, kwargs) = self._layout(args[0]), computed((args, kwargs))
-        result = attention(self._mask, *args, **kwargs)
-        return self._mark(func(*args, **kwargs) if result is None else result, layout)
+        plain, named = computed((args, kwargs))
+        result = attention(self._mask, *plain, **named)
+        return None if result is None else self._pass_on(func, args, kwargs, result)

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet._torch.interception import without_modes
-from wavelet._torch.tensors import version_of
+from wavelet._torch.tensors import base_of, tree_leaves, version_of
 from wavelet.microbatches.leaks import READS_PADDING
 from wavelet.skipping.deferred import Deferred, Rows, Storage, computed
 from wavelet.skipping.dropout import Mask
@@ -25,6 +25,7 @@ from wavelet.skipping.heads import chunked_cross_entropy
 from wavelet.skipping.layouts import MIN_SHARED, Layout, Padding
 from wavelet.skipping.ledger import FUSED_HEADS, PREFIXES, SELECTION, Ledger
 from wavelet.skipping.mode import Rewriting
+from wavelet.skipping.prefixes import treats_alike
 
 
 def _named(*names: str) -> set[Any]:
@@ -42,6 +43,9 @@ _NORMS = {F.layer_norm, F.rms_norm}
 _OVER_FEATURES = _named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
 _RESHAPES = _named("view", "reshape", "flatten")
+_RANKINGS = _named("sort", "argsort", "topk", "kthvalue", "median", "multinomial")
+_COUNTS = _named("cumsum", "nonzero", "argwhere", "where", "bincount", "histc", "unique")
+"""With these a router with a capacity lets the padding take places from real tokens, which no gradient shows."""
 _TRANSPOSES = _named("transpose", "swapaxes", "swapdims", "movedim", "moveaxis")
 _PERMUTES = _named("permute", "einsum")
 _ALL = slice(None), slice(0, None), Ellipsis
@@ -61,6 +65,7 @@ class Skipping(Rewriting):
         self._padding, self._is_bounded = padding, is_bounded
         self._selected: list[tuple[Storage, Tensor]] = []
         self._per_token: list[weakref.ref[PerToken]] = []
+        self._shared = False
         self._handlers |= {
             **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
             **dict.fromkeys(_ARITHMETIC, self._arithmetic),
@@ -68,6 +73,7 @@ class Skipping(Rewriting):
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
             **dict.fromkeys((F.linear, torch.addmm), self._linear),
+            **dict.fromkeys(_RANKINGS | _COUNTS, self._ranking),
             F.embedding: self._lookup,
             F.cross_entropy: self._cross_entropy,
             Tensor.__getitem__: self._select,
@@ -92,12 +98,32 @@ class Skipping(Rewriting):
             computed(each())
         super()._finish()
 
-    def _inherited(self, func: Any, args: Any, layouts: list[Layout]) -> Layout | None:
-        if func in _ARITHMETIC:
-            return max(layouts, key=lambda each: each.priority)
+    def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
+        layouts = [each for each in map(self._layout, args) if each is not None]
+        layout = max(layouts, key=lambda each: each.priority) if layouts and func in _ARITHMETIC else None
+        layout = layout or next(iter(layouts), None)
+        if self._shared:
+            layout = self._without_differences(layout, args, kwargs, result)
         # In a square grid a tensor with the sequence first has the same shape as one with the samples first.
-        is_square = layouts[0].grid[0] == layouts[0].grid[1]
-        return None if is_square and _may_move_samples(func, args) else layouts[0]
+        if layout is not None and layout.grid[0] == layout.grid[1] and _may_move_samples(func, args):
+            return result
+        return self._mark(result, layout)
+
+    def _without_differences(self, layout: Layout | None, args: Any, kwargs: Any, result: Any) -> Layout | None:
+        """Return the layout of a result, which shares no prefix if the operator may tell the samples apart."""
+        operands = [(each, self._layout(each)) for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
+        if layout is None or layout.unshared is None or treats_alike(layout, operands, result):
+            is_alike = layout is not None and layout.unshared is not None
+        else:
+            layout, is_alike = layout.unshared, False
+        # A write reaches all views of a tensor, whose layouts are not known.
+        is_written = bool(args) and isinstance(args[0], Tensor) and (result is None or result is args[0])
+        if is_written and not is_alike and any(each is not args[0] for each, _ in operands):
+            reason = "the forward writes to the activations of some samples"
+            self._require_unshared(args[0], reason)
+            if layout is not None and base_of(args[0]) is not None:
+                self.ledger.stop(reason, PREFIXES)
+        return layout
 
     def _rows(self, value: Tensor, layout: Layout) -> Rows:
         if isinstance(value, Deferred):
@@ -147,7 +173,9 @@ class Skipping(Rewriting):
             layout = Layout(torch.ones_like(args[0], dtype=torch.bool), len(args[1]), packs=True)
         else:
             min_shared = None if PREFIXES not in self.ledger.parts else 0 if self.ledger.is_trial else MIN_SHARED
-            layout = self._padding.layout_of(args[0], len(args[1]), min_shared=min_shared)
+            packs = bool(self._sharded)  # FSDP warns of outputs that are views
+            layout = self._padding.layout_of(args[0], len(args[1]), min_shared=min_shared, packs=packs)
+        layout.ids, self._shared = args[0], self._shared or layout.unshared is not None
         return self._mark(self._dense(func, args, kwargs), layout)
 
     def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -182,9 +210,8 @@ class Skipping(Rewriting):
             return None
         # Only a residual connection is deferred with a tensor that exists. A mask must reach the padding itself.
         is_residual = func in _ADDITIONS and all(self._layout(args[index]) is not None for index in places)
-        if any(each.source.layout is not layout for each in deferred) or not (
-            is_residual or len(deferred) == len(places)
-        ):
+        alike = [args[index] for index in places] if layout.unshared else deferred
+        if any(self._layout(each) is not layout for each in alike) or not (is_residual or len(deferred) == len(places)):
             return None
         return self._defer(func, args, kwargs, places, layout)
 
@@ -228,9 +255,13 @@ class Skipping(Rewriting):
     def _select(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``x[:, 0]``, ``x[rows, positions]`` and ``x[mask]``."""
         values, index = args
+        index = index if isinstance(index, tuple) else (index,)
+        for each in index:
+            if type(each) is Tensor and each.dtype == torch.bool:
+                self._require_no_filler(each)
         if type(values) is not Deferred:
             return None
-        index, layout = index if isinstance(index, tuple) else (index,), values.source.layout
+        layout = values.source.layout
         is_all = [
             not isinstance(each, Tensor) and isinstance(each, (slice, type(...))) and each in _ALL for each in index
         ]
@@ -265,6 +296,22 @@ class Skipping(Rewriting):
         if losses is None:
             losses = func(rows.get(wanted), labels, **computed(kwargs))
         return losses.new_zeros(layout.size).index_copy(0, labelled, losses) if losses.dim() else losses
+
+    def _ranking(self, func: Any, args: Any, kwargs: Any) -> None:
+        first, name, layout = args[0], func.__name__, self._layout(args[0])
+        if layout is None or not isinstance(first, Tensor) or (name == "where" and len(args) + len(kwargs) > 1):
+            return
+        place = 2 if name in ("topk", "kthvalue") else 1
+        dim = kwargs.get("dim", args[place] if len(args) > place else -1)
+        has_dim = name in ("sort", "argsort", "topk", "kthvalue", "cumsum")
+        is_per_token = has_dim and layout.fits(first.shape) and dim in (-1, first.dim() - 1)
+        if not is_per_token and (func in _RANKINGS or not first.requires_grad):
+            self._require_no_filler(first)
+
+    def _require_no_filler(self, values: Tensor) -> None:
+        layout = self._layout(values)
+        if layout is not None and len(layout.skipped) and layout.spans(values.shape):
+            self.ledger.stop("the forward ranks or counts tokens by their activations, as a router does")
 
     def _are_real(self, layout: Layout, positions: Tensor) -> bool:
         are_real = bool(layout.real[positions].all())

@@ -19,7 +19,7 @@ from wavelet.microbatches import cost
 from wavelet.microbatches.check import TOLERANCE, TOLERANCE_IN_16_BITS, elements_of, narrowed
 from wavelet.microbatches.microbatch import Inconclusive, Unchecked, describe
 from wavelet.microbatches.module_state import ModuleState, rehearsal
-from wavelet.microbatches.outputs import is_same_output, without_caches
+from wavelet.microbatches.outputs import is_same_output, needs_padding, without_caches
 from wavelet.microbatches.padding import find_sides, sample_lengths
 from wavelet.microbatches.projection import Comparison, Projection, norm_of, projector
 from wavelet.microbatches.rows import Rows, fields_of
@@ -39,6 +39,7 @@ _GUESSES = (PREFIXES, FUSED_HEADS)
 _MAX_COMPUTED = 0.95
 """The share of the linear layers' work above which packing and unpacking cost more than skipping saves."""
 _MAX_REPEATED = 0.03
+_DIFFERS = "the loss depends on the padding, or draws random numbers"
 _WITH_DROPOUT = 0.93
 """The time that is left when dropout is ours, and draws no masks for the padding."""
 _ALWAYS_ADDED = {"IndexSelectBackward0", "IndexBackward0", "SplitBackward0", "SoftmaxBackward0", "SafeSoftmaxBackward0"}
@@ -115,7 +116,7 @@ class Skipper:
         """Compare a few samples with and without skipping, and update the verdict."""
         verdict = request.path.verdict
         started, self.checking, since = time.perf_counter(), True, verdict.passed_at
-        verdict.refusal, verdict.due = "", verdict.next_due()
+        verdict.refusal, verdict.due, used = "", verdict.next_due(), {*verdict.confirmed} - {*verdict.refused}
         try:
             with (
                 rehearsal(self.model, self.device, list(self.others.values())) as state,
@@ -137,6 +138,9 @@ class Skipper:
             self.seconds += time.perf_counter() - started
         if since is not None and verdict.passed_at is None:
             _warn_of_withdrawal("skipping tokens", since, request.number, verdict.refusal)
+        for part in sorted(used):
+            if since is not None and verdict.refused.get(part) == _DIFFERS:
+                _warn_of_withdrawal(f"skipping with {part}", since, request.number, "it changes the result")
 
     def _compare(self, request: Request, state: ModuleState) -> None:
         verdict, parts = request.path.verdict, _allowed(request.path)
@@ -152,7 +156,7 @@ class Skipper:
         verdict.norm, verdict.loss = verdict.norm or norm, verdict.loss or abs(plain.loss)
         path, skipped = self._first_match(few, request, state, plain, parts)
         ledger = path.ledger
-        if sharing and PREFIXES not in ledger.used:
+        if sharing and PREFIXES not in ledger.used and PREFIXES not in verdict.confirmed:
             verdict.refused.setdefault(PREFIXES, "the checked samples share none")
         verdict.confirmed = sorted({*verdict.confirmed, *ledger.used} & {*_GUESSES})
         if ledger.repeated > _MAX_REPEATED * ledger.work:
@@ -181,12 +185,10 @@ class Skipper:
             named = {error.part} if isinstance(error, NotRewritten) else set()
             if not (guesses := {*_GUESSES} & named or {*_GUESSES} & path.ledger.used):
                 raise
-            reason, differs = str(error) or describe(error), isinstance(error, _Differs)
+            reason = str(error) or describe(error)
         state.restore()
         found = self._first_match(few, request, state, plain, {*parts} - guesses)
         verdict.refused |= dict.fromkeys(guesses, reason)
-        if differs and verdict.passed_at is not None and (withdrawn := guesses & {*verdict.confirmed}):
-            _warn_of_withdrawal(f"skipping with {min(withdrawn)}", verdict.passed_at, request.number, reason)
         return found
 
     def _require_same(self, plain: _Run, skipped: _Run, path: FastPath, few: Any) -> None:
@@ -195,8 +197,9 @@ class Skipper:
         # A loss may be what is left of larger terms, so small ones are compared absolutely.
         is_close = abs(skipped.loss - plain.loss) <= plain.tolerance * max(abs(plain.loss), verdict.loss / 10, 1e-2)
         if not (is_close and max(errors) <= plain.tolerance):
-            raise _Differs("the loss depends on the padding, or draws random numbers")
-        masks = [side.padding(fields_of(few)) for side in find_sides(few, path.padding_ids)]
+            raise _Differs(_DIFFERS)
+        sides = [] if needs_padding(plain.outputs) else find_sides(few, path.padding_ids)
+        masks = [side.padding(fields_of(few)) for side in sides]
         for name, value in plain.outputs.items():
             found, wanted = (_at_real_tokens(each, masks) for each in (skipped.outputs.get(name), value))
             if not is_same_output(found, wanted, 2 * plain.tolerance):
