@@ -181,7 +181,7 @@ class Scaled(torch.autograd.Function):
 
 
 def added_to_a_view(x, flags, gate):
-    x = x.clone()
+    x = x * torch.ones(1, 1, 1)
     x[int(flags.long().argmax())].add_(gate * flags.any())
     return x
 

@@ -67,6 +67,9 @@ def preference_job(source: str, examples: Examples, settings: FineTuning, seed: 
 
     model = load_model("AutoModelForCausalLM", source, seed)
     model = with_lora(model, settings.lora, "CAUSAL_LM") if settings.lora else model
+    for each in model.modules():  # as DPO does, whose policy and reference must be comparable
+        if isinstance(each, nn.Dropout):
+            each.p = 0.0
     return _job(model, settings, preference_loss, RandomBatches(len(answers), batch_size or 2, gather), seed)
 
 

@@ -105,6 +105,8 @@ class Rewriting(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        if not self._layouts and func not in self._handlers:
+            return func(*args, **kwargs)
         if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as quantized weights
             return self._dense(func, args, kwargs, has_deferred=Deferred in types)
         with without_subclass_overrides():

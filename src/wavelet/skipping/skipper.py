@@ -24,7 +24,7 @@ from wavelet.microbatches.padding import find_sides, sample_lengths
 from wavelet.microbatches.projection import Comparison, Projection, norm_of, projector
 from wavelet.microbatches.rows import Rows, fields_of
 from wavelet.microbatches.sandbox import Sandbox, eager
-from wavelet.microbatches.verdict import Verdict, operators_of
+from wavelet.microbatches.verdict import FIRST_RECHECK, GROWTH, Verdict, operators_of
 from wavelet.skipping.fast_path import FastPath, SkipVerdict
 from wavelet.skipping.layouts import Padding
 from wavelet.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECTION, NotRewritten
@@ -126,6 +126,8 @@ class Skipper:
                 self._compare(request, state)
                 self.others.update((id(each), each) for each in state.called)
             verdict.passed_at, verdict.retries = request.number, 0
+            if request.split and request.split.sides:  # its own early repeat compares with and without padding
+                verdict.due = max(verdict.due, FIRST_RECHECK * GROWTH)
             verdict.widths[""] = max(elements_of(request.batch), verdict.widths.get("", 0))
         except Exception as error:
             verdict.refusal = str(error) if isinstance(error, Unchecked) else f"the check raised {describe(error)}"
