@@ -45,7 +45,7 @@ bench: .venv/ready  ## the five jobs against the plain loop and DDP, both alloca
 	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops --against plain,ddp \
 		--json benchmarks/single/results.json --force
 
-bench-pretrained: .venv/ready  ## the ten pretrained jobs; DATA is the folder with their two data files
+bench-pretrained: .venv/ready  ## the eleven pretrained jobs; DATA is the folder with their two data files
 	$(BIN)/wavelet bench pretrained --data "$(DATA)" --json benchmarks/pretrained/results.json --force
 
 bench-overhead: .venv/ready  ## what the engine itself costs a step
