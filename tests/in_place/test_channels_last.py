@@ -74,6 +74,7 @@ def test_the_results_are_the_plain_loops(case):
             found = engine.backward(batch).outputs["maps"]
             torch.testing.assert_close(found, wanted["maps"], check_stride=True)
     assert layouts.are_last[-2:] == [is_converted] * 2
+    assert engine.schedule.rewritten == ("channels-last",) * is_converted
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), check_stride=True)
     assert all(each.grad.is_contiguous() for each in model.parameters())
     assert_close(gradients(model), gradients(plain))

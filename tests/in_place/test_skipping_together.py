@@ -10,11 +10,12 @@ from torch.nn import functional as F
 from torch.utils import checkpoint
 
 import wavelet
+from wavelet.microbatches import cost
 from wavelet.skipping import heads
 
 from .test_same_gradient import contrastive
 from .test_skipping import SIZES, WHOLE, Doubled, Products, labelled
-from .texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, texts
+from .texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, next_token, texts
 
 
 def counted(loss, products, engines):
@@ -40,6 +41,20 @@ def test_microbatches_skip_in_two_waves(options):
     engine, rows = run_counted(Text(), labelled, batch, WORDS, **options)
     assert engine.schedule.name == "tick-tock"
     assert rows == (batch["labels"] != -100).sum()
+
+
+def test_the_first_batch_does_not_skip_in_larger_microbatches_than_later_ones():
+    """It would set the peak of a run in which trimming alone is as fast."""
+    model, batch = Text(), texts(size=16)
+
+    def overhead(_cost, _threads, *, skips=False):
+        return 400.0 * skips
+
+    with mock.patch.object(cost.Cost, "overhead", overhead), wavelet.Wavelet(model, None, next_token) as engine:
+        for _ in range(2):
+            assert_plain(engine, model, next_token, batch)
+            assert engine.schedule.microbatches == 4
+            assert "trimming alone is about as fast" in engine.schedule.reason
 
 
 @pytest.mark.parametrize("reentrant", [False, True])

@@ -103,6 +103,8 @@ class Chooser:
     def choose(self, batch: Any, retry: Retry) -> Choice:
         """Choose for a batch, given what its earlier attempts have shown."""
         split, verdict = self.split(batch, self.wish(), retry)
+        if self._first_skipping_check(batch, split, retry):
+            split, verdict = self.split(batch, self.wish(), retry)  # now that the gain from skipping is known
         # Other reasons depend on the data of one batch, or on a check that must be repeated.
         lasts = verdict is None or not verdict.due or split.reason in (TOO_SMALL, NOT_FASTER)
         fast, unskipped = self.rewrite(batch, split, verdict, retry)
@@ -215,6 +217,15 @@ class Chooser:
             return found
         found |= weighting.count(batch, samples, padding_ids_of(self._model.modules))
         return {name: each for name, each in found.items() if name in verdict.weightings}
+
+    def _first_skipping_check(self, batch: Any, split: Split, retry: Retry) -> bool:
+        """Run it if the microbatches were chosen on a guess of its result, and return whether it ran."""
+        may_split = split.verdict is not None or split.reason == NOT_FASTER
+        if not may_split or self.rewriter.time_per_token(kind := self.kind(batch), retry) != 0:
+            return False
+        with self._model.without_ddp():
+            self.rewriter.skipper.check(self.rewriter.request(kind, batch, split, retry, self.splitter.number))
+        return True
 
     def _num_joined(self, split: Split) -> int:
         if not self.may_join or split.verdict is None or split.verdict.cost is None:

@@ -307,8 +307,10 @@ class Runner:
                 if is_joined
                 else schedules.serial(schedule.microbatches, torch.get_num_threads())
             )
-        self.schedule = replace(schedule, trimmed=split.is_trimmed, reason=reason)
-        if (fast := choice.fast) is not None and fast.skips:
+        fast = choice.fast
+        rewritten = tuple(sorted(fast.ledger.used)) if fast else ()
+        self.schedule = replace(schedule, trimmed=split.is_trimmed, reason=reason, rewritten=rewritten)
+        if fast is not None and fast.skips:
             fast.verdict.failures = 0
             is_trimmed = split.is_trimmed or fast.ledger.has_padding
             self.schedule = replace(self.schedule, trimmed=is_trimmed, computed=fast.computed)

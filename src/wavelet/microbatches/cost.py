@@ -38,8 +38,8 @@ _MAX_CUTS = 64
 _SATURATING = 6e7
 """The mean work per operator and wave's thread from which one wave keeps all threads as busy as two do."""
 AS_FAST = 1.05
-"""Of two ways that are predicted to be within this factor, the one with less memory is taken."""
-SKIPPED = 0.2
+"""How much faster a way must be predicted to be for each doubling of its microbatches' size."""
+SKIPPED = 0.25
 """What a skipped token still costs, in attention and in copies, relative to one that is computed."""
 
 Lengths = NDArray[numpy.int64]

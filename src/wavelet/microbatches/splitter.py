@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 import time
@@ -132,7 +133,8 @@ class Wish:
         (groups, time), skips = best(known.overhead(self.threads) / per_token), True
         if self.skipping is not None:
             skipped = best(known.overhead(self.threads, skips=True) / per_token, padding=cost.SKIPPED)
-            skips = len(groups) <= len(skipped.groups) or time > cost.AS_FAST * self.skipping * skipped.time
+            doublings = math.log2(len(groups) / len(skipped.groups))
+            skips = doublings <= 0 or time > cost.AS_FAST ** max(1, doublings) * self.skipping * skipped.time
             groups = skipped.groups if skips else groups
         return groups if len(groups) >= self.min_count else cost.group(lengths, self.min_count, min_rows), skips
 

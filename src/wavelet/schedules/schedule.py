@@ -40,6 +40,8 @@ class Schedule:
         trimmed: whether padding is removed from the microbatches, or skipped inside the model.
         reason: why this schedule was chosen.
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
+        rewritten: which of ``"fast dropout"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"`` and
+            ``"fused heads"`` have changed an operator.
     """
 
     name: str
@@ -49,6 +51,7 @@ class Schedule:
     trimmed: bool = False
     reason: str = ""
     computed: float = 1.0
+    rewritten: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         if self.name == "undecided":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -213,9 +214,9 @@ class Storage:
 class Lazy(Tensor):
     """Stands for a tensor that is not computed yet. Any operator that does not know it computes it."""
 
+    @abstractmethod
     def value(self) -> Tensor:
         """Return the tensor."""
-        raise NotImplementedError
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
