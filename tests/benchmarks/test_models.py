@@ -1,12 +1,15 @@
 """The models that people have: what the documentation's table says of each."""
 
+import re
 import sys
 import warnings
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
+import wavelet
 from wavelet.testing import as_large_model
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
@@ -26,3 +29,27 @@ def test_each_trains_as_the_plain_loop_does(family):
         assert error <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
         assert reproducible(family, batches)
         assert reproducible(family, batches, update="predicted")
+
+
+WITH_BLOCKS = ("BERT", "GPT-2", "Llama", "Mixtral", "T5", "Mamba", "ViT", "Whisper", "ResNet")
+"""In the others, a budget finds no block whose recomputation would save memory."""
+
+
+@pytest.mark.parametrize("microbatches", [1, None])
+@pytest.mark.parametrize("family", list(families()), ids=lambda family: family.name)
+def test_each_has_the_plain_gradient_under_its_smallest_budget(family, microbatches):
+    def under(budget):
+        options = {**family.options, "budget": budget, "microbatches": microbatches}
+        return gradient_error(replace(family, options=options), batch)
+
+    with warnings.catch_warnings(), as_large_model():
+        warnings.simplefilter("ignore")
+        torch.manual_seed(2)
+        batch = family.batch(NUM_SAMPLES)
+        with pytest.raises(wavelet.BudgetError) as raised:
+            under(1000)
+        error, schedule = under(re.findall(r"allow at least ([\d.]+ MiB)", str(raised.value))[0])
+    dtype = family.options.get("autocast")
+    assert error <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
+    if microbatches and family.name.startswith(WITH_BLOCKS):
+        assert "blocks recomputed" in schedule

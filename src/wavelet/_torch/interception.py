@@ -50,6 +50,31 @@ def intercepting(mode: Any) -> Iterator[None]:
                 _replace(**_originals)
 
 
+def current_mode() -> Any:
+    """Return the mode that is `intercepting` on this thread, or None."""
+    return getattr(_local, "listener", None)
+
+
+@contextmanager
+def not_intercepting() -> Iterator[None]:
+    """Leave that mode for a while. Other modes stay."""
+    mode, stack = current_mode(), torch.overrides._get_current_function_mode_stack()
+    _local.listener = None
+    _set_modes([each for each in stack if each is not mode])
+    try:
+        yield
+    finally:
+        _local.listener = mode
+        _set_modes(stack)
+
+
+def _set_modes(modes: list[Any]) -> None:
+    while torch._C._len_torch_function_stack():
+        torch._C._pop_torch_function_stack()
+    for each in modes:
+        torch._C._push_on_torch_function_stack(each)
+
+
 def saved_tensor_hooks() -> Any:
     """Return the innermost hooks of this thread, or None."""
     return torch._C._autograd._top_saved_tensors_default_hooks(True)

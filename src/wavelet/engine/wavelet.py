@@ -153,7 +153,7 @@ class Wavelet:
             in_place, wanted = rule == "synchronous", exchange
             if is_sharded(model):
                 unknown = {
-                    "budget": budget,
+                    "budget": not in_place and budget,
                     "plan": plan,
                     "compile": compile,
                     "grad_scaler": grad_scaler,

@@ -12,6 +12,7 @@ import torch
 from wavelet import schedules
 from wavelet.devices import Cpu, Device
 from wavelet.exchange.counts import REPORTED
+from wavelet.in_place.inside.modules import Inside
 from wavelet.in_place.model import Model
 from wavelet.in_place.rewriter import LASTING, Rewriter
 from wavelet.microbatches import cost, weighting
@@ -51,6 +52,7 @@ class Choice(NamedTuple):
         watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
         prepare: called before each forward.
         fast: how its operators are rewritten, if they are.
+        inside: how modules run as microbatches under its whole loss, if any do.
     """
 
     split: Split
@@ -59,6 +61,7 @@ class Choice(NamedTuple):
     watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
     prepare: Callable[[], None] | None = None
     fast: FastPath | None = None
+    inside: Inside | None = None
 
 
 class Chooser:

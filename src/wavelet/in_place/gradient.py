@@ -16,6 +16,7 @@ from wavelet.devices import map_tensors, move
 from wavelet.devices.device import autocasting
 from wavelet.exchange.counts import REPORTED
 from wavelet.in_place.chooser import Choice, obstacle_to_split_backward
+from wavelet.in_place.inside.modules import ADDED, Replan
 from wavelet.in_place.model import Model
 from wavelet.microbatches.microbatch import Result, StaysWhole
 from wavelet.microbatches.outputs import merge_outputs
@@ -105,7 +106,7 @@ class BatchGradient:
                 self._split.verdict,
                 is_compiled=model.is_compiled(),
                 loss=options.loss,
-                covers_model=fast is not None,
+                covers_model=fast is not None or choice.inside is not None,
             )
         self.outputs: Mapping[str, Any] = {}
         self._is_recoverable = recoverable
@@ -142,6 +143,7 @@ class BatchGradient:
             self._choice.watch(index, turns) as watcher,
             bypass,
             watched,
+            inside.forward(fast) if (inside := self._choice.inside) else nullcontext(),
             fast.forward(batch) if fast else nullcontext(),
         ):
             loss, given, outputs = run_loss(self._model, self._options, batch)
@@ -159,7 +161,7 @@ class BatchGradient:
             if split.is_whole:
                 with fast.verifying():
                     self._verification.require_same_buffers()
-            fast.before_backward(graph, is_whole=split.is_whole)
+            fast.before_backward(graph, is_whole=split.is_whole, added=ADDED if inside else frozenset())
             self._set_aside(graph.leaves.values())
         if is_rehearsed and graph is not None and self._verification is not None:
             added = fast.added_operators if fast else set()
@@ -210,11 +212,15 @@ class BatchGradient:
 
         ``can_correct`` says whether that can be mended even if other ranks have the gradient.
         """
-        if (fast := self._choice.fast) is not None:
-            if self._demand.agree is not None and (reason := self._demand.agree((fast.ledger.failure or ("",))[0])):
-                self.is_shared = False  # all ranks repeat it
-                raise NotRewritten(reason)
+        fast, inside, agree = self._choice.fast, self._choice.inside, self._demand.agree
+        unskipped = fast.ledger.failure[0] if fast and fast.ledger.failure else ""
+        if agree is not None and (reason := agree(unskipped or (inside.failure if inside else ""))):
+            self.is_shared = False  # all ranks repeat it; under a budget each in its own way
+            raise NotRewritten(reason) if unskipped or not self._is_recoverable else Replan(reason)
+        if fast is not None:
             fast.ledger.verify()
+        if inside is not None:
+            inside.verify()
         if self._verification is not None:
             self._verification.after_backwards(can_repeat=can_correct or not (self.is_shared or self._demand.sends))
 

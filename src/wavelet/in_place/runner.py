@@ -19,9 +19,11 @@ from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import RandomState
 from wavelet.exchange import Exchange
-from wavelet.in_place.budget.keeper import Keeper
+from wavelet.in_place.budget.caches import CacheNeeded
+from wavelet.in_place.budget.keeper import INSIDE, Keeper
 from wavelet.in_place.chooser import Choice, Chooser
 from wavelet.in_place.gradient import BatchGradient, Demand
+from wavelet.in_place.inside.modules import Replan
 from wavelet.in_place.model import Model
 from wavelet.in_place.released import ReleasedSplit
 from wavelet.memory import NewPath
@@ -97,6 +99,8 @@ class Runner:
         self._is_last, self._accumulates, self._num_failures = is_last, accumulates, 0
         if self.chooser.passes_ddp_late and len(self._model.wrappers) == 1:
             broadcast_buffers_early(self._model.wrappers[0])
+        if self.keeper is not None:
+            self.keeper.inside.begin()
         return self._choose(batch, Retry())
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
@@ -109,6 +113,8 @@ class Runner:
             except NewPath as error:
                 _forget(error)
                 is_new_path = True
+            except (Replan, CacheNeeded) as error:
+                self._prepare_replan(error)
             except _Sent as sent:
                 demand = self._take_back(choice, sent)
                 _learn(retry, choice, sent.error)
@@ -135,6 +141,8 @@ class Runner:
     def close(self) -> None:
         """End the threads, and stop keeping freed memory."""
         self._executor.close()
+        if self.keeper is not None:
+            self.keeper.inside.executor.close()
         self._reuse.stop()
 
     def state_dict(self) -> dict[str, Any]:
@@ -180,9 +188,8 @@ class Runner:
             return released or self.chooser.choose(batch, retry)
         while True:
             try:
-                choice = self.keeper.choose(
-                    batch, retry, accumulates=self._accumulates, split=released.split if released else None
-                )
+                given = self._given(batch, retry) or released
+                choice = self.keeper.choose(batch, retry, accumulates=self._accumulates, given=given)
                 return choice._replace(prepare=released.prepare) if released else choice
             except BudgetError as error:
                 # An undecided check must come due again, although this batch does not run.
@@ -190,7 +197,9 @@ class Runner:
                 raise error from retry.cause
             except Exception as error:
                 was_measured, self.keeper.meter.has_failed = self.keeper.meter.has_failed, False
-                if was_measured and isinstance(error, NotRewritten):
+                if isinstance(error, CacheNeeded):
+                    self.keeper.keep_caches(error)
+                elif was_measured and isinstance(error, NotRewritten):
                     retry.without[TOKENS] = str(error)
                 elif was_measured and may_be_due_to_splitting(error) and not retry.is_final:
                     _forget(error)
@@ -200,14 +209,31 @@ class Runner:
                     raise
             self._release()
 
+    def _given(self, batch: Any, retry: Retry) -> Choice | None:
+        """Return the microbatches and the fast path that a budget must take as they are, if there are such."""
+        return None
+
+    def _prepare_replan(self, error: Exception) -> None:
+        """Raise if the ranks would then call their collectives unequally often."""
+        assert self.keeper is not None
+        is_agreed = self._model.is_sharded and isinstance(error, Replan)
+        if self.is_spoiled or (self.keeper.meter.communicates and not is_agreed):
+            raise RuntimeError(
+                f"this rank must repeat its batch ({error}), but cannot, because the loss or the model communicates "
+                "with the other ranks. Raise the budget, or pass microbatches=1."
+            ) from error
+        if isinstance(error, CacheNeeded):
+            self.keeper.keep_caches(error)
+        _forget(error)
+
     def _may_retry(self, error: Exception) -> bool:
-        """Whether an allocation has failed under a budget; later plans then take less. DDP cannot start over."""
+        """Whether an allocation has failed under a budget; later plans then take less. Wrappers cannot start over."""
         self._num_failures += 1
         if (
             self.keeper is None
             or not is_allocation_failure(error)
             or self._num_failures > _MAX_RETRIES
-            or self._model.wrappers
+            or self._model.communicates
         ):
             return False
         logger.warning(
@@ -278,7 +304,8 @@ class Runner:
             if is_sent and isinstance(error, Unchecked):
                 raise _Sent(error, gradient) from None
             self.is_spoiled = gradient.is_spoiled
-            is_plain = choice.split.is_whole and choice.fast is None
+            is_inside = choice.inside is not None and isinstance(error, Unchecked)
+            is_plain = choice.split.is_whole and choice.fast is None and not is_inside
             self._can_repeat = not (is_plain or gradient.is_spoiled or gradient.is_shared)
             if not choice.split.is_whole and hasattr(error, "add_note"):
                 error.add_note(
@@ -307,12 +334,17 @@ class Runner:
                 if is_joined
                 else schedules.serial(schedule.microbatches, torch.get_num_threads())
             )
-        fast = choice.fast
+        if self.keeper is not None:
+            self.keeper.concluded(choice.inside)
+        if (inside := choice.inside) is not None and inside.ran:
+            schedule = schedules.inside_modules(inside.ran, torch.get_num_threads(), sharded=self._model.is_sharded)
+            reason += f"; the budget needs microbatches inside {inside.describe()}"
+        fast, is_trimmed = choice.fast, split.is_trimmed or (inside is not None and inside.is_trimmed)
         rewritten = tuple(sorted(fast.ledger.used)) if fast else ()
-        self.schedule = replace(schedule, trimmed=split.is_trimmed, reason=reason, rewritten=rewritten)
+        self.schedule = replace(schedule, trimmed=is_trimmed, reason=reason, rewritten=rewritten)
         if fast is not None and fast.skips:
             fast.verdict.failures = 0
-            is_trimmed = split.is_trimmed or fast.ledger.has_padding
+            is_trimmed |= fast.ledger.has_padding
             self.schedule = replace(self.schedule, trimmed=is_trimmed, computed=fast.computed)
         elif fast is not None and not fast.ledger.used:
             fast.verdict.idle = sum(elements_of(each.batch) for each in split.microbatches)
@@ -332,6 +364,8 @@ def _learn(retry: Retry, choice: Choice, error: Exception) -> None:
     is_whole, is_rewritten = choice.split.is_whole, isinstance(error, NotRewritten)
     if choice.fast is not None and (is_whole or is_rewritten or not isinstance(error, Unchecked)):
         retry.without |= choice.fast.failed(error)
+    if choice.inside is not None and isinstance(error, Unchecked) and not is_rewritten:
+        retry.without[INSIDE] = str(error)
     if not (is_whole or is_rewritten):
         retry.after(error, choice.split.verdict)
 

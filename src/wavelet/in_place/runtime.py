@@ -104,7 +104,8 @@ class InPlaceRuntime(Runtime):
 
     @property
     def num_checks(self) -> int:
-        return self.chooser.splitter.num_checks + self.chooser.rewriter.skipper.num_checks
+        inside = self._runner.keeper.num_checks if self._runner.keeper else 0
+        return self.chooser.splitter.num_checks + self.chooser.rewriter.skipper.num_checks + inside
 
     @property
     def check_seconds(self) -> float:

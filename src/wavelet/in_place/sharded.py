@@ -2,6 +2,8 @@
 
 Otherwise microbatches are tried: the weights are gathered once per batch, and its gradient is reduce-scattered once.
 That holds all weights and gradients, and fewer activations, so it is done only where it takes no more memory.
+
+Under a budget the model is never gathered whole. What does not fit runs as microbatches inside each unit.
 """
 
 from __future__ import annotations
@@ -21,16 +23,19 @@ from wavelet.exchange.transport.fsdp import sum_over_shards
 from wavelet.in_place.chooser import MAX_KINDS, Choice
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.runner import Runner
+from wavelet.memory.plan import BudgetError
 from wavelet.microbatches import cost
 from wavelet.microbatches.check import elements_of
 from wavelet.microbatches.microbatch import Inconclusive
 from wavelet.microbatches.splitter import Split
 from wavelet.microbatches.verification import Retry
 from wavelet.skipping.fast_path import FastPath
+from wavelet.skipping.ledger import TOKENS
 from wavelet.waves.graph import Graph
 
 _TOO_LARGE = "FSDP's gathered weights would take more memory than microbatches save"
 _SKIPS, _ELSEWHERE = "under FSDP a batch that skips tokens stays whole", "skipping has failed on another rank"
+_ONCE = "FSDP gathers each unit for the whole batch"
 _SAVED = 0.75
 """The part of the activations that microbatches are expected to save, before they are known."""
 
@@ -60,10 +65,19 @@ class ShardedRunner(Runner):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._gathering, self._unskipped = Gathering(), ""
+        self._fast: FastPath | None = None
         self._shard = next(each for each in self._model.parameters if hasattr(each, "device_mesh"))
 
     def choose(self, batch: Any, *, is_last: bool, accumulates: bool) -> Choice:
         """Choose how the batch runs if the ranks do not gather."""
+        if self.keeper is not None:
+            if not reduces_each_backward(self._model.module):
+                raise ValueError(
+                    "under a budget FSDP2 must reduce the gradient in every backward, since it would otherwise hold "
+                    "all of it: leave set_requires_gradient_sync(False) out."
+                )
+            self._fast = self._skipping(batch)
+            return super().choose(batch, is_last=is_last, accumulates=accumulates)
         if (fast := self._skipping(batch)) is not None:
             self._reuse.start(self._model.parameters)
             return self._whole(batch, _SKIPS)._replace(fast=fast)
@@ -75,7 +89,7 @@ class ShardedRunner(Runner):
         return self._whole(batch)
 
     def run(self, batch: Any, choice: Choice, demand: Demand) -> BatchGradient:
-        if choice.fast is not None:
+        if choice.fast is not None or self.keeper is not None:
             return super().run(batch, choice, replace(demand, agree=self._failure_of_any))
         if not self._may_gather():
             with nullcontext() if choice.split.is_whole else kept_gathered(self._model.module):
@@ -114,6 +128,26 @@ class ShardedRunner(Runner):
         super().load_state_dict(state)
         self._gathering = Gathering(**(state.get("in_place") or {}).get("gathering", {}))
 
+    def _choose(self, batch: Any, retry: Retry) -> Choice:
+        """Under a budget each rank plans by itself, and none starts unless all can."""
+        if self.keeper is None:
+            return super()._choose(batch, retry)
+        try:
+            choice = super()._choose(batch, retry)
+        except Exception:
+            self._any(True)
+            raise
+        if self._any(False):
+            raise BudgetError("another rank could not plan its batch within the budget; its error says why.")
+        return choice
+
+    def _given(self, batch: Any, retry: Retry) -> Choice | None:
+        fast, unskipped = self._fast, self._unskipped
+        if TOKENS in retry.without:
+            fast, unskipped = None, f"; all tokens are computed because {retry.without[TOKENS]}"
+        fast = fast and replace(fast, parts={*fast.parts} - {*retry.without})
+        return self._whole(batch, _ONCE + unskipped)._replace(fast=fast)
+
     def _may_gather(self) -> bool:
         """On a GPU FSDP2 communicates beside the computation, which gathering would give up."""
         count = self._options.tuning.microbatches
@@ -131,7 +165,8 @@ class ShardedRunner(Runner):
         model, rewriter, retry = self._model, self.chooser.rewriter, Retry()
         model.refresh()
         self._unskipped = ""
-        is_free = self._options.tuning.microbatches in ("auto", 1) and self.released is None and not model.wrappers
+        is_whole = self._options.tuning.microbatches in ("auto", 1) or self.keeper is not None
+        is_free = is_whole and self.released is None and not model.wrappers
         if not (is_free and rewriter.wants_skipping() and model.device.type == "cpu"):
             return None
         kind = self.chooser.kind(batch)
@@ -142,7 +177,8 @@ class ShardedRunner(Runner):
             return None
         request = rewriter.request(kind, batch, Split.whole(batch, _SKIPS), retry, self.chooser.splitter.number)
         if self._any(self._skipper.is_due(request)):
-            self._skipper.check(request._replace(together=self._together))
+            saving = self.keeper.saving if self.keeper else nullcontext
+            self._skipper.check(request._replace(together=self._together, saving=saving))
         found = self._skipper.plan(request)
         if self._any(isinstance(found, str)) or isinstance(found, str):
             self._unskipped = f"; all tokens are computed because {found if isinstance(found, str) else _ELSEWHERE}"

@@ -7,6 +7,7 @@ padding there, which is verified for each batch.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -100,14 +101,19 @@ def trim(batch: Any, sides: Sequence[Side], widths: Sequence[int]) -> tuple[Any,
 
 
 def with_padding(batch: Any) -> Any:
-    """Return the batch with one token masked in each attention mask that has no padding; itself if there is none."""
-    masks = {
-        name: each.clone(memory_format=torch.contiguous_format)
-        for name, each in fields_of(batch).items()
-        if name.endswith("attention_mask") and each.dim() == 2 and len(each) and each.size(1) > 2 and each.all()
-    }
-    for each in masks.values():
-        each[-1, -1] = 0
+    """Return the batch with one token masked in each mask that has no padding; itself if there is none.
+
+    A mask is what has ones for all tokens of another tensor, or False if it marks the padding.
+    """
+    fields, masks = fields_of(batch), {}
+    grids = Counter(each.shape[:2] for each in fields.values())
+    for name, each in fields.items():
+        if each.dim() != 2 or not len(each) or each.size(1) <= 2 or each.layout != torch.strided:
+            continue
+        is_inverted = each.dtype == torch.bool and not each.any()
+        if ("mask" in name or grids[each.shape] > 1) and (is_inverted or (each == 1).all()):
+            masks[name] = each.clone(memory_format=torch.contiguous_format)
+            masks[name][-1, -1] = is_inverted
     return map_fields(batch, masks.get) if masks else batch
 
 

@@ -45,11 +45,11 @@ def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
         def take(leaf: Tensor) -> None:
             found, leaf.grad = leaf.grad, None
             if found is not None:
-                projection[id(leaf)] = projection.get(id(leaf), 0) + _projected(found)
+                projection[id(leaf)] = projection.get(id(leaf), 0) + projected(found)
 
         if has_ddp:  # DDP's own hooks see every accumulation, and other ranks may not be checking
             found = torch.autograd.grad(start, list(leaves.values()), gradient, retain_graph, allow_unused=True)
-            return {key: _projected(each) for key, each in zip(leaves, found, strict=True) if each is not None}
+            return {key: projected(each) for key, each in zip(leaves, found, strict=True) if each is not None}
         with ExitStack() as stack:
             for leaf in leaves.values():
                 stack.callback(setattr, leaf, "grad", leaf.grad)
@@ -98,7 +98,7 @@ class Comparison:
         return float(error / scale), float(own.max()), self._keys[int(own.argmax())]
 
 
-def _projected(gradient: Tensor) -> Tensor:
+def projected(gradient: Tensor) -> Tensor:
     """Multiply each row by one random vector, which keeps the norm in expectation."""
     gradient = gradient.to_dense()
     gradient = torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient

@@ -1,6 +1,15 @@
 """Schedules as data: which forward or backward runs where, with how many threads, and after what."""
 
-from wavelet.schedules.builders import layer_by_layer, serial, split_backward, tick_tock
+from wavelet.schedules.builders import inside_modules, layer_by_layer, recomputation, serial, split_backward, tick_tock
 from wavelet.schedules.schedule import Action, Schedule
 
-__all__ = ["Action", "Schedule", "layer_by_layer", "serial", "split_backward", "tick_tock"]
+__all__ = [
+    "Action",
+    "Schedule",
+    "inside_modules",
+    "layer_by_layer",
+    "recomputation",
+    "serial",
+    "split_backward",
+    "tick_tock",
+]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Literal
 
@@ -40,6 +41,22 @@ def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "sha
         else Action("backward", last, share)
     )
     return Schedule("tick-tock", microbatches, waves, tuple(actions))
+
+
+def recomputation(microbatches: int, threads: int, waves: int) -> Schedule:
+    """Recompute each microbatch of a module, with two waves beside the backward of the one before it."""
+    return tick_tock(microbatches, threads, waves, "alone") if waves > 1 else serial(microbatches, threads)
+
+
+def inside_modules(calls: Sequence[tuple[str, Schedule]], threads: int, *, sharded: bool) -> Schedule:
+    """Take all microbatches through each module in turn, and then back through them, each by its `recomputation`.
+
+    In a ``sharded`` model they pass through a unit while it is gathered, which is the paper's model-parallel schedule.
+    """
+    actions = [Action("forward", at, threads, module=name) for name, each in calls for at in range(each.microbatches)]
+    actions += [action._replace(module=name) for name, each in reversed(calls) for action in each.actions]
+    count, waves = max(each.microbatches for _, each in calls), max(each.waves for _, each in calls)
+    return Schedule("model parallel" if sharded else "inside modules", count, waves, tuple(actions))
 
 
 @lru_cache

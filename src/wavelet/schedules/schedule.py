@@ -17,6 +17,8 @@ class Action(NamedTuple):
         wave: the wave whose thread runs the action after its earlier ones; None for the caller's thread.
         after: the microbatches whose backward must have finished first.
         joins: earlier microbatches without a backward of their own. This one takes them through each layer with it.
+        module: the name of the module that it runs, if the microbatches are inside the model. Its first forward of a
+            microbatch keeps only the outputs, and its second recomputes.
     """
 
     kind: Literal["forward", "backward", "weights"]
@@ -25,6 +27,7 @@ class Action(NamedTuple):
     wave: int | None = None
     after: tuple[int, ...] = ()
     joins: tuple[int, ...] = ()
+    module: str | None = None
 
 
 @dataclass(frozen=True)
@@ -32,9 +35,9 @@ class Schedule:
     """How a batch runs, and why. Printing it gives one line.
 
     Attributes:
-        name: ``"serial"``, ``"tick-tock"``, ``"split backward"``, ``"layer by layer"`` or ``"asynchronous"``;
-            ``"undecided"`` before the first batch.
-        microbatches: the number of microbatches; 1 for a whole batch.
+        name: ``"serial"``, ``"tick-tock"``, ``"split backward"``, ``"layer by layer"``, ``"inside modules"``,
+            ``"model parallel"`` or ``"asynchronous"``; ``"undecided"`` before the first batch.
+        microbatches: the number of microbatches; 1 for a whole batch. Inside modules, the most that one call has.
         waves: the number of waves that overlap.
         actions: what the executor runs; empty under an asynchronous rule.
         trimmed: whether padding is removed from the microbatches, or skipped inside the model.

@@ -65,7 +65,7 @@ class Workload:
         actions = tuple(Action(*each) for each in _frozen(fields["schedule"]["actions"]))
         return cls(
             Layers(**layers),
-            Schedule(**fields["schedule"] | {"actions": actions}),
+            Schedule(**{name: _frozen(each) for name, each in fields["schedule"].items()} | {"actions": actions}),
             tuple(fields["shares"]),
             tuple(UsedRows(*each) for each in fields["embeddings"]),
         )

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from wavelet.microbatches.microbatch import Unchecked, describe
 from wavelet.microbatches.sandbox import eager
 from wavelet.microbatches.verdict import Verdict
 from wavelet.skipping.deferred import Lazy
-from wavelet.skipping.layouts import Padding
+from wavelet.skipping.layouts import Layout, Padding
 from wavelet.skipping.ledger import CHANNELS_LAST, DROPOUT, TOKENS, Ledger, NotRewritten
 from wavelet.skipping.mode import Rewriting
 from wavelet.skipping.operators import Skipping
@@ -102,6 +102,16 @@ class FastPath:
             self.ledger.verify()
 
     @contextmanager
+    def microbatch(self, batch: Any, known: Sequence[tuple[Tensor, Tensor]], *, measuring: bool) -> Iterator[None]:
+        """Surround a module's microbatch, given the activations among its arguments, each with its real tokens."""
+        ledger = Ledger(self.parts) if measuring else self.ledger
+        mode = Skipping(ledger, None if measuring else Padding(batch, self.padding_ids), is_bounded=self.is_bounded)
+        for each, real in known:
+            mode.adopt(each, Layout(real | measuring, 0, packs=measuring))
+        with eager(), mode.forward((), ()):
+            yield
+
+    @contextmanager
     def verifying(self) -> Iterator[None]:
         """Take an `Unchecked` for a failure of skipping."""
         try:
@@ -109,13 +119,13 @@ class FastPath:
         except Unchecked as error:
             self.ledger.stop(str(error))
 
-    def before_backward(self, graph: Graph, *, is_whole: bool = True) -> None:
-        """Verify that the graph reaches the model and, for a whole batch, that the loss is the checked one."""
+    def before_backward(self, graph: Graph, *, is_whole: bool = True, added: Set[str] = frozenset()) -> None:
+        """Verify that the graph reaches the model and, for a whole batch, has only checked and ``added`` nodes."""
         if any(isinstance(each, Lazy) for each in graph.leaves.values()):
             self.ledger.stop("a custom autograd function is called in a way that skipping cannot see")
         if is_whole and not self.is_trial:
             with self.verifying():
-                self.verdict.require_checked(graph)
+                self.verdict.require_checked(graph, added)
 
     def failed(self, error: Exception) -> dict[str, str]:
         """Return the parts without which the batch is repeated, each with the reason."""

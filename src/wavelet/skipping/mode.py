@@ -168,6 +168,15 @@ class Rewriting(TorchFunctionMode):
         layout = next(filter(None, layouts), None)  # its backward may treat each sample in a way of its own
         return self._mark(call(*args, **kwargs), layout and (layout.unshared or layout))
 
+    def hand_over(self, arguments: Any) -> tuple[Any, Callable[[Any], Layout | None]]:
+        """Return a call's arguments as ordinary tensors, for code that runs without this mode, and their layouts."""
+        self._scope.flush()
+        return self._plain(arguments), self._layout
+
+    def adopt(self, tensor: Tensor, layout: Layout) -> None:
+        """Take a tensor that was computed without this mode for the activations of some tokens."""
+        self._mark(tensor, layout)
+
     def _finish(self) -> None:
         """What hooks have kept is computed now, before the weights change."""
         counts = self.ledger.computed, self.ledger.repeated

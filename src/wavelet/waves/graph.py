@@ -14,7 +14,7 @@ from wavelet._torch.tensors import base_of
 
 
 class Graph:
-    """The nodes below a loss.
+    """The nodes below a loss, or below several tensors.
 
     Attributes:
         nodes: all nodes except those that accumulate a gradient.
@@ -23,8 +23,8 @@ class Graph:
         kinds: the types of ``nodes``.
     """
 
-    def __init__(self, loss: Tensor) -> None:
-        self.nodes: list[Any] = [] if loss.grad_fn is None else [loss.grad_fn]
+    def __init__(self, *roots: Tensor) -> None:
+        self.nodes: list[Any] = list(dict.fromkeys(each.grad_fn for each in roots if each.grad_fn is not None))
         self.leaves: dict[Any, Tensor] = {}
         self.uses: Counter[Any] = Counter()
         uses = self.uses

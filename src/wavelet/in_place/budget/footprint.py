@@ -98,6 +98,11 @@ class Footprint:
         return min(options, key=lambda each: each[0] * peak_of(each[1]), default=None)
 
 
+def single_block(peak: int, saved: int = 0) -> BlockBytes:
+    """Describe what is measured as a whole."""
+    return BlockBytes((saved,), (0,), (peak,), (peak,), 0)
+
+
 def peak_of(found: BlockBytes) -> int:
     """Return the most that a microbatch holds."""
     return max(*found.rising, *found.falling, found.turn)

@@ -9,7 +9,6 @@ from typing import Any
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
 from wavelet.in_place.budget.fitting import Fitting
-from wavelet.in_place.budget.recompute import recomputing
 from wavelet.in_place.model import Model
 from wavelet.memory.edges import BlockEdges
 from wavelet.memory.gates import NewPath, Passage
@@ -80,7 +79,7 @@ class Gating:
                 )
 
         try:
-            with recomputing(blocks), edges.forward(passages[0]):
+            with fitting.meter.recomputing(blocks), edges.forward(passages[0]):
                 yield passages[0]
         except NewPath:
             self._measure_path = measure

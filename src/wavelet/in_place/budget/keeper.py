@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import lru_cache, partial, reduce
 from itertools import pairwise
@@ -14,21 +15,24 @@ import torch
 from torch.optim import Optimizer
 
 from wavelet import schedules
-from wavelet.devices import Device, bytes_of, num_samples, tensors_in
+from wavelet.devices import Device, bytes_of, local, num_samples, tensors_in
 from wavelet.exchange import Exchange
+from wavelet.in_place.budget.caches import CacheNeeded
 from wavelet.in_place.budget.fitting import Fitting
-from wavelet.in_place.budget.footprint import Footprint, elements, peak_of
+from wavelet.in_place.budget.footprint import Footprint, elements, peak_of, single_block
 from wavelet.in_place.budget.gating import Gating
+from wavelet.in_place.budget.inside import InsidePlanner, Way
 from wavelet.in_place.budget.meter import Meter
-from wavelet.in_place.budget.recompute import recomputable, recomputing
+from wavelet.in_place.budget.recompute import recomputable
 from wavelet.in_place.budget.resting import Resting
 from wavelet.in_place.chooser import Choice, Chooser
+from wavelet.in_place.inside.modules import Inside
 from wavelet.in_place.model import Model
 from wavelet.memory.available import resident_bytes
 from wavelet.memory.interlock import Interlock, least_budget
 from wavelet.memory.plan import SMALL_BYTES, BudgetError, Plan, at_least, chain_of, one_wave_bytes, predict
 from wavelet.memory.profile import Profile, Timing, model_print, shapes_in
-from wavelet.memory.recorders import BlockBytes
+from wavelet.memory.recorders import BlockBytes, BlockSeconds
 from wavelet.memory.search import best_interlock, interlock_between
 from wavelet.microbatches.check import Room
 from wavelet.microbatches.cost import largest_first
@@ -36,11 +40,12 @@ from wavelet.microbatches.padding import needed_widths, sample_lengths, trim
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.splitter import Split, Wish
 from wavelet.microbatches.verdict import Verdict
-from wavelet.microbatches.verification import Retry
+from wavelet.microbatches.verification import Retry, may_be_due_to_splitting
 from wavelet.skipping.fast_path import FastPath
-from wavelet.skipping.ledger import TOKENS
+from wavelet.skipping.ledger import TOKENS, NotRewritten
 from wavelet.training.arguments import Options
 
+INSIDE = "microbatches inside modules"
 _ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
 """Room, in microbatches: at the first two waves hardly wait for each other, and below the second one wave is faster."""
 _ALLOWANCE = 128 * 2**20
@@ -55,6 +60,8 @@ class Keeper:
     Attributes:
         plan: of the batch that has taken the most memory so far.
         gating: holds each forward to the plan.
+        inside: plans microbatches inside modules.
+        num_checks: of those modules.
         fuses: whether the engine makes the optimizer step, with a fused kernel where it can.
     """
 
@@ -73,6 +80,8 @@ class Keeper:
         self._budget, self._given = options.request.budget, options.request.plan
         self._resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
         self.meter = Meter(model, device, options, options.request.blocks)
+        self.inside = InsidePlanner(model, device, self.meter, options.timeout)
+        self.num_checks, self._are_set_up = 0, set[str]()
         self.plan = self._given
         self.gating = Gating(model, device, waves)
         self.fuses = options.tuning.fused
@@ -85,11 +94,13 @@ class Keeper:
             raise ValueError(
                 f"memory cannot be measured on {model.device.type!r}: leave the budget out, and pass microbatches=N."
             )
+        if model.is_sharded and self._budget is not None and self._budget.bytes is None:
+            raise ValueError("a sharded model needs its budget in bytes, such as '2GiB', or 'auto'.")
         if self._given is not None:
             self._given.check_exchange(exchange.resting_bytes())
 
-    def choose(self, batch: Any, retry: Retry, *, accumulates: bool, split: Split | None = None) -> Choice:
-        """Plan a batch; ``split`` gives microbatches that must stay as they are.
+    def choose(self, batch: Any, retry: Retry, *, accumulates: bool, given: Choice | None = None) -> Choice:
+        """Plan a batch; ``given`` has microbatches and a fast path that must stay as they are.
 
         Raises:
             BudgetError: nothing fits; the message gives the smallest budget that would.
@@ -104,14 +115,16 @@ class Keeper:
         wish.min_count = (
             max(2, self._min_count) if room < math.inf else math.ceil(self._waves / self._options.settings.accumulate)
         )
-        wish.room = Room(int(max(0, room) if room < math.inf else self._used), partial(recomputing, blocks))
-        if split is None:
-            split, verdict = self._chooser.split(batch, wish, retry)
-        # A given plan was measured as the model is written.
-        fast = None if self._given else self._chooser.rewrite(batch, split, verdict, retry, wish.room.recomputing)[0]
+        wish.room = Room(int(max(0, room) if room < math.inf else self._used), partial(self.meter.recomputing, blocks))
+        split, verdict = (given.split, None) if given else self._split(batch, wish, retry, room)
+        fast = given.fast if given else None
+        if not (given or self._given):  # a given plan was measured as the model is written
+            fast = self._chooser.rewrite(batch, split, verdict, retry, wish.room.recomputing)[0]
         fitting, groups = self._fitting(batch, split, room, fast)
-        recomputed = 0
-        if room == math.inf:
+        recomputed, way = 0, self._way(batch, split, wish, retry, fitting, groups[0]) if room < math.inf else None
+        if way is not None:
+            fitting, recomputed = _as_fitting(fitting, way, batch), len(way.recomputed)
+        elif room == math.inf:
             for each in split.microbatches:
                 fitting.measure(each.batch, 0, exactly=split.is_whole and not self._used)
         else:
@@ -126,7 +139,8 @@ class Keeper:
         profile = self._profile(split, fitting, recomputed, resting, held)
         if profile.peak > allowed and fast is not None:
             without = {**retry.without, TOKENS: "the budget has no room for the packed tokens"}
-            return self.choose(batch, replace(retry, without=without), accumulates=accumulates)
+            given = given and given._replace(fast=None)
+            return self.choose(batch, replace(retry, without=without), accumulates=accumulates, given=given)
         if profile.peak > allowed:
             raise _too_small(profile, resting, split, recomputed)
         typical = median(map(peak_of, bounds)) if self._waves == 2 else profile.peak
@@ -138,7 +152,27 @@ class Keeper:
             interlocks[1:] = [interlock_between(*pair, self._used) for pair in pairwise(chains)]
         watch = partial(self.gating.watch, split, fitting, recomputed, chains, interlocks, [])
         gates = fitting.footprint(recomputed).gates(self._model.module)
-        return Choice(split, schedule, verdict, watch, fast=fast and replace(fast, gates=gates))
+        fast, inside = fast and replace(fast, gates=gates), way.inside if way else None
+        return Choice(split, schedule, verdict, watch, fast=fast, inside=inside)
+
+    def saving(self) -> AbstractContextManager[None]:
+        """Surround the forward of a check, in which all blocks are then recomputed."""
+        return self.meter.recomputing(recomputable(self._model.module))
+
+    def keep_caches(self, error: CacheNeeded) -> None:
+        """Plan from now on without dropping key-value caches. Raises ``error`` if they were kept already."""
+        if self.meter.keeps_caches:
+            raise error
+        self.meter.keeps_caches = True
+        for verdict in self._chooser.verdicts.values():
+            verdict.forget()
+
+    def concluded(self, inside: Inside | None) -> None:
+        """A batch has run."""
+        self.inside.confirm()
+        if inside is not None:
+            self.num_checks += inside.num_checks
+            self.meter.seconds += inside.seconds
 
     def shrink(self) -> None:
         """An allocation has failed: plan with half of what the last batch was allowed to hold."""
@@ -154,6 +188,8 @@ class Keeper:
             "used": self._used,
             "min_count": self._min_count,
             "footprints": footprints,
+            "inside": self.inside.state_dict(),
+            "keeps_caches": self.meter.keeps_caches,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -170,6 +206,43 @@ class Keeper:
         if state["bytes"] == (budget and budget.bytes):
             self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
             self._cap, self._used, self._min_count = state["cap"], state["used"], state["min_count"]
+            if "inside" in state:
+                self.inside.load_state_dict(state["inside"])
+                self.meter.keeps_caches = state["keeps_caches"]
+
+    def _split(self, batch: Any, wish: Wish, retry: Retry, room: float) -> tuple[Split, Verdict | None]:
+        """Split a batch. An undecided check is repeated at once if it has met a forward's one-time setup."""
+        (split, verdict), kind = self._chooser.split(batch, wish, retry), self._chooser.kind(batch)
+        if room == math.inf or verdict is None or not verdict.retries or kind in self._are_set_up:
+            return split, verdict
+        self._are_set_up.add(kind)
+        if not self.meter.set_up(_rows_of(batch, self._options)):
+            return split, verdict
+        verdict.forget()
+        return self._chooser.split(batch, wish, retry)
+
+    def _way(
+        self, batch: Any, split: Split, wish: Wish, retry: Retry, fitting: Fitting, samples: list[int]
+    ) -> Way | None:
+        """Return how a whole batch runs with microbatches inside modules, or over FSDP; None for any other."""
+        model, kind, room = self._model, self._chooser.kind(batch), int(max(0, fitting.room))
+        is_ruled_out = model.wrappers or model.is_compiled() or model.needs_own_backward() or INSIDE in retry.without
+        wish = replace(wish, count=1 if is_ruled_out else wish.count, overlaps=wish.overlaps and self._waves > 1)
+        plan = partial(self.inside.plan, kind, _rows_of(batch, self._options), fitting.fast, wish, room)
+        if model.is_sharded:
+            return plan(fitting.blocks)
+        if not split.is_whole or wish.count == 1 or self._given is not None:
+            return None
+        if not self.inside.is_needed(kind, batch) and fitting.peak(samples, 0, room) <= room:
+            return None
+        try:
+            way = plan(fitting.blocks)
+        except Exception as error:  # the loss may reject the imitated outputs
+            if isinstance(error, (NotRewritten, CacheNeeded)) or not may_be_due_to_splitting(error):
+                raise
+            self.meter.has_failed = False
+            return None
+        return way if way.inside else None
 
     def _schedule(
         self, split: Split, verdict: Verdict | None, recomputed: int, blocks: int, *, is_tight: bool
@@ -194,14 +267,14 @@ class Keeper:
         if self._model.device.type != "cpu" or not resident_bytes():
             return 0
         for each in self._model.parameters:  # weights in a mapped file are resident only once they have been read
-            each.detach().sum()
+            local(each).detach().sum()
         return max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
     def _fitting(self, batch: Any, split: Split, room: float, fast: FastPath | None) -> tuple[Fitting, list[list[int]]]:
         """Return the fitting for a batch, and the samples of its microbatches, the longest first."""
-        found, verdict = Rows.of(batch, self._options.tuning.split), split.verdict
-        rows = Rows(batch, 1, lambda _: batch, is_aligned=False) if isinstance(found, str) else found
+        rows, verdict = _rows_of(batch, self._options), split.verdict
         sides, kind = verdict.sides if verdict else [], f"{self._chooser.kind(batch)}/{verdict is not None}"
+        kind += "/caches" * self.meter.keeps_caches
         kind += "" if fast is None else f"/{sorted(fast.parts)}"
 
         def select(samples: list[int]) -> Any:
@@ -313,6 +386,19 @@ class Keeper:
                 baseline or 0,
             )
         return interlock
+
+
+def _rows_of(batch: Any, options: Options) -> Rows:
+    """A batch whose samples cannot be told apart counts as one."""
+    found = Rows.of(batch, options.tuning.split)
+    return Rows(batch, 1, lambda _: batch, is_aligned=False) if isinstance(found, str) else found
+
+
+def _as_fitting(fitting: Fitting, way: Way, batch: Any) -> Fitting:
+    """Describe a way as one block, whose seconds are not measured."""
+    shapes, seconds = shapes_in(batch), BlockSeconds((1.0,), (2.0,), 0.0)
+    footprint = Footprint((None,), [(shapes, single_block(way.peak))], timed=(elements(shapes), seconds))
+    return replace(fitting, footprint=lambda _: footprint, blocks=way.recomputed)
 
 
 def _too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:

@@ -1,0 +1,153 @@
+"""Planning a whole batch that does not fit: microbatches inside modules, and recomputation beside them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from wavelet.devices import Device
+from wavelet.in_place.budget.footprint import Footprint, peak_of
+from wavelet.in_place.budget.meter import Meter
+from wavelet.in_place.budget.whole import WholeBatch
+from wavelet.in_place.inside.modules import Inside, Knowledge
+from wavelet.in_place.model import Model
+from wavelet.memory.recorders import BlockBytes
+from wavelet.microbatches.check import elements_of
+from wavelet.microbatches.rows import Rows
+from wavelet.microbatches.splitter import Wish
+from wavelet.skipping.fast_path import FastPath
+from wavelet.waves.executor import Executor
+
+_FOR_CHECK = 3
+"""The room that a module needs, in activations of one sample."""
+_HELD = 0.6
+"""Blocks are recomputed until what is held beside the microbatches takes at most this part of the room."""
+_LARGE_OUTPUTS = 1 / 8
+"""The part of the room from which a module's outputs may be what keeps the loss from fitting."""
+
+
+class Way(NamedTuple):
+    """How a whole batch runs.
+
+    Args:
+        inside: the attempt with microbatches inside modules; None if there are none.
+        recomputed: the blocks that are recomputed whole.
+        peak: its bytes. Microbatches take whatever room is left.
+    """
+
+    inside: Inside | None
+    recomputed: Sequence[nn.Module]
+    peak: int
+
+
+class InsidePlanner:
+    """Finds the `Way` of each batch.
+
+    Attributes:
+        executor: runs the second passes.
+    """
+
+    def __init__(self, model: Model, device: Device, meter: Meter, timeout: float) -> None:
+        self._model, self._device, self._meter, self._timeout = model, device, meter, timeout
+        self.executor = Executor(model.device, timeout, bounded=True)
+        self._known: dict[str, Knowledge] = {}
+        self._footprints: dict[str, Footprint] = {}
+        self._needed: dict[str, int] = {}  # the fewest elements of a batch that has not fitted as it is written
+        self._confirmed: dict[str, dict[str, str]] = {}
+
+    def is_needed(self, kind: str, batch: Any) -> bool:
+        """Whether a batch is about as large as one that has needed this, and so is not worth measuring whole."""
+        return kind in self._needed and 2 * elements_of(batch) > self._needed[kind]
+
+    def begin(self) -> None:
+        """Forget the refusals that a batch has caused which then did not run."""
+        for kind, known in self._known.items():
+            known.refused = dict(self._confirmed.get(kind, {}))
+
+    def confirm(self) -> None:
+        """Keep those of the batch that has run."""
+        self._confirmed = {kind: dict(known.refused) for kind, known in self._known.items()}
+
+    def plan(
+        self, kind: str, rows: Rows, fast: FastPath | None, wish: Wish, room: int, blocks: Sequence[nn.Module]
+    ) -> Way:
+        """Return the first way that fits, or else the last that was tried. An unsharded batch is known not to fit."""
+        known, is_sharded = self._known.setdefault(kind, Knowledge()), self._model.is_sharded
+        make = partial(Inside, self._model, self._device, self.executor, self._timeout, known, wish)
+        make = partial(make, is_lenient=is_sharded, keeps_caches=self._meter.keeps_caches)
+        key = f"{kind}/{rows.size}/{fast and sorted(fast.parts)}/{self._meter.keeps_caches}"
+
+        def bound(recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
+            def footprint() -> Footprint:
+                way = f"{key}/{len(recomputed)}/{is_inside and known.checksum()}"
+                return self._footprints.setdefault(way, Footprint())
+
+            inside = partial(make, room) if is_inside else None
+            return WholeBatch(self._meter, footprint, rows, recomputed, fast, inside, room).bound()
+
+        if (
+            is_sharded
+            and not self.is_needed(kind, rows.batch)
+            and (peak := peak_of(bound((), is_inside=False))) <= room
+        ):
+            return Way(None, (), peak)
+        is_inside, found = wish.count != 1, None
+        while is_inside and (found is None or _descend(known, found, rows.size, room)):
+            found = bound((), is_inside=True)
+        is_inside = is_inside and bool(known.used())
+        if not (is_inside or is_sharded):
+            return Way(None, (), room + 1)
+        used = [self._model.module.get_submodule(name) for name in known.used()] if is_inside else []
+        others, count = _apart(blocks, used), 0
+
+        def fits(count: int) -> bool:
+            tried = bound(others[:count], is_inside=is_inside)
+            return peak_of(tried) <= room and tried.saved[0] <= _HELD * room
+
+        if found is None or not is_inside or not fits(0):
+            count = bisect_left(range(len(others)), True, lo=min(1, len(others)), key=fits)
+            found = bound(others[:count], is_inside=is_inside)
+        if not is_inside or peak_of(found) > room:
+            return Way(None, others[:count], peak_of(found))
+        self._needed[kind] = min(elements_of(rows.batch), self._needed.get(kind, 2**62))
+        return Way(make(room - found.saved[0]), others[:count], room)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what later plans depend on."""
+        self.begin()
+        return {
+            "modules": {kind: each.state_dict() for kind, each in self._known.items()},
+            "footprints": {key: each.state_dict() for key, each in self._footprints.items()},
+            "needed": dict(self._needed),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore it."""
+        self._known = {kind: Knowledge.from_state(each) for kind, each in state["modules"].items()}
+        self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
+        self._needed = dict(state["needed"])
+        self.confirm()
+
+
+def _descend(known: Knowledge, found: BlockBytes, samples: int, room: int) -> bool:
+    """Refuse the modules that keep a batch from fitting, so that those inside them are tried. Returns whether any."""
+    used = known.used()
+    if peak_of(found) > room:
+        large = [name for name, (_, outputs) in used.items() if samples * outputs > _LARGE_OUTPUTS * room]
+        # The outputs of a block's parts take more than its own. Only something like logits can be left out.
+        refused = {name: "its outputs do not fit" for name in large if len(used) == 1 and not known.refused}
+    else:
+        left = room - found.saved[0]
+        refused = {name: "two of its samples do not fit" for name, (one, _) in used.items() if _FOR_CHECK * one > left}
+    known.refused |= refused
+    return bool(refused)
+
+
+def _apart(blocks: Sequence[nn.Module], used: Sequence[nn.Module]) -> list[nn.Module]:
+    """Return the blocks that neither lie in one of those modules nor hold one."""
+    within = {id(each) for module in used for each in module.modules()}
+    return [block for block in blocks if within.isdisjoint(map(id, block.modules()))]
