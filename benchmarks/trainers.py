@@ -53,7 +53,7 @@ class Side:
     pipe: Connection
     done: int = 0
     started: float = 0.0
-    rebalances: bool = False
+    name: str = ""
     environment: dict[str, str] = field(default_factory=dict)
 
     def wait(self, report: Any = None) -> None:
@@ -94,7 +94,7 @@ class Side:
                     side.stepped(logs["loss"], getattr(made, "engine", None))
 
         quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_steps": 1}
-        if self.rebalances:  # the same samples in a step, sorted into two microbatches of equal cost
+        if self.name == PEER:  # the same samples in a step, sorted into two microbatches of equal cost
             batch //= 2
             quiet |= {"train_sampling_strategy": "batch_rebalance", "gradient_accumulation_steps": 2}
         args = config(
@@ -314,7 +314,7 @@ def take_turns(
             for rank, environment in enumerate(environments(ranks)):
                 ours, theirs = context.Pipe()
                 side = Side(source is not None, data, f"{folder}/{name}{rank}", turns * per_round, per_round, theirs)
-                side.rebalances, side.environment = name == PEER, environment
+                side.name, side.environment = name, environment
                 process = context.Process(target=work, args=(train, side))
                 with mock.patch.object(sys, "path", [source, *sys.path] if source else sys.path):
                     process.start()

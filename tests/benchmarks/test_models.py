@@ -5,11 +5,13 @@ import sys
 import warnings
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
 import wavelet
+from wavelet.in_place.budget.fitting import Fitting
 from wavelet.testing import as_large_model
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
@@ -31,8 +33,8 @@ def test_each_trains_as_the_plain_loop_does(family):
         assert reproducible(family, batches, update="predicted")
 
 
-WITH_BLOCKS = ("BERT", "GPT-2", "Llama", "Mixtral", "T5", "Mamba", "ViT", "Whisper", "ResNet")
-"""In the others, a budget finds no block whose recomputation would save memory."""
+WITH_BLOCKS = ("BERT", "GPT-2", "Llama", "Mixtral", "T5", "ViT", "Whisper", "ResNet")
+"""The others have no block whose recomputation saves memory, so the test also forces it."""
 
 
 @pytest.mark.parametrize("microbatches", [1, None])
@@ -49,7 +51,9 @@ def test_each_has_the_plain_gradient_under_its_smallest_budget(family, microbatc
         with pytest.raises(wavelet.BudgetError) as raised:
             under(1000)
         error, schedule = under(re.findall(r"allow at least ([\d.]+ MiB)", str(raised.value))[0])
+        with mock.patch.object(Fitting, "fewest_recomputed", lambda self, _: len(self.blocks)):
+            with_all, _ = under("1GiB")
     dtype = family.options.get("autocast")
-    assert error <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
+    assert max(error, with_all) <= (torch.finfo(dtype).eps if dtype else 1e-5), schedule
     if microbatches and family.name.startswith(WITH_BLOCKS):
         assert "blocks recomputed" in schedule

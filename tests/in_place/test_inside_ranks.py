@@ -35,7 +35,9 @@ def made(how):
         return model, model.layers, negatives if "negatives" in how else next_token
     torch.manual_seed(0)
     rates = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0)
-    config = transformers.GPT2Config(vocab_size=24, n_positions=64, n_embd=16, n_layer=6, n_head=2, bos_token_id=1, eos_token_id=2, **rates)
+    config = transformers.GPT2Config(
+        vocab_size=24, n_positions=64, n_embd=16, n_layer=6, n_head=2, bos_token_id=1, eos_token_id=2, **rates
+    )
     model = transformers.GPT2LMHeadModel(config)
     return model, model.transformer.h, of_gpt2
 

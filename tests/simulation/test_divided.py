@@ -46,6 +46,8 @@ def test_rates_by_hand():
     # Half of 8 bytes are gathered twice, or once, and reduced.
     assert found["FSDP2"] == pytest.approx(12 / (6 + 3 * 4))
     assert found["FSDP2, weights stay"] == pytest.approx(12 / (6 + 2 * 4))
+    assert found["FSDP2, accumulated"] == pytest.approx(12 / (6 + MICRO_BATCHES * 3 * 4))
+    assert found["FSDP2 under a budget"] == pytest.approx(12 / (6 + sum(layers.forward) + 3 * 4))
 
 
 def test_pipelines_pay_where_both_ways_take_as_long():

@@ -6,10 +6,14 @@ Parallelization Strategies for Deep Learning Training", 2019.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import groupby
 from typing import NamedTuple
 
+from wavelet import schedules
+from wavelet.schedules import Schedule
 from wavelet.simulation.cluster import Cluster
 from wavelet.simulation.layers import Layers
 
@@ -113,7 +117,33 @@ def rates(layers: Layers, cluster: Cluster, num_stages: int) -> dict[str, float]
     once = sum(map(cluster.all_reduce_seconds, layers.bytes)) / 2
     for name, times in (("FSDP2", 3), ("FSDP2, weights stay", 2)):
         found[name] = layers.samples * num_ranks / (computing + times * once)
+    units = [(str(layer), schedules.serial(MICRO_BATCHES, 1)) for layer in range(layers.num_layers)]
+    in_less_memory = {
+        "FSDP2, accumulated": schedules.serial(MICRO_BATCHES, 1),
+        "FSDP2 under a budget": schedules.inside_modules(units, 1, sharded=True),
+    }
+    for name, schedule in in_less_memory.items():
+        found[name] = layers.samples * num_ranks / sharded_seconds(layers, cluster, schedule)
     return found
+
+
+def sharded_seconds(layers: Layers, cluster: Cluster, schedule: Schedule) -> float:
+    """Of a batch over FSDP2. Consecutive actions in one module share its gather and its reduce-scatter.
+
+    The modules of the schedule, or its whole model, take equal parts of the layers' time and bytes.
+    """
+    once, forward, backward = sum(map(cluster.all_reduce_seconds, layers.bytes)) / 2, layers.forward, layers.backward
+    counts = Counter(each.module for each in schedule.actions if each.kind == "backward")
+    first_pass = sum(count for module, count in counts.items() if module is not None)
+    seconds = layers.update / cluster.num_ranks
+    for actions in (schedule.actions[:first_pass], schedule.actions[first_pass:]):
+        for module, visit in groupby(actions, lambda each: each.module):
+            kinds = Counter(each.kind for each in visit)
+            computing = (kinds["forward"] * sum(forward) + kinds["backward"] * sum(backward)) / counts[module]
+            # The whole model gathers each unit for every forward and backward, and reduces it after the latter.
+            times = kinds["forward"] + 2 * kinds["backward"] if module is None else 1 + bool(kinds["backward"])
+            seconds += (computing + times * once) / len(counts)
+    return seconds
 
 
 def _batch_seconds(
