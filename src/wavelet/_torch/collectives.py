@@ -56,7 +56,7 @@ def _in_place(func: Any, args: Any) -> Any:
         max(inputs[0], outputs[0], key=Tensor.numel).clone()
     done: Any = torch.futures.Future()
     done.set_result(None)
-    work = torch._C._distributed_c10d._create_work_from_future(done).boxed()
+    work = torch._C._distributed_c10d._create_work_from_future(done).boxed()  # type: ignore[attr-defined]
     return (None, work, (args[0], work))[len(schema.returns)]
 
 

@@ -178,7 +178,7 @@ class Runner:
         if self._model.is_stale():
             self._model.refresh()
         splitter = None if retry.is_final else self.released
-        released = splitter and splitter.choose(self._model, batch, is_last=self._is_last)
+        released = splitter.choose(self._model, batch, is_last=self._is_last) if splitter else None
         if plain := self.chooser.shortcut(batch):
             return released or plain
         self._model.refresh()

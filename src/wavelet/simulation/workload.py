@@ -62,10 +62,10 @@ class Workload:
         """Read what `to_json` returned."""
         layers = {name: _frozen(value) for name, value in fields["layers"].items()}
         layers["contention"] = Contention(*layers["contention"])
-        actions = tuple(Action(*each) for each in _frozen(fields["schedule"]["actions"]))
+        schedule: Any = {name: _frozen(value) for name, value in fields["schedule"].items()}
         return cls(
             Layers(**layers),
-            Schedule(**{name: _frozen(each) for name, each in fields["schedule"].items()} | {"actions": actions}),
+            Schedule(**schedule | {"actions": tuple(Action(*each) for each in schedule["actions"])}),
             tuple(fields["shares"]),
             tuple(UsedRows(*each) for each in fields["embeddings"]),
         )

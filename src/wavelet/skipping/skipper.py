@@ -261,8 +261,7 @@ def _few(request: Request, sharing: list[int]) -> Any:
     order = sample_lengths(rows, sides).sum(1).argsort(stable=True).tolist()
     places = (0.25 if request.path.is_bounded else 0.5, 0.0) if request.split else (0.6, 0.0, 1.0, 0.3)
     is_short = request.path.is_bounded and bool(request.path.sharded)  # gathered weights leave little room
-    places = tuple(place / 3 for place in places) if is_short else places
-    chosen = [order[int(place * (len(order) - 1))] for place in places]
+    chosen = [order[int(place / (3 if is_short else 1) * (len(order) - 1))] for place in places]
     if rows.is_aligned and all(row < rows.size for row in sharing):
         chosen = [*sharing, *chosen[::-1]] if sharing else chosen
     chosen = list(dict.fromkeys([*chosen, *order]))[:count]

@@ -60,10 +60,10 @@ def _contents(model: Model) -> dict[tuple[int, str], Any]:
     """Return each module's attributes and buffers, with the items of containers and the number of hooks."""
     found: dict[tuple[int, str], Any] = {}
     for index, module in enumerate(model.modules):
-        hooks = set(map(id, hook_tables(module)))
+        hooks = {id(each): len(each) for each in hook_tables(module)}
         for name, value in (vars(module) | buffer_table(module)).items():
             if id(value) in hooks:
-                found[index, name] = sys.intern(f"{len(value)} hooks")
+                found[index, name] = sys.intern(f"{hooks[id(value)]} hooks")
             elif isinstance(value, (dict, list, set)):
                 items = value.values() if isinstance(value, dict) else value
                 found |= {(index, f"{name}.{place}"): each for place, each in enumerate(items)}

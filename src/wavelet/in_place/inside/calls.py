@@ -169,7 +169,7 @@ class Call:
 
     def run(self, piece: Piece, given: Mapping[str, Tensor]) -> Run:
         """Call the module with ``given`` in the place of those tensors. Raises `Unchecked` if it changes them."""
-        given = self.tensors | given
+        given = {**self.tensors, **given}
         arguments = with_copies(self._holding(given))
         before, versions = list(map(leaves_of, _each(arguments))), list(map(version_of, given.values()))
         result = self.forward(*arguments[0], **arguments[1])
@@ -204,21 +204,21 @@ def _lists_in(values: Any) -> Iterator[Sequence[Any]]:
             yield from _lists_in(each.values() if isinstance(each, Mapping) else each)
 
 
-class Way(NamedTuple):
+class Placement(NamedTuple):
     """Where the microbatches lie in an output with rows: ``axis`` has the width of ``side``, unless it is 0."""
 
     axis: int = 0
     side: int = 0
 
-    def index(self, call: Call, piece: Piece) -> tuple[Any, ...]:
+    def of(self, call: Call, piece: Piece) -> tuple[Any, ...]:
         """Return where a microbatch lies."""
         columns = (*[slice(None)] * (self.axis - 1), call.columns(piece, self.side)) if self.axis else ()
         return piece.rows, *columns
 
 
-def learn_ways(call: Call, whole: Run, parts: Sequence[Run]) -> dict[int, Way]:
-    """Return the way of each output that has rows, by its place among the leaves. Raises `Mismatch` without one."""
-    ways, leaves = {}, [leaves_of(each.result) for each in parts]
+def learn_placements(call: Call, whole: Run, parts: Sequence[Run]) -> dict[int, Placement]:
+    """Return the placement of each output that has rows, by its place among the leaves. Raises `Mismatch` without one."""
+    placements, leaves = {}, [leaves_of(each.result) for each in parts]
     if any(len(each) != len(leaves_of(whole.result)) for each in leaves):
         raise Mismatch("its result has another structure for fewer samples")
     for place, value in enumerate(leaves_of(whole.result)):
@@ -226,15 +226,18 @@ def learn_ways(call: Call, whole: Run, parts: Sequence[Run]) -> dict[int, Way]:
         is_argument = any(value is each for each in whole.given.values())
         if not isinstance(value, Tensor) or is_argument or shapes == [value.shape] * len(parts):
             continue
-        options = [Way(), *(Way(axis, side) for axis in range(1, value.dim()) for side in range(len(call.sides)))]
+        options = [
+            Placement(),
+            *(Placement(axis, side) for axis in range(1, value.dim()) for side in range(len(call.sides))),
+        ]
         like = torch.empty(value.shape, device="meta")
-        for way in options if value.shape[:1] == (call.size,) else ():
-            if [like[way.index(call, each.piece)].shape for each in parts] == shapes:
-                ways[place] = way
+        for placement in options if value.shape[:1] == (call.size,) else ():
+            if [like[placement.of(call, each.piece)].shape for each in parts] == shapes:
+                placements[place] = placement
                 break
         else:
             raise Mismatch("its result cannot be put together from microbatches")
-    return ways
+    return placements
 
 
 class Assembly:
@@ -245,8 +248,8 @@ class Assembly:
         made: the places among them of the tensors that the module has made, and whether each has a gradient.
     """
 
-    def __init__(self, call: Call, ways: Mapping[int, Way]) -> None:
-        self._call, self._ways = call, ways
+    def __init__(self, call: Call, placements: Mapping[int, Placement]) -> None:
+        self._call, self._placements = call, placements
         self.leaves: list[Any] = []
         self.made: dict[int, bool] = {}
         self._outline: Any = None
@@ -264,8 +267,8 @@ class Assembly:
         if paths != self._paths or len(leaves) != len(self.leaves):
             raise Mismatch("its result has another structure for other samples")
         for place, (found, whole) in enumerate(zip(leaves, self.leaves, strict=True)):
-            if place in self._ways and place in self.made:
-                self._write(self._ways[place], run.piece, found, whole)
+            if place in self._placements and place in self.made:
+                self._write(self._placements[place], run.piece, found, whole)
                 self.made[place] |= found.requires_grad
             elif not (originals.get(id(found), found) is whole or is_cache(found) or is_same_output(found, whole, 0)):
                 raise Mismatch("it returns a value for the whole batch, such as a loss")
@@ -297,25 +300,25 @@ class Assembly:
             whole = originals.get(id(found), found)
             if isinstance(found, Tensor) and id(found) not in originals:
                 self.made[place] = found.requires_grad
-                if (way := self._ways.get(place)) is None:
+                if (placement := self._placements.get(place)) is None:
                     whole = found.clone()
                 else:
                     shape = [self._call.size, *found.shape[1:]]
-                    if way.axis:
-                        shape[way.axis] = self._call.sides[way.side].width(self._call.fields) or 0
+                    if placement.axis:
+                        shape[placement.axis] = self._call.sides[placement.side].width(self._call.fields) or 0
                     whole = found.new_empty(shape)
             self.leaves.append(whole)
 
-    def _write(self, way: Way, piece: Piece, found: Any, whole: Tensor) -> None:
-        index = way.index(self._call, piece)
+    def _write(self, placement: Placement, piece: Piece, found: Any, whole: Tensor) -> None:
+        index = placement.of(self._call, piece)
         shape = [len(piece.rows), *whole.shape[1:]]
-        if way.axis:
-            shape[way.axis] = piece.widths[way.side]
+        if placement.axis:
+            shape[placement.axis] = piece.widths[placement.side]
         if not isinstance(found, Tensor) or list(found.shape) != shape or found.dtype != whole.dtype:
             raise Mismatch("its result has other shapes than in the check")
-        if way.axis and shape[way.axis] < whole.size(way.axis) and math.prod(shape):
+        if placement.axis and shape[placement.axis] < whole.size(placement.axis) and math.prod(shape):
             # What was trimmed repeats a real token, as what is skipped does, since zeros would hide ``x ** 2``.
-            whole[piece.rows] = found.narrow(way.axis, -self._call.sides[way.side].left, 1)
+            whole[piece.rows] = found.narrow(placement.axis, -self._call.sides[placement.side].left, 1)
         whole[index] = found
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from wavelet._torch.autograd import next_node_number, node_number
 from wavelet._torch.modules import BatchNorm, hook_tables
 from wavelet.devices import Device, bytes_of
-from wavelet.in_place.inside.calls import Assembly, Call, Run, Way, learn_ways, leaves_of
+from wavelet.in_place.inside.calls import Assembly, Call, Placement, Run, learn_placements, leaves_of
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches.check import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.microbatches.cost import Cost
@@ -40,7 +40,7 @@ class Finding:
     Args:
         with_rows: as in `Call`.
         trims: whether its padding may be trimmed.
-        ways: of the outputs that have rows.
+        placements: of the outputs that have rows.
         cost: of a forward, in which a token or else a sample counts as an element.
         tolerance: for comparing its outputs.
         sample: the bytes of one sample's activations, and of its outputs.
@@ -48,7 +48,7 @@ class Finding:
 
     with_rows: Sequence[str]
     trims: bool
-    ways: dict[int, Way]
+    placements: dict[int, Placement]
     cost: Cost
     tolerance: float
     sample: tuple[int, int] = 0, 0
@@ -105,7 +105,7 @@ def check(call: Call, sides: Sequence[Side], device: Device, room: float, *, may
                 finding = _compare(few, few.trimming(trimmed))
                 if changed := state.changed():
                     raise Unchecked(f"its forward changes {changed!r}")
-            if may_fill or not any(way.axis for way in finding.ways.values()):
+            if may_fill or not any(placement.axis for placement in finding.placements.values()):
                 return replace(finding, sample=sample)
         except Mismatch as error:
             failure = Unchecked(str(error))  # without the traceback, which holds activations
@@ -144,16 +144,19 @@ def _compare(whole: Call, cut: Call) -> Finding:
         outline = run(whole, whole.piece(rows))
         per_element = sandbox.work / (whole.size * _elements(cut))
         cost = Cost(per_element, sandbox.operators, sandbox.weights, 0, 0)
-        ways = learn_ways(cut, outline, [run(cut, each) for each in pieces])
-    if not ways:
+        placements = learn_placements(cut, outline, [run(cut, each) for each in pieces])
+    if not placements:
         raise Mismatch("it returns nothing for each sample")
     del outline
     found = []
-    for call, parts, own in ((whole, [whole.piece(rows)], dict.fromkeys(ways, Way())), (cut, pieces, ways)):
+    for call, parts, own in (
+        (whole, [whole.piece(rows)], dict.fromkeys(placements, Placement())),
+        (cut, pieces, placements),
+    ):
         assembly = Assembly(call, own)
         for piece in parts:
             assembly.add(run(call, piece))
-        values = [_at_real_tokens(assembly.leaves[at], ways.get(at), cut) for at in assembly.made]
+        values = [_at_real_tokens(assembly.leaves[at], placements.get(at), cut) for at in assembly.made]
         sandbox.in_forward = False
         with sandbox:
             gradient = _gradient(whole.module, values, first_node)
@@ -170,18 +173,18 @@ def _compare(whole: Call, cut: Call) -> Finding:
         errors = Comparison(whole.module, gradient, [of_parts], 0).errors([1.0])[:2]
         if not (math.isfinite(norm_of(gradient)) and max(errors) <= tolerance):
             raise Mismatch("its gradient depends on the other samples")
-    return Finding(whole.with_rows, bool(cut.sides), ways, cost, tolerance)
+    return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance)
 
 
 def _elements(call: Call) -> int:
     return max(1, sum(side.width(call.fields) or 0 for side in call.sides))
 
 
-def _at_real_tokens(value: Tensor, way: Way | None, call: Call) -> Tensor:
-    if way is None or not way.axis:
+def _at_real_tokens(value: Tensor, placement: Placement | None, call: Call) -> Tensor:
+    if placement is None or not placement.axis:
         return value
-    padding = call.sides[way.side].padding(call.fields).to(value.device)
-    shape = [size if axis in (0, way.axis) else 1 for axis, size in enumerate(value.shape)]
+    padding = call.sides[placement.side].padding(call.fields).to(value.device)
+    shape = [size if axis in (0, placement.axis) else 1 for axis, size in enumerate(value.shape)]
     return value.masked_fill(padding.view(shape), 0)
 
 

@@ -246,7 +246,7 @@ class Inside:
         call, passes = forwards.call, Passes(forwards)
         piece = call.piece(call.lengths.sum(1).argsort(stable=True)[:2].tolist())
         assembly = passes.first([piece])
-        for place in assembly.made.keys() & forwards.finding.ways.keys():
+        for place in assembly.made.keys() & forwards.finding.placements.keys():
             whole = assembly.leaves[place]
             torch.index_select(whole[piece.rows], 0, torch.arange(call.size, device=whole.device) % 2, out=whole)
         assert self.stand_in is not None

@@ -103,7 +103,7 @@ class Passes:
     """
 
     def __init__(self, forwards: Forwards) -> None:
-        self._forwards, self._call, self._ways = forwards, forwards.call, forwards.finding.ways
+        self._forwards, self._call, self._placements = forwards, forwards.call, forwards.finding.placements
         self._versions = list(map(version_of, self._call.tensors.values()))
         self._modes, self._seen = Modes(self._call.module), list[_Seen]()
         self.trained: dict[int, Tensor] = {}
@@ -111,7 +111,7 @@ class Passes:
 
     def first(self, pieces: Sequence[Piece]) -> Assembly:
         """Run each forward as in training, but drop what it saves for a backward."""
-        assembly, shared = Assembly(self._call, self._ways), self._forwards.shared()
+        assembly, shared = Assembly(self._call, self._placements), self._forwards.shared()
         for piece in pieces:
             random, first_node = RandomState(self._forwards.device), next_node_number()
             with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _has_escaped):
@@ -153,8 +153,8 @@ class Passes:
         return [torch.zeros_like(each) if each.requires_grad else None for each in self._call.tensors.values()]
 
     def _require_no_padding(self, place: int, gradient: Tensor) -> None:
-        if (way := self._ways.get(place)) is not None and way.axis:
-            kept = sum(gradient[way.index(self._call, each.piece)].count_nonzero() for each in self._seen)
+        if (placement := self._placements.get(place)) is not None and placement.axis:
+            kept = sum(gradient[placement.of(self._call, each.piece)].count_nonzero() for each in self._seen)
             if kept != gradient.count_nonzero() and gradient.sum().isfinite():  # an overflow reaches everything
                 raise ReadsPadding(READS_PADDING)
 
@@ -162,7 +162,8 @@ class Passes:
 class _Recomputation:
     """The work that the executor runs in the backward of one call."""
 
-    direct, on_complete = True, None
+    direct = True
+    on_complete: Callable[[Tensor], None] | None = None
 
     def __init__(self, forwards: Forwards, seen: Sequence[_Seen], gradients: Mapping[int, Tensor]) -> None:
         self._forwards, self._seen, self._gradients, call = forwards, seen, gradients, forwards.call
@@ -182,9 +183,9 @@ class _Recomputation:
         if not is_same or _trained(Graph(*outputs.values()), run).keys() != seen.trained:
             raise Unchecked("its forward gives another result when it is repeated")
         weights = {  # an output without rows is the first microbatch's
-            at: each[finding.ways[at].index(call, seen.piece)] if at in finding.ways else each
+            at: each[finding.placements[at].of(call, seen.piece)] if at in finding.placements else each
             for at, each in self._gradients.items()
-            if at in outputs and (at in finding.ways or not index)
+            if at in outputs and (at in finding.placements or not index)
         }
         if not weights:
             return Forwarded(None, None, Watcher())
