@@ -224,6 +224,25 @@ def test_a_loss_that_reads_the_padding_gets_it(reads, options):
     assert (engine.schedule.name, engine.schedule.trimmed) == ("inside modules", False)
 
 
+@pytest.mark.parametrize(
+    "returned",
+    [lambda _, mask: mask.float(), lambda tokens, mask: (tokens * mask[..., None]).sum(2)],
+    ids=["a mask", "features that are zero at the padding"],
+)
+def test_padding_that_a_loss_may_rely_on_without_a_gradient_stays(returned):
+    model = Coupled(None)
+    model.forward = lambda ids, mask: ((tokens := model.text(ids, mask))[:, 0], returned(tokens, mask))
+
+    def loss(model, batch):
+        first, per_token = model(batch["ids"], batch["attention_mask"])
+        return in_batch(*first.chunk(2)) * (per_token != 0).float().mean()
+
+    with wavelet.Wavelet(model, None, loss, budget=4 * MIB) as engine:
+        assert_plain(engine, model, loss, batch_of())
+    assert inside(engine) == [""]
+    assert engine.schedule.computed < 1
+
+
 def test_a_loss_that_begins_to_read_the_padding_is_repeated():
     model, weight = Text(width=32, depth=3), torch.zeros(())
 

@@ -217,7 +217,7 @@ class Placement(NamedTuple):
 
 
 def learn_placements(call: Call, whole: Run, parts: Sequence[Run]) -> dict[int, Placement]:
-    """Return the placement of each output that has rows, by its place among the leaves. Raises `Mismatch` without one."""
+    """Return the placement of each output with rows, by its index among the leaves. Raises `Mismatch` without one."""
     placements, leaves = {}, [leaves_of(each.result) for each in parts]
     if any(len(each) != len(leaves_of(whole.result)) for each in leaves):
         raise Mismatch("its result has another structure for fewer samples")

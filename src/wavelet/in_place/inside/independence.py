@@ -24,6 +24,8 @@ from wavelet.microbatches.outputs import is_same_output
 from wavelet.microbatches.padding import Side
 from wavelet.microbatches.projection import Comparison, Projection, norm_of, projector
 from wavelet.microbatches.sandbox import DroppedActivations, Sandbox
+from wavelet.skipping.deferred import computed
+from wavelet.skipping.fast_path import FastPath
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 
@@ -79,7 +81,7 @@ def sample_bytes(call: Call, device: Device) -> tuple[int, int]:
     return dropped.bytes, sum(bytes_of(made[key]) for key in made.keys() - set(map(id, one.tensors.values())))
 
 
-def check(call: Call, sides: Sequence[Side], device: Device, room: float, *, may_fill: bool) -> Finding:
+def check(call: Call, sides: Sequence[Side], device: Device, room: float, fast: FastPath | None) -> Finding:
     """Compare a few samples with their microbatches, first with the padding of ``sides`` trimmed.
 
     Args:
@@ -87,7 +89,7 @@ def check(call: Call, sides: Sequence[Side], device: Device, room: float, *, may
         sides: its padding.
         device: the model's.
         room: the bytes that the check may take.
-        may_fill: whether the loss is known not to read the padding of outputs.
+        fast: the batch's fast path, if it skips tokens.
 
     Raises:
         Unchecked: the module cannot run as microbatches, or would save no memory.
@@ -105,8 +107,8 @@ def check(call: Call, sides: Sequence[Side], device: Device, room: float, *, may
                 finding = _compare(few, few.trimming(trimmed))
                 if changed := state.changed():
                     raise Unchecked(f"its forward changes {changed!r}")
-            if may_fill or not any(placement.axis for placement in finding.placements.values()):
-                return replace(finding, sample=sample)
+                if _is_padding_unread(few, few.trimming(trimmed), finding, fast):
+                    return replace(finding, sample=sample)
         except Mismatch as error:
             failure = Unchecked(str(error))  # without the traceback, which holds activations
         except Unchecked:
@@ -174,6 +176,29 @@ def _compare(whole: Call, cut: Call) -> Finding:
         if not (math.isfinite(norm_of(gradient)) and max(errors) <= tolerance):
             raise Mismatch("its gradient depends on the other samples")
     return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance)
+
+
+def _is_padding_unread(whole: Call, cut: Call, finding: Finding, fast: FastPath | None) -> bool:
+    """Whether the loss is known not to read what trimming would take from the outputs.
+
+    That is so where skipping changes all of it, since the loss has passed that check. It does not change a returned
+    mask, or features that the module has set to zero, on which the loss may rely.
+    """
+    trimmed = {at: each for at, each in finding.placements.items() if each.axis}
+    if not trimmed or fast is None:
+        return not trimmed
+    piece, trial = whole.piece(list(range(whole.size))), replace(fast, is_trial=True)
+    with Sandbox(whole.module), DroppedActivations(whole.module):
+        plain = leaves_of(whole.run(piece, {}).result)
+        with trial.microbatch(whole.tensors, (), measuring=False):
+            skipped = whole.run(piece, {}).result
+        skipped = computed(leaves_of(skipped))
+    for at, placement in trimmed.items():
+        differs = ~torch.isclose(plain[at], skipped[at], rtol=finding.tolerance, atol=0)
+        by_token = differs.movedim(placement.axis, 1).unsqueeze(-1).flatten(2).any(2).cpu()
+        if not by_token[cut.sides[placement.side].padding(cut.fields)].all():
+            return False
+    return True
 
 
 def _elements(call: Call) -> int:

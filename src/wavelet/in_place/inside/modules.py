@@ -43,6 +43,8 @@ from wavelet.waves.executor import Executor
 
 ADDED = frozenset({f"{Recomputed.__name__}Backward"})
 """The kinds of node that the graph of the loss has only because of this."""
+_WIDER = 2
+"""How many times as large as in any checked call the samples must be to be checked again."""
 
 
 class Replan(Exception):
@@ -205,10 +207,12 @@ class Inside:
         key = f"{name}/{call.kind()}/{[(*each.fills, each.left) for each in sides]}/{self._fast is not None}"
         verdict = self.known.verdicts.setdefault(key, Verdict())
         is_real = self.stand_in is None  # a measurement's activations, and its sharded weights, are made up
-        if again or key not in self.known.findings or (is_real and verdict.seen >= verdict.due):
+        width = sum(each[0].numel() for each in call.fields.values())
+        is_due = verdict.seen >= verdict.due or width > _WIDER * verdict.widths.get("", width)
+        if again or key not in self.known.findings or (is_real and is_due):
             started, self.num_checks = time.perf_counter(), self.num_checks + 1
             try:
-                found = independence.check(call, sides, self.device, self.room, may_fill=self._fast is not None)
+                found = independence.check(call, sides, self.device, self.room, self._fast)
             except Unchecked as error:
                 if verdict.passed_at is not None and "other samples" in str(error):
                     _warn_of_withdrawal(name, str(error))
@@ -220,6 +224,7 @@ class Inside:
             self.known.samples.setdefault(name, found.sample)
             if is_real:
                 verdict.due, verdict.passed_at = verdict.next_due(), verdict.seen
+                verdict.widths[""] = max(width, verdict.widths.get("", 0))
         verdict.seen += is_real and not again
         found = self.known.findings[key]
         return key, replace(call, with_rows=found.with_rows).trimming(sides if found.trims else ()), found
