@@ -6,6 +6,7 @@ strict: true
 
 nav:
   - Overview: README.md
+  - Installation: installation.md
   - Training loop: guide.md
   - Schedules: schedules.md
   - Skipping tokens: skipping.md
@@ -18,6 +19,7 @@ nav:
   - Benchmarks: benchmarks.md
   - Design: design.md
   - Upgrading: upgrading.md
+  - Glossary: glossary.md
   - API reference: api.md
   - Contributing: CONTRIBUTING.md
   - Changelog: CHANGELOG.md

@@ -142,7 +142,7 @@ def test_waves_auto(wavelet, tiny, tmp_path):
         (["train", "{tiny}", "--steps", "20", "--budget", "1KiB"], "one wave alone needs"),
         (["train", "{tiny}", "--report", "same", "--trace", "same"], "need a file each"),
         (["train", "{tiny}", "--waves", "two"], "--waves two makes no sense"),
-        (["train", "{tiny}", "--plain", "--budget", "1x"], "--plain trains the ordinary loop"),
+        (["train", "{tiny}", "--plain", "--budget", "1x"], "--plain trains the plain loop"),
     ],
 )
 def test_refusals(refused, tiny, arguments, sentence):

@@ -97,7 +97,7 @@ def plan(
     target = json_file(json, force)
     typed = given(context, "waves", "update", "accumulate")
     if ranks and typed:
-        raise Refusal(f"--ranks plans for the ordinary loop, which does not know {' and '.join(typed)}")
+        raise Refusal(f"--ranks plans for the plain loop, which does not know {' and '.join(typed)}")
     if cluster and not ranks:
         raise Refusal("--cluster is of several ranks: give --ranks too")
     if waves != "auto" and not (waves.isdecimal() and 1 <= int(waves) <= 3):

@@ -1,4 +1,4 @@
-"""`wavelet train`: trains a job in waves, or with the ordinary loop."""
+"""`wavelet train`: trains a job in waves, or with the plain loop."""
 
 from __future__ import annotations
 
@@ -270,7 +270,7 @@ def _exchange(text: str | None, **flags: Any) -> Choice | None:
 def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | None, epochs: int | None) -> None:
     """Refuse options that contradict each other."""
     if plain and typed:
-        raise Refusal(f"--plain trains the ordinary loop, which does not know {' and '.join(typed)}")
+        raise Refusal(f"--plain trains the plain loop, which does not know {' and '.join(typed)}")
     if "--resync" in typed and options["update"] != "neighbour":
         raise Refusal(f"--resync belongs to --update neighbour; under {options['update']} there is nothing to average")
     if steps and epochs:

@@ -20,7 +20,8 @@ from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import RandomState
 from wavelet.exchange import Exchange
 from wavelet.in_place.budget.caches import CacheNeeded
-from wavelet.in_place.budget.keeper import INSIDE, Keeper
+from wavelet.in_place.budget.inside import INSIDE
+from wavelet.in_place.budget.keeper import Keeper
 from wavelet.in_place.chooser import Choice, Chooser
 from wavelet.in_place.gradient import BatchGradient, Demand
 from wavelet.in_place.inside.modules import Replan

@@ -4,24 +4,31 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 from torch import nn
 
 from wavelet.devices import Device
-from wavelet.in_place.budget.footprint import Footprint, peak_of
+from wavelet.in_place.budget.caches import CacheNeeded
+from wavelet.in_place.budget.fitting import Fitting
+from wavelet.in_place.budget.footprint import Footprint, elements, peak_of, single_block
 from wavelet.in_place.budget.meter import Meter
 from wavelet.in_place.budget.whole import WholeBatch
 from wavelet.in_place.inside.modules import Inside, Knowledge
 from wavelet.in_place.model import Model
-from wavelet.memory.recorders import BlockBytes
+from wavelet.memory.profile import shapes_in
+from wavelet.memory.recorders import BlockBytes, BlockSeconds
 from wavelet.microbatches.check import elements_of
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.splitter import Wish
+from wavelet.microbatches.verification import Retry, may_be_due_to_splitting
 from wavelet.skipping.fast_path import FastPath
+from wavelet.skipping.ledger import NotRewritten
 from wavelet.waves.executor import Executor
 
+INSIDE = "microbatches inside modules"
 _FOR_CHECK = 3
 """The room that a module needs, in activations of one sample."""
 _HELD = 0.6
@@ -43,6 +50,12 @@ class Way(NamedTuple):
     recomputed: Sequence[nn.Module]
     peak: int
 
+    def as_fitting(self, fitting: Fitting, batch: Any) -> Fitting:
+        """Describe it as one block, whose seconds are not measured."""
+        shapes, seconds = shapes_in(batch), BlockSeconds((1.0,), (2.0,), 0.0)
+        footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), seconds))
+        return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed)
+
 
 class InsidePlanner:
     """Finds the `Way` of each batch.
@@ -59,9 +72,28 @@ class InsidePlanner:
         self._needed: dict[str, int] = {}  # the fewest elements of a batch that has not fitted as it is written
         self._confirmed: dict[str, dict[str, str]] = {}
 
-    def is_needed(self, kind: str, batch: Any) -> bool:
-        """Whether a batch is about as large as one that has needed this, and so is not worth measuring whole."""
-        return kind in self._needed and 2 * elements_of(batch) > self._needed[kind]
+    def choose(
+        self, kind: str, rows: Rows, wish: Wish, retry: Retry, fitting: Fitting, samples: list[int]
+    ) -> Way | None:
+        """Return how a whole batch runs with microbatches inside modules, or over FSDP; None for any other way.
+
+        ``samples`` are all of them, the longest first.
+        """
+        model, room = self._model, int(max(0, fitting.room))
+        is_ruled_out = model.wrappers or model.is_compiled() or model.needs_own_backward() or INSIDE in retry.without
+        wish = replace(wish, count=1 if is_ruled_out else wish.count)
+        plan = partial(self._plan, kind, rows, fitting.fast, wish, room, fitting.blocks)
+        if model.is_sharded:
+            return plan()
+        if wish.count == 1 or (not self._is_needed(kind, rows.batch) and fitting.peak(samples, 0, room) <= room):
+            return None
+        try:
+            way = plan()
+        except Exception as error:  # the loss may reject the imitated outputs
+            if isinstance(error, (NotRewritten, CacheNeeded)) or not may_be_due_to_splitting(error):
+                raise
+            return None
+        return way if way.inside else None
 
     def begin(self) -> None:
         """Forget the refusals that a batch has caused which then did not run."""
@@ -72,7 +104,27 @@ class InsidePlanner:
         """Keep those of the batch that has run."""
         self._confirmed = {kind: dict(known.refused) for kind, known in self._known.items()}
 
-    def plan(
+    def state_dict(self) -> dict[str, Any]:
+        """Return what later plans depend on."""
+        self.begin()
+        return {
+            "modules": {kind: each.state_dict() for kind, each in self._known.items()},
+            "footprints": {key: each.state_dict() for key, each in self._footprints.items()},
+            "needed": dict(self._needed),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore it."""
+        self._known = {kind: Knowledge.from_state(each) for kind, each in state["modules"].items()}
+        self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
+        self._needed = dict(state["needed"])
+        self.confirm()
+
+    def _is_needed(self, kind: str, batch: Any) -> bool:
+        """Whether a batch is about as large as one that has needed this, and so is not worth measuring whole."""
+        return kind in self._needed and 2 * elements_of(batch) > self._needed[kind]
+
+    def _plan(
         self, kind: str, rows: Rows, fast: FastPath | None, wish: Wish, room: int, blocks: Sequence[nn.Module]
     ) -> Way:
         """Return the first way that fits, or else the last that was tried. An unsharded batch is known not to fit."""
@@ -91,7 +143,7 @@ class InsidePlanner:
 
         if (
             is_sharded
-            and not self.is_needed(kind, rows.batch)
+            and not self._is_needed(kind, rows.batch)
             and (peak := peak_of(bound((), is_inside=False))) <= room
         ):
             return Way(None, (), peak)
@@ -115,22 +167,6 @@ class InsidePlanner:
             return Way(None, others[:count], peak_of(found))
         self._needed[kind] = min(elements_of(rows.batch), self._needed.get(kind, 2**62))
         return Way(make(room - found.saved[0]), others[:count], room)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return what later plans depend on."""
-        self.begin()
-        return {
-            "modules": {kind: each.state_dict() for kind, each in self._known.items()},
-            "footprints": {key: each.state_dict() for key, each in self._footprints.items()},
-            "needed": dict(self._needed),
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore it."""
-        self._known = {kind: Knowledge.from_state(each) for kind, each in state["modules"].items()}
-        self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
-        self._needed = dict(state["needed"])
-        self.confirm()
 
 
 def _descend(known: Knowledge, found: BlockBytes, samples: int, room: int) -> bool:

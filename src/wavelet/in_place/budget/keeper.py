@@ -6,7 +6,7 @@ import logging
 import math
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import lru_cache, partial, reduce
+from functools import lru_cache, partial
 from itertools import pairwise
 from statistics import median
 from typing import Any
@@ -15,11 +15,12 @@ import torch
 from torch.optim import Optimizer
 
 from wavelet import schedules
-from wavelet.devices import Device, bytes_of, local, num_samples, tensors_in
+from wavelet.devices import Device, bytes_of, local, tensors_in
 from wavelet.exchange import Exchange
 from wavelet.in_place.budget.caches import CacheNeeded
+from wavelet.in_place.budget.describing import profile_of, too_small
 from wavelet.in_place.budget.fitting import Fitting
-from wavelet.in_place.budget.footprint import Footprint, elements, peak_of, single_block
+from wavelet.in_place.budget.footprint import Footprint, elements, peak_of
 from wavelet.in_place.budget.gating import Gating
 from wavelet.in_place.budget.inside import InsidePlanner, Way
 from wavelet.in_place.budget.meter import Meter
@@ -30,9 +31,8 @@ from wavelet.in_place.inside.modules import Inside
 from wavelet.in_place.model import Model
 from wavelet.memory.available import resident_bytes
 from wavelet.memory.interlock import Interlock, least_budget
-from wavelet.memory.plan import SMALL_BYTES, BudgetError, Plan, at_least, chain_of, one_wave_bytes, predict
-from wavelet.memory.profile import Profile, Timing, model_print, shapes_in
-from wavelet.memory.recorders import BlockBytes, BlockSeconds
+from wavelet.memory.plan import SMALL_BYTES, Plan, at_least, chain_of, one_wave_bytes, predict
+from wavelet.memory.profile import Profile, model_print
 from wavelet.memory.search import best_interlock, interlock_between
 from wavelet.microbatches.check import Room
 from wavelet.microbatches.cost import largest_first
@@ -40,12 +40,11 @@ from wavelet.microbatches.padding import needed_widths, sample_lengths, trim
 from wavelet.microbatches.rows import Rows
 from wavelet.microbatches.splitter import Split, Wish
 from wavelet.microbatches.verdict import Verdict
-from wavelet.microbatches.verification import Retry, may_be_due_to_splitting
+from wavelet.microbatches.verification import Retry
 from wavelet.skipping.fast_path import FastPath
-from wavelet.skipping.ledger import TOKENS, NotRewritten
+from wavelet.skipping.ledger import TOKENS
 from wavelet.training.arguments import Options
 
-INSIDE = "microbatches inside modules"
 _ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
 """Room, in microbatches: at the first two waves hardly wait for each other, and below the second one wave is faster."""
 _ALLOWANCE = 128 * 2**20
@@ -121,9 +120,9 @@ class Keeper:
         if not (given or self._given):  # a given plan was measured as the model is written
             fast = self._chooser.rewrite(batch, split, verdict, retry, wish.room.recomputing)[0]
         fitting, groups = self._fitting(batch, split, room, fast)
-        recomputed, way = 0, self._way(batch, split, wish, retry, fitting, groups[0]) if room < math.inf else None
+        recomputed, way = 0, self._way(batch, split, wish, retry, fitting, groups[0])
         if way is not None:
-            fitting, recomputed = _as_fitting(fitting, way, batch), len(way.recomputed)
+            fitting, recomputed = way.as_fitting(fitting, batch), len(way.recomputed)
         elif room == math.inf:
             for each in split.microbatches:
                 fitting.measure(each.batch, 0, exactly=split.is_whole and not self._used)
@@ -136,13 +135,22 @@ class Keeper:
             for group in groups:
                 fitting.settle(group, recomputed)
         bounds = fitting.bounds(split, recomputed)
-        profile = self._profile(split, fitting, recomputed, resting, held)
+        profile = profile_of(
+            split,
+            fitting,
+            recomputed,
+            resting,
+            held,
+            device=self._model.device.type,
+            waves=self._waves,
+            given=self._given,
+        )
         if profile.peak > allowed and fast is not None:
             without = {**retry.without, TOKENS: "the budget has no room for the packed tokens"}
             given = given and given._replace(fast=None)
             return self.choose(batch, replace(retry, without=without), accumulates=accumulates, given=given)
         if profile.peak > allowed:
-            raise _too_small(profile, resting, split, recomputed)
+            raise too_small(profile, resting, split, recomputed)
         typical = median(map(peak_of, bounds)) if self._waves == 2 else profile.peak
         is_tight = room < _LEAST_FOR_OVERLAP * typical and self._given is None
         schedule = self._schedule(split, verdict, recomputed, len(blocks), is_tight=is_tight)
@@ -224,25 +232,10 @@ class Keeper:
     def _way(
         self, batch: Any, split: Split, wish: Wish, retry: Retry, fitting: Fitting, samples: list[int]
     ) -> Way | None:
-        """Return how a whole batch runs with microbatches inside modules, or over FSDP; None for any other."""
-        model, kind, room = self._model, self._chooser.kind(batch), int(max(0, fitting.room))
-        is_ruled_out = model.wrappers or model.is_compiled() or model.needs_own_backward() or INSIDE in retry.without
-        wish = replace(wish, count=1 if is_ruled_out else wish.count, overlaps=wish.overlaps and self._waves > 1)
-        plan = partial(self.inside.plan, kind, _rows_of(batch, self._options), fitting.fast, wish, room)
-        if model.is_sharded:
-            return plan(fitting.blocks)
-        if not split.is_whole or wish.count == 1 or self._given is not None:
+        if not split.is_whole or fitting.room == math.inf or self._given is not None:
             return None
-        if not self.inside.is_needed(kind, batch) and fitting.peak(samples, 0, room) <= room:
-            return None
-        try:
-            way = plan(fitting.blocks)
-        except Exception as error:  # the loss may reject the imitated outputs
-            if isinstance(error, (NotRewritten, CacheNeeded)) or not may_be_due_to_splitting(error):
-                raise
-            self.meter.has_failed = False
-            return None
-        return way if way.inside else None
+        rows, wish = _rows_of(batch, self._options), replace(wish, overlaps=wish.overlaps and self._waves > 1)
+        return self.inside.choose(self._chooser.kind(batch), rows, wish, retry, fitting, samples)
 
     def _schedule(
         self, split: Split, verdict: Verdict | None, recomputed: int, blocks: int, *, is_tight: bool
@@ -323,31 +316,6 @@ class Keeper:
             split = self._chooser.splitter.split(rows, split.verdict, replace(wish, fixed=ordered))
         return split, [] if split.is_whole else smaller
 
-    def _profile(self, split: Split, fitting: Fitting, recomputed: int, resting: Resting, held: int) -> Profile:
-        """Describe a microbatch that holds at every block as much as any of this batch, and has their mean speed."""
-        footprint, shapes = fitting.footprint(recomputed), [shapes_in(each.batch) for each in split.microbatches]
-        most = reduce(BlockBytes.most, fitting.bounds(split, recomputed))
-        total = sum(len(each.rows) or num_samples(each.batch) for each in split.microbatches)
-        samples = round(total / len(shapes))
-        seconds = footprint.seconds(sum(map(elements, shapes)) * (samples / total if total else 1))
-        return Profile(
-            model="",
-            device=self._model.device.type,
-            blocks=footprint.blocks,
-            paths=tuple(filter(None, footprint.paths)),
-            bytes=most if self._given else replace(most, turn=max(most.turn, resting.update)),
-            timings={self._waves: Timing(fitting.threads, seconds)},
-            samples=samples,
-            shapes=tuple(dict.fromkeys(shapes)),
-            batch_bytes=self._given.profile.batch_bytes if self._given else held,
-            parameter_bytes=resting.parameters,
-            gradient_bytes=resting.gradients,
-            buffer_bytes=resting.buffers,
-            optimizer_bytes=resting.optimizer,
-            library_bytes=resting.library,
-            exchange_bytes=resting.exchange,
-        )
-
     def _plan(self, profile: Profile, schedule: schedules.Schedule, resting: Resting, allowed: float) -> Interlock:
         one_wave, chain = one_wave_bytes(profile), chain_of(profile, self._waves)
         beside = one_wave - profile.peak
@@ -392,26 +360,3 @@ def _rows_of(batch: Any, options: Options) -> Rows:
     """A batch whose samples cannot be told apart counts as one."""
     found = Rows.of(batch, options.tuning.split)
     return Rows(batch, 1, lambda _: batch, is_aligned=False) if isinstance(found, str) else found
-
-
-def _as_fitting(fitting: Fitting, way: Way, batch: Any) -> Fitting:
-    """Describe a way as one block, whose seconds are not measured."""
-    shapes, seconds = shapes_in(batch), BlockSeconds((1.0,), (2.0,), 0.0)
-    footprint = Footprint((None,), [(shapes, single_block(way.peak))], timed=(elements(shapes), seconds))
-    return replace(fitting, footprint=lambda _: footprint, blocks=way.recomputed)
-
-
-def _too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:
-    needed = one_wave_bytes(profile)
-    blocks = f"This is with {recomputed} blocks recomputed" if recomputed else "No block can be recomputed"
-    if resting.update >= profile.peak:
-        who, cause = "the optimizer step", "An optimizer with fused=True needs no temporaries"
-    elif split.is_whole:
-        who, cause = "one wave alone", f"The batch stays whole because {split.reason}. {blocks}"
-    else:
-        who, cause = "one wave alone", f"The microbatches are as small as they may be. {blocks}"
-    held = "Weights, gradients and optimizer state" if resting.optimizer else "Weights and gradients"
-    return BudgetError(
-        f"the budget is too small. {held} take {at_least(resting.total)}, and {who} needs {at_least(needed)}: allow at "
-        f"least {at_least(resting.total + needed)}, or more if later samples are longer. {cause}."
-    )

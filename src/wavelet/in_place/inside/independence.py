@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from wavelet._torch.autograd import next_node_number, node_number
 from wavelet._torch.modules import BatchNorm, hook_tables
 from wavelet.devices import Device, bytes_of
-from wavelet.in_place.inside.calls import Assembly, Call, Placement, Run, learn_placements, leaves_of
+from wavelet.in_place.inside.assembly import Assembly, Placement, learn_placements
+from wavelet.in_place.inside.calls import Call, Run, leaves_of
 from wavelet.memory.available import is_allocation_failure
 from wavelet.microbatches.check import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.microbatches.cost import Cost

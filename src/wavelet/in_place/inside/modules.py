@@ -24,7 +24,8 @@ from wavelet.devices import Device
 from wavelet.in_place.budget.caches import CacheNeeded, caches_in
 from wavelet.in_place.budget.footprint import Footprint
 from wavelet.in_place.inside import independence
-from wavelet.in_place.inside.calls import Assembly, Call
+from wavelet.in_place.inside.assembly import Assembly
+from wavelet.in_place.inside.calls import Call
 from wavelet.in_place.inside.independence import Finding
 from wavelet.in_place.inside.passes import Forwards, Passes, ReadsPadding, Recomputed
 from wavelet.in_place.inside.sizes import Sizes

@@ -15,7 +15,8 @@ from wavelet._torch.tensors import version_of
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
 from wavelet.in_place.budget.recompute import Modes
-from wavelet.in_place.inside.calls import Assembly, Call, Piece, Run, leaf_like, leaves_of, rebuilt
+from wavelet.in_place.inside.assembly import Assembly
+from wavelet.in_place.inside.calls import Call, Piece, Run, leaf_like, leaves_of, rebuilt
 from wavelet.in_place.inside.independence import Finding, require_own
 from wavelet.microbatches.leaks import READS_PADDING
 from wavelet.microbatches.microbatch import Unchecked
