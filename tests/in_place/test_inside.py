@@ -267,6 +267,7 @@ def test_a_hook_gets_the_whole_batch():
     with wavelet.Wavelet(model, None, loss, budget=5 * MIB) as engine:
         assert_plain(engine, model, loss, batch_of())
     assert inside(engine) == [f"layers.{at}" for at in range(6)]
+    assert engine.schedule.computed == pytest.approx(batch_of()["attention_mask"].float().mean().item(), abs=0.02)
 
 
 def test_a_forward_that_cannot_be_repeated_is_found_out():
@@ -291,6 +292,65 @@ def test_weights_that_the_loss_freezes_for_one_call_get_no_gradient_from_it(micr
     with wavelet.Wavelet(model, None, loss, budget=8 * MIB, microbatches=microbatches) as engine:
         assert_plain(engine, model, loss, batch_of())
     assert ("recomputed" if microbatches else "inside the model") in engine.schedule.reason
+
+
+@pytest.mark.parametrize("microbatches", [None, 1])
+@pytest.mark.parametrize("kind", ["number", "tensor", "buffer", "list"])
+def test_each_call_is_recomputed_with_the_attributes_that_it_had(kind, microbatches):
+    """The factor reverses the gradient, and does not show in the outputs."""
+    model = Text(width=32, depth=3)
+    layer = model.layers[0].out
+    layer.number, layer.tensor, layer.list = 1, torch.ones(()), [1]
+    layer.register_buffer("buffer", torch.ones(()))
+
+    def forward(x, own=layer.forward):
+        factor = layer.list[0] if kind == "list" else getattr(layer, kind) * 1
+        return own(x.detach() + factor * (x - x.detach()))
+
+    def encode(factor, batch):
+        layer.number = layer.list[0] = factor
+        layer.tensor.fill_(factor), layer.buffer.fill_(factor)
+        return pooled(model, batch)
+
+    def loss(_, batch):
+        return in_batch(encode(-1, batch), encode(1, batch).roll(1, 0))
+
+    layer.forward = forward
+    with wavelet.Wavelet(model, None, loss, budget=8 * MIB, microbatches=microbatches) as engine:
+        assert_plain(engine, model, loss, batch_of())
+    assert ("recomputed" if microbatches else "inside the model") in engine.schedule.reason
+
+
+def test_outputs_that_share_their_memory_and_are_written_stay_whole():
+    def loss(model, batch):
+        first, second = model(batch)
+        first.add_(1)
+        return in_batch(*second.chunk(2))
+
+    model = Coupled(lambda x, _: (x, x[:, :8]))
+    with wavelet.Wavelet(model, None, loss, budget=4 * MIB) as engine:
+        assert_plain(engine, model, loss, batch_of())
+    assert inside(engine) == ["text"]
+
+
+def test_a_loss_that_takes_a_gradient_itself_recomputes_blocks():
+    def loss(model, batch):
+        value = negatives(model, batch)
+        (slope,) = torch.autograd.grad(value, model.words.weight, retain_graph=True)
+        return value * (1 + slope.norm())
+
+    model = Text(width=32, depth=6)
+    with wavelet.Wavelet(model, None, loss, budget=6 * MIB) as engine:
+        assert_plain(engine, model, loss, batch_of())
+    assert "blocks recomputed" in engine.schedule.reason
+
+
+def test_the_error_says_why_the_model_cannot_run_as_microbatches():
+    with (
+        wavelet.Wavelet(Coupled(centered), None, of_coupled, budget=MIB) as engine,
+        pytest.raises(wavelet.BudgetError, match="The model cannot run as microbatches because"),
+    ):
+        engine.backward(batch_of(size=256))
 
 
 def test_an_error_loses_no_gradient_and_leaves_the_model_as_it_was():

@@ -187,7 +187,7 @@ def is_covered_by_ddp(model: nn.Module) -> bool:
 
 
 @contextmanager
-def replaced_attributes(owner: object, **values: Any) -> Iterator[None]:
+def replaced_attributes(owner: object, /, **values: Any) -> Iterator[None]:
     """Give an object other attributes for a while."""
     before = {name: vars(owner)[name] for name in values if name in vars(owner)}
     vars(owner).update(values)

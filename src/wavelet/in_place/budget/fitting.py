@@ -85,7 +85,8 @@ class Fitting:
                 slope = (found - before[1]) / (size - before[0])
                 if slope * size > 0.8 * found and found + slope * (len(samples) - size) > limit:
                     break  # it will not fit, and the bound is close enough to cut by
-            most = self._most(footprint, samples, self.room * (1 if limit < self.room else _BOUND_EXCESS))
+            is_near = limit >= self.room and footprint.peak(shapes) <= _BOUND_EXCESS * self.room
+            most = len(samples) if is_near else self._most(footprint, samples, self.room)
             if footprint.peak(shapes) == math.inf:  # a list of samples has other shapes at every size
                 most = min(len(samples), int(size * self.room / found))
             if most <= size:

@@ -95,6 +95,11 @@ class InsidePlanner:
             return None
         return way if way.inside else None
 
+    def obstacle(self, kind: str) -> str:
+        """Say, in a sentence that may be empty, why the outermost module that was tried did not run as microbatches."""
+        name, reason = next(iter(self._known.get(kind, Knowledge()).refused.items()), ("", ""))
+        return f" {repr(name) if name else 'The model'} cannot run as microbatches because {reason}." * bool(reason)
+
     def begin(self) -> None:
         """Forget the refusals that a batch has caused which then did not run."""
         for kind, known in self._known.items():

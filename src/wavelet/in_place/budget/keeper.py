@@ -31,7 +31,7 @@ from wavelet.in_place.inside.modules import Inside
 from wavelet.in_place.model import Model
 from wavelet.memory.available import resident_bytes
 from wavelet.memory.interlock import Interlock, least_budget
-from wavelet.memory.plan import SMALL_BYTES, Plan, at_least, chain_of, one_wave_bytes, predict
+from wavelet.memory.plan import SMALL_BYTES, BudgetError, Plan, at_least, chain_of, one_wave_bytes, predict
 from wavelet.memory.profile import Profile, model_print
 from wavelet.memory.search import best_interlock, interlock_between
 from wavelet.microbatches.check import Room
@@ -150,7 +150,8 @@ class Keeper:
             given = given and given._replace(fast=None)
             return self.choose(batch, replace(retry, without=without), accumulates=accumulates, given=given)
         if profile.peak > allowed:
-            raise too_small(profile, resting, split, recomputed)
+            error = too_small(profile, resting, split, recomputed)
+            raise BudgetError(f"{error}{self.inside.obstacle(self._chooser.kind(batch))}")
         typical = median(map(peak_of, bounds)) if self._waves == 2 else profile.peak
         is_tight = room < _LEAST_FOR_OVERLAP * typical and self._given is None
         schedule = self._schedule(split, verdict, recomputed, len(blocks), is_tight=is_tight)

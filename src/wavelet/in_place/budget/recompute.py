@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any
 
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from wavelet.in_place.budget.as_called import AsCalled
 from wavelet.in_place.budget.caches import caches_in, entries_of, map_caches, take_over, with_copies
 from wavelet.in_place.model import replaced_attributes
-from wavelet.waves.model_state import BufferSlots
 
 _LISTS = (nn.Sequential, nn.ModuleList)
 
@@ -48,26 +49,6 @@ def recomputing(blocks: Sequence[nn.Module], *, keeps_caches: bool = False) -> I
         yield
 
 
-class Modes:
-    """Which parts of a module are in training mode and which are frozen, since a loss may switch them for one call."""
-
-    def __init__(self, module: nn.Module) -> None:
-        self._training = [(each, each.training) for each in module.modules()]
-        self._frozen = [each for each in module.parameters() if not each.requires_grad]
-
-    @contextmanager
-    def restored(self) -> Iterator[None]:
-        """Surround a recomputation."""
-        with ExitStack() as stack:
-            for module, training in self._training:
-                if module.training != training:
-                    stack.enter_context(replaced_attributes(module, training=training))
-            for each in (each for each in self._frozen if each.requires_grad):
-                stack.callback(each.requires_grad_)
-                each.requires_grad_(False)
-            yield
-
-
 def _is_transformers_layer(module: nn.Module) -> bool:
     return any(kind.__name__ == "GradientCheckpointingLayer" for kind in type(module).__mro__)
 
@@ -75,29 +56,19 @@ def _is_transformers_layer(module: nn.Module) -> bool:
 def _checkpointed(block: nn.Module, forward: Any, keeps_caches: bool, /, *args: Any, **kwargs: Any) -> Any:
     if getattr(block, "gradient_checkpointing", False) and block.training and _is_transformers_layer(block):
         return forward(*args, **kwargs)
-    slots, modes, caches = BufferSlots(block), Modes(block), caches_in((args, kwargs))
-    before, kept, written = slots.clone(), entries_of(caches), list[Any]()
+    as_called, caches = AsCalled(block), caches_in((args, kwargs))
+    kept, written, runs = entries_of(caches), list[Any](), itertools.count()
     args, kwargs = with_copies((args, kwargs))
 
     def run(*inputs: Any) -> Any:
         inputs, named = with_copies((inputs, kwargs))
-        written.extend(caches_in((inputs, named)) if caches else ())
-        return forward(*inputs, **named)
+        if not next(runs):
+            written.extend(caches_in((inputs, named)))
+            return forward(*inputs, **named)
+        with as_called.restored(unfreezes=True):  # BatchNorm's statistics are not updated again
+            return forward(*inputs, **named)
 
-    @contextmanager
-    def on_copies() -> Iterator[None]:
-        """The second forward must find the buffers that the first found, and not update BatchNorm's again."""
-        own = slots.values()
-        for index, value in enumerate(before):
-            slots.put(index, value)
-        try:
-            with modes.restored():
-                yield
-        finally:
-            for index, value in enumerate(own):
-                slots.put(index, value)
-
-    result = checkpoint(run, *args, use_reentrant=False, context_fn=lambda: (nullcontext(), on_copies()))
+    result = checkpoint(run, *args, use_reentrant=False)
     originals = dict(zip(map(id, written), caches, strict=True))
     for cache, copied in zip(caches, written, strict=True):
         take_over(cache, copied, kept=entries_of([copied]) if keeps_caches else kept)

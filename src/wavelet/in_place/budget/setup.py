@@ -26,7 +26,7 @@ _SIMPLE = (bool, int, float, str, type(None))
 
 def set_up(model: Model, device: Device, loss: Callable[[Any], Any], rows: Rows) -> bool:
     """Run one forward for good if it changes the model once, and in the same way for any samples. Returns whether."""
-    selections = [0], list(range(rows.size))[:0:-1][:2]
+    selections = list(range(rows.size))[:2], list(range(rows.size))[:0:-1][:4]  # a loss may need pairs
     module, others = model.module, list(model.others.values())
 
     def forward(samples: list[int]) -> None:

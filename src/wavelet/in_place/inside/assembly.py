@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from wavelet._torch.tensors import storage_id
 from wavelet.in_place.budget.caches import take_over
 from wavelet.in_place.inside.calls import NOTHING, Call, Piece, Run, leaves_of, listed, rebuilt
 from wavelet.microbatches.microbatch import Mismatch
@@ -58,12 +60,14 @@ class Assembly:
     Attributes:
         leaves: of the whole call's result.
         made: the places among them of the tensors that the module has made, and whether each has a gradient.
+        aliased: the places of those that the module has made in the memory of another output or of an argument.
     """
 
     def __init__(self, call: Call, placements: Mapping[int, Placement]) -> None:
         self._call, self._placements = call, placements
         self.leaves: list[Any] = []
         self.made: dict[int, bool] = {}
+        self.aliased: list[int] = []
         self._outline: Any = None
         self._paths: list[str] = []
         self._returned: int | None = None
@@ -108,10 +112,13 @@ class Assembly:
         self._caches = [(at, _leaves_given(run, self._call)[at]) for at in places]
         for cache in (*filter(is_cache, leaves), *(each for _, each in self._caches)):
             take_over(cache, cache)
+        tensors = [*run.given.values(), *(each for each in leaves if id(each) not in originals)]
+        storages = Counter(storage_id(each) for each in tensors if isinstance(each, Tensor))
         for place, found in enumerate(leaves):
             whole = originals.get(id(found), found)
             if isinstance(found, Tensor) and id(found) not in originals:
                 self.made[place] = found.requires_grad
+                self.aliased += [place] * (storages[storage_id(found)] > 1)
                 if (placement := self._placements.get(place)) is None:
                     whole = found.clone()
                 else:

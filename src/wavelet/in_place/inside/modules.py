@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from wavelet import schedules
 from wavelet._torch.interception import current_mode, is_out_of_reach, not_intercepting, saved_tensor_hooks
+from wavelet._torch.tensors import version_of
 from wavelet.devices import Device
 from wavelet.in_place.budget.caches import CacheNeeded, caches_in
 from wavelet.in_place.budget.footprint import Footprint
@@ -127,6 +128,7 @@ class Inside:
         self.failure, self.num_checks, self.seconds, self.is_trimmed = "", 0, 0.0, False
         self.ran: list[tuple[str, Schedule]] = []
         self._fast: FastPath | None = None
+        self._aliased: list[tuple[str, Tensor, int]] = []
         self._place: Any = None  # the thread and the hooks of the loss's own code, while that runs
 
     @contextmanager
@@ -141,7 +143,10 @@ class Inside:
                     stack.enter_context(replaced_attributes(module, forward=offer))
             stack.callback(setattr, self, "_place", None)
             self._place = threading.get_ident(), saved_tensor_hooks()
+            stack.callback(self._aliased.clear)
             yield
+            for name in {name for name, each, version in self._aliased if version_of(each) != version}:
+                self._fail(name, Unchecked("the loss writes to an output that shares its memory"))
         if not self.is_lenient:
             self.verify()
 
@@ -267,6 +272,7 @@ class Inside:
             outputs = Recomputed.apply(backward, [assembly.leaves[at] for at in places], *inputs)  # type: ignore[no-untyped-call]
             for at, each in zip(places, outputs, strict=True):
                 assembly.leaves[at] = each
+        self._aliased += [(name, each := assembly.leaves[at].detach(), version_of(each)) for at in assembly.aliased]
         self.ran.append((name, schedule))
 
     def _second(self, name: str, number: int, passes: Passes, places: list[int], gradients: Sequence[Any]) -> Any:

@@ -11,10 +11,11 @@ import torch
 from torch import Tensor
 
 from wavelet._torch.autograd import next_node_number
+from wavelet._torch.interception import without_modes
 from wavelet._torch.tensors import version_of
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
-from wavelet.in_place.budget.recompute import Modes
+from wavelet.in_place.budget.as_called import AsCalled
 from wavelet.in_place.inside.assembly import Assembly
 from wavelet.in_place.inside.calls import Call, Piece, Run, leaf_like, leaves_of, rebuilt
 from wavelet.in_place.inside.independence import Finding, require_own
@@ -72,10 +73,11 @@ class Forwards:
             known = [(given[name], real[piece.rows]) for name, real in self.real.items()]
             rewritten = self.fast.microbatch(given, known, measuring=measuring)
         # Autocast's cache would give the graphs of several microbatches the same nodes.
-        with torch.set_grad_enabled(self.has_gradients), torch.autocast(*self._autocast, cache_enabled=False):
-            with rewritten:
-                run = self.call.run(piece, {**given, **shared})
-            return run if self.fast is None else _computed(run)
+        autocast = torch.autocast(*self._autocast, cache_enabled=False)
+        with torch.set_grad_enabled(self.has_gradients), autocast, rewritten:
+            run = self.call.run(piece, {**given, **shared})
+            with without_modes():
+                return run if self.fast is None else _computed(run)
 
 
 def _computed(run: Run) -> Run:
@@ -106,7 +108,7 @@ class Passes:
     def __init__(self, forwards: Forwards) -> None:
         self._forwards, self._call, self._placements = forwards, forwards.call, forwards.finding.placements
         self._versions = list(map(version_of, self._call.tensors.values()))
-        self._modes, self._seen = Modes(self._call.module), list[_Seen]()
+        self._as_called, self._seen = AsCalled(self._call.module), list[_Seen]()
         self.trained: dict[int, Tensor] = {}
         self.operators: set[str] = set()
 
@@ -138,9 +140,11 @@ class Passes:
             raise Unchecked("the loss changes its arguments after the call")
         for place, gradient in gradients.items():
             self._require_no_padding(place, gradient)
-        work, now = _Recomputation(self._forwards, self._seen, gradients), RandomState(self._forwards.device)
+        frozen = {key for key, each in self.trained.items() if not each.requires_grad}
+        seen = [each._replace(trained=each.trained - frozen) for each in self._seen]
+        work, now = _Recomputation(self._forwards, seen, gradients), RandomState(self._forwards.device)
         try:
-            with self._modes.restored():
+            with self._as_called.restored(unfreezes=False):
                 obstacle = executor.run(schedule, work)
         finally:
             now.restore()
@@ -177,9 +181,10 @@ class _Recomputation:
         seen, call, finding = self._seen[index], self._forwards.call, self._forwards.finding
         seen.random.restore()
         run = self._forwards.run(seen.piece, self.shared)
-        outputs = _with_gradients(run)
-        is_same = outputs.keys() == seen.outputs.keys() and all(
-            _is_close(_summary(each), seen.outputs[at], finding.tolerance) for at, each in outputs.items()
+        outputs, leaves = _with_gradients(run), leaves_of(run.result)
+        is_same = outputs.keys() <= seen.outputs.keys() and all(
+            at < len(leaves) and _is_close(_summary(leaves[at]), each, finding.tolerance)
+            for at, each in seen.outputs.items()
         )
         if not is_same or _trained(Graph(*outputs.values()), run).keys() != seen.trained:
             raise Unchecked("its forward gives another result when it is repeated")
