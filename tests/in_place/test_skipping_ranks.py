@@ -15,7 +15,8 @@ from wavelet.skipping.dropout import Mask
 from ..exchange.ranks import run, run_all
 from ..models import assert_same
 from .test_same_gradient import contrastive
-from .texts import Text, assert_close, classify, logits, schedule_as_large, texts
+from .test_skipping import Products, labelled
+from .texts import WORDS, Text, assert_close, classify, logits, schedule_as_large, texts
 
 pytestmark = pytest.mark.distributed
 STEPS, LEAKING = 5, 3
@@ -97,3 +98,29 @@ def test_ranks_with_their_own_seeds_draw_their_own_masks():
     first, second = run(draw, 2)
     assert len(first) == len(second) == 2
     assert not first & second
+
+
+def with_a_head(rank, size, how):
+    warnings.simplefilter("ignore")
+    schedule_as_large()
+    model, batch, products = model_for(how), texts(rank, 16, prompts=True), Products(WORDS)
+    for each in () if how == "only the root" else model.layers:
+        fully_shard(each)
+    fully_shard(model, reshard_after_forward=how == "resharded")
+    labelled(model, batch).backward()
+    wanted = [each.grad.full_tensor() for each in model.parameters()]
+    model.zero_grad()
+
+    def loss(model, batch):
+        with Products(0) if engine.checking else products:
+            return labelled(model, batch)
+
+    with wavelet.Wavelet(model, None, loss) as engine:
+        engine.backward(batch)
+    assert_close([each.grad.full_tensor() for each in model.parameters()], wanted)
+    return products.rows == int((batch["labels"] != -100).sum())
+
+
+def test_under_fsdp_a_head_that_stays_gathered_computes_only_the_labelled_tokens():
+    found = run_all(with_a_head, 2, [("blocks",), ("only the root",), ("resharded",)])
+    assert found == [(True, True), (True, True), (False, False)]

@@ -45,6 +45,19 @@ def is_fsdp_module(module: nn.Module) -> bool:
     return hasattr(module, "_get_fsdp_state")
 
 
+def may_return_lazily(module: Any, own_hooks: int) -> bool:
+    """Whether a module is FSDP2's root, keeps its weights after the forward, and has no hook that needs its outputs."""
+    state = module._get_fsdp_state()
+    groups = getattr(state, "_fsdp_param_groups", None) or filter(None, [state._fsdp_param_group])
+    is_unseen = len(module._forward_hooks) == own_hooks + 1 and state._mp_policy.output_dtype is None
+    return bool(state._is_root) and is_unseen and not any(each._reshard_after_forward for each in groups)
+
+
+def begin_backward(root: Any, *_: Any) -> None:
+    """Tell FSDP2 what the gradient of one of the root's outputs would."""
+    root._get_fsdp_state()._pre_backward(None)
+
+
 def reduces_each_backward(model: nn.Module) -> bool:
     """Whether FSDP2 leaves the gradient of the next backward, and nothing else, in the shards' ``.grad``."""
     groups = _groups(model)

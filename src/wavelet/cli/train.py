@@ -299,8 +299,9 @@ def _show(job: Job, loop: Loop, options: dict[str, Any], outcome: Outcome, agree
     how = "plain loop" if options["update"] == "plain" else f"{num_waves} waves, {options['update']}"
     table = Table(f"{job.name}: {how.replace('1 waves', '1 wave')}{ranks}", ("", "value"), numbers=("value",))
     table.row("samples/s", significant(fields["samples_per_second"]))
-    if plan is not None:
+    if plan is not None and plan.samples_per_second:
         table.row("samples/s, predicted", significant(plan.samples_per_second))
+    if plan is not None:
         table.row("step memory bound, MiB", mebibytes(plan.peak_step_bytes))
         table.row("step memory of one wave, MiB", mebibytes(plan.one_wave_step_bytes))
     if fields["resumed_from"]:

@@ -44,7 +44,7 @@ class Plan:
         resting_bytes: The memory of weights, buffers, gradients, optimizer state and communication buffers.
         one_wave_step_bytes: The peak step memory (activations and temporaries) of one wave running alone.
         peak_step_bytes: The bound on step memory, which holds for every interleaving of the threads.
-        samples_per_second: The predicted throughput.
+        samples_per_second: The predicted throughput; 0 if there is no prediction.
         one_wave_samples_per_second: The predicted throughput of one wave with all threads, if that was profiled.
         profile: The profile that the plan is based on.
         baseline_bytes: On a CPU, resident memory stays below this plus the budget. It is 0 if there is no such bound.
@@ -321,7 +321,7 @@ def plan_text(plan: Plan) -> str:
 def plan_table(plan: Plan) -> Table:
     """What is promised and predicted."""
     table = Table(f"Plan: {plan.waves} wave{'s' * (plan.waves > 1)}, {plan.update}", ("", "value"), numbers=("value",))
-    if plan.waves > 1 and min(plan.interlock.entries[0]) > plan.interlock.num_blocks:
+    if plan.samples_per_second and plan.waves > 1 and min(plan.interlock.entries[0]) > plan.interlock.num_blocks:
         table.row("waves that run at a time", "1")
     table.row("budget, resting and step", _mib(plan.budget_bytes))
     if plan.baseline_bytes:
@@ -331,7 +331,8 @@ def plan_table(plan: Plan) -> Table:
     table.row("step memory of one wave alone", _mib(plan.one_wave_step_bytes))
     ratio = plan.peak_step_bytes / plan.one_wave_step_bytes
     table.row("step memory, never more than", f"{_mib(plan.peak_step_bytes)} ({ratio:.2f}×)")
-    table.row("samples/s, predicted", significant(plan.samples_per_second))
+    if plan.samples_per_second:
+        table.row("samples/s, predicted", significant(plan.samples_per_second))
     if plan.one_wave_samples_per_second is not None:
         table.row("samples/s, one wave, predicted", significant(plan.one_wave_samples_per_second))
     return table

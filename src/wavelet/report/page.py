@@ -139,7 +139,7 @@ def _numbers(page: Page) -> list[Number]:
 def _numbers_of_plan(page: Page) -> list[Number]:
     plan = page.plan
     rate = _rate(page)
-    predicted = f"{significant(plan.samples_per_second)} predicted"
+    predicted = f"{significant(plan.samples_per_second) if plan.samples_per_second else 'not'} predicted"
     numbers = [
         Number(significant(plan.samples_per_second), "samples/s", "predicted")
         if rate is None

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 
+from wavelet._torch.wrappers import begin_backward
 from wavelet.microbatches.microbatch import Unchecked, describe
 from wavelet.microbatches.sandbox import eager
 from wavelet.microbatches.verdict import Verdict
@@ -121,11 +123,17 @@ class FastPath:
 
     def before_backward(self, graph: Graph, *, is_whole: bool = True, added: Set[str] = frozenset()) -> None:
         """Verify that the graph reaches the model and, for a whole batch, has only checked and ``added`` nodes."""
+        self.announce(graph)
         if any(isinstance(each, Lazy) for each in graph.leaves.values()):
             self.ledger.stop("a custom autograd function is called in a way that skipping cannot see")
         if is_whole and not self.is_trial:
             with self.verifying():
                 self.verdict.require_checked(graph, added)
+
+    def announce(self, graph: Graph) -> None:
+        """Make sure that FSDP notices the backward of a graph."""
+        if self.ledger.lazy_root is not None and graph.nodes:
+            graph.nodes[0].register_prehook(partial(begin_backward, self.ledger.lazy_root))
 
     def failed(self, error: Exception) -> dict[str, str]:
         """Return the parts without which the batch is repeated, each with the reason."""

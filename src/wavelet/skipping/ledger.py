@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from torch import nn
+
 from wavelet.microbatches.microbatch import Unchecked
 
 TOKENS, PREFIXES, FUSED_HEADS, SELECTION = "tokens", "shared prefixes", "fused heads", "selected tokens"
@@ -33,6 +35,7 @@ class Ledger:
             and those that were made for selected tokens before all were needed after all.
         at_padding: the part of ``work`` that is for padding.
         has_padding: whether any padding was skipped.
+        lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
         failure: the reason and the part, if the result cannot be used.
     """
 
@@ -41,6 +44,7 @@ class Ledger:
         self.used: set[str] = set()
         self.work = self.computed = self.repeated = self.at_padding = 0
         self.has_padding = False
+        self.lazy_root: nn.Module | None = None
         self.failure: tuple[str, str] | None = None
 
     def note(self, reason: str, part: str = TOKENS) -> None:

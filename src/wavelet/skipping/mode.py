@@ -19,7 +19,8 @@ from torch.utils.checkpoint import CheckpointFunction
 
 from wavelet._torch.autograd import StopRecomputationError
 from wavelet._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, within_reach, without_modes
-from wavelet._torch.tensors import tree_leaves, without_subclass_overrides
+from wavelet._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
+from wavelet._torch.wrappers import may_return_lazily
 from wavelet.microbatches import cost
 from wavelet.skipping.channels import ChannelsLast, as_written
 from wavelet.skipping.deferred import METADATA, Deferred, Lazy, Rows, Storage, computed
@@ -88,6 +89,7 @@ class Rewriting(TorchFunctionMode):
         self._root, self._has_blocks, self._is_entered = self._scope, False, False
         self._sharded: Sequence[nn.Module] = ()
         self._gates: Sequence[nn.Module] = ()
+        self._hidden: dict[int, Lazy] = {}
         self._layouts: dict[int, tuple[weakref.ref[Tensor], Layout]] = {}
         self._handlers: dict[Any, Handler] = {
             **(self._channels.handlers() if CHANNELS_LAST in ledger.parts else {}),
@@ -205,6 +207,7 @@ class Rewriting(TorchFunctionMode):
                 stack.enter_context(each.register_forward_pre_hook(self._enter_unit, prepend=True, with_kwargs=True))
             for each in () if self._is_entered else self._sharded:
                 stack.enter_context(each.register_forward_hook(self._leave_unit, prepend=True))
+                stack.enter_context(each.register_forward_hook(self._after_unit))
             stack.callback(setattr, self, "_is_entered", self._is_entered)
             self._is_entered = True
             stack.enter_context(intercepting(self))
@@ -214,9 +217,24 @@ class Rewriting(TorchFunctionMode):
         self._scope.flush()
         return self._plain((args, kwargs))
 
-    def _leave_unit(self, _module: nn.Module, _args: Any, output: Any) -> Any:
-        self._scope.flush()
-        return self._plain(output)
+    def _leave_unit(self, module: nn.Module, _args: Any, output: Any) -> Any:
+        """The root's logits pass FSDP's hook unseen, which would compute them although the loss may not need them."""
+        if not (self._scope is self._root and may_return_lazily(module, own_hooks=2)):
+            self._scope.flush()
+            return self._plain(output)
+
+        def hide(lazy: Lazy) -> Tensor:
+            self._hidden[id(placeholder := torch.empty(0, device="cpu"))] = lazy
+            self.ledger.lazy_root = module
+            return placeholder
+
+        with without_modes():
+            return computed(output, hide)
+
+    def _after_unit(self, _module: nn.Module, _args: Any, output: Any) -> Any:
+        hidden, self._hidden = self._hidden, {}
+        with without_modes():
+            return tree_map_only(Tensor, lambda each: hidden.get(id(each), each), output) if hidden else None
 
     def _is_in_reach(self) -> bool:
         """Code that may be run again without this mode must get torch's own operators now."""

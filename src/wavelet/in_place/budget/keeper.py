@@ -145,10 +145,9 @@ class Keeper:
             waves=self._waves,
             given=self._given,
         )
-        if profile.peak > allowed and fast is not None:
+        if profile.peak > allowed and fast is not None and given is None:
             without = {**retry.without, TOKENS: "the budget has no room for the packed tokens"}
-            given = given and given._replace(fast=None)
-            return self.choose(batch, replace(retry, without=without), accumulates=accumulates, given=given)
+            return self.choose(batch, replace(retry, without=without), accumulates=accumulates)
         if profile.peak > allowed:
             error = too_small(profile, resting, split, recomputed)
             raise BudgetError(f"{error}{self.inside.obstacle(self._chooser.kind(batch))}")
@@ -156,7 +155,7 @@ class Keeper:
         is_tight = room < _LEAST_FOR_OVERLAP * typical and self._given is None
         schedule = self._schedule(split, verdict, recomputed, len(blocks), is_tight=is_tight)
         chains = [chain_of(replace(profile, bytes=each), self._waves) for each in bounds]
-        interlocks = [self._plan(profile, schedule, resting, allowed)] * len(bounds)
+        interlocks = [self._plan(profile, schedule, resting, allowed, is_timed=way is None)] * len(bounds)
         if schedule.waves == self._waves == 2 and self._given is None:  # small ones need not wait as the largest must
             interlocks[1:] = [interlock_between(*pair, self._used) for pair in pairwise(chains)]
         watch = partial(self.gating.watch, split, fitting, recomputed, chains, interlocks, [])
@@ -317,7 +316,9 @@ class Keeper:
             split = self._chooser.splitter.split(rows, split.verdict, replace(wish, fixed=ordered))
         return split, [] if split.is_whole else smaller
 
-    def _plan(self, profile: Profile, schedule: schedules.Schedule, resting: Resting, allowed: float) -> Interlock:
+    def _plan(
+        self, profile: Profile, schedule: schedules.Schedule, resting: Resting, allowed: float, *, is_timed: bool
+    ) -> Interlock:
         one_wave, chain = one_wave_bytes(profile), chain_of(profile, self._waves)
         beside = one_wave - profile.peak
         if self._budget is not None:
@@ -337,7 +338,7 @@ class Keeper:
             )
         ):
             profile = replace(profile, model=model_print(self._model.module))
-            speed = predict(profile, interlock, "synchronous", schedule.microbatches)
+            speed = predict(profile, interlock, "synchronous", schedule.microbatches) if is_timed else 0.0
             baseline = self._other_bytes and self._other_bytes + total // 8  # an eighth for holes in the heap
             peak = min(max(peak, known.peak_step_bytes if known else 0), int(allowed) + beside)
             self.plan = Plan(

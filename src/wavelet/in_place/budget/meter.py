@@ -96,7 +96,10 @@ class Meter:
                     path.forward(own, measuring=True) if path else nullcontext(),
                 ):
                     loss = run_loss(self._model, self._options, own)[0]
-                beside = NODE_BYTES * len(Graph(loss).nodes) + sum(map(bytes_of, tensors_in(own)))
+                graph = Graph(loss)
+                beside = NODE_BYTES * len(graph.nodes) + sum(map(bytes_of, tensors_in(own)))
+                if path is not None:
+                    path.announce(graph)
                 self._backward(loss, stack, Watcher(), direct=not self._model.communicates and path is not None)
             self._device.give_back()
             if imitation is not None and (imitation.num_checks or imitation.failure):
