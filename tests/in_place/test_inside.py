@@ -136,7 +136,7 @@ def test_the_loss_runs_once_and_a_batch_that_fits_stays_as_it_is():
 @pytest.mark.parametrize("options", [{}, {"skip": False}])
 def test_dropout_gives_the_gradient_of_the_same_microbatches_without_recomputation(options):
     def kept(self, pieces):
-        assembly = passes.Assembly(self._call, self._ways)
+        assembly = passes.Assembly(self._call, self._placements)
         for piece in pieces:
             assembly.add(self._forwards.run(piece, {}))
         assembly.made = dict.fromkeys(assembly.made, False)  # so that autograd's own graph stays
@@ -198,6 +198,15 @@ def test_a_module_that_couples_samples_leaves_the_microbatches_to_those_inside_i
         for seed in range(2):
             assert_plain(engine, model, of_coupled, batch_of(seed))
             assert inside(engine) == ["text"]
+
+
+def test_a_coupling_that_only_a_rare_sample_switches_on_is_noticed():
+    model, batch = Coupled(lambda x, _: x), batch_of()
+    forward, batch["is_rare"] = model.forward, torch.arange(64) == 5
+    model.forward = lambda batch: forward(batch).cumsum(0) if batch["is_rare"].any() else forward(batch)
+    with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
+        assert_plain(engine, model, of_coupled, batch)
+    assert inside(engine) == ["text"]
 
 
 def test_a_module_that_begins_to_couple_samples_is_checked_at_once():
@@ -398,6 +407,21 @@ def test_ten_times_the_samples_take_ten_times_the_tokens_and_no_garbage_stays(pe
     finally:
         gc.enable()
     assert found[1] <= 11 * found[0]
+
+
+@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+@pytest.mark.parametrize("options", [{}, {"skip": False}])
+def test_bert_with_dropout_runs_as_one_module(attention, options):
+    sizes = {"hidden_size": 32, "intermediate_size": 128, "num_hidden_layers": 3, "num_attention_heads": 2}
+    model = transformers.BertModel(transformers.BertConfig(vocab_size=24, attn_implementation=attention, **sizes))
+
+    def loss(model, batch):
+        return in_batch(*model(batch["ids"], batch["attention_mask"]).last_hidden_state[:, 0].chunk(2))
+
+    with wavelet.Wavelet(model, None, loss, budget=6 * MIB, **options) as engine:
+        for seed, padding in enumerate(["right", "none", "right"]):
+            engine.backward(batch_of(seed, padding=padding))
+            assert inside(engine) == [""]
 
 
 def test_clip_runs_each_tower_as_microbatches_under_autocast_too():

@@ -76,7 +76,7 @@ def install_pool() -> None:
     """Give torch the pool for all CPU memory that it allocates from now on; before the model is best.
 
     Raises:
-        PoolUnavailable: not on Linux, no compiler, or it does not compile.
+        PoolUnavailable: not on x86-64 Linux, no compiler, or it does not compile.
     """
     _use_pool(_PROCESS)
 
@@ -202,10 +202,12 @@ def find_or_build() -> Path:
     """The compiled pool: one that lies beside this file, or in the cache, or built into it now.
 
     Raises:
-        PoolUnavailable: not on Linux, no compiler, or it does not compile.
+        PoolUnavailable: not on x86-64 Linux, no compiler, or it does not compile.
     """
     if not sys.platform.startswith("linux"):
         raise PoolUnavailable("it is for Linux")
+    if platform.machine() != "x86_64":  # torch for AArch64 has its own malloc, whose blocks the pool could not free
+        raise PoolUnavailable(f"it is tested only on x86-64, and this machine is {platform.machine()}")
     built = next(_prebuilt(), None)
     if built is not None:
         return built

@@ -31,7 +31,7 @@ def _workspace_bytes(capability: tuple[int, int]) -> int:
 
 class _Arriving(HostValue):
     def __init__(self, scalar: Tensor, stream: torch.cuda.Stream) -> None:
-        self._host = torch.empty((), dtype=scalar.dtype, pin_memory=True)
+        self._host = torch.empty((), dtype=scalar.dtype, device="cpu", pin_memory=True)
         self._host.copy_(scalar.reshape(()), non_blocking=True)
         self._arrived = torch.cuda.Event()
         self._arrived.record(stream)

@@ -147,6 +147,7 @@ class Chooser:
             overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
             padding_ids=padding_ids_of(self._model.modules),
             can_repeat=self.can_repeat,
+            least_threads=1 if self._is_cpu else cost.GPU_THREADS,
         )
 
     def kind(self, batch: Any) -> str:

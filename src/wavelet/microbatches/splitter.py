@@ -94,6 +94,7 @@ class Wish:
         fixed: the samples of each microbatch, where a budget has chosen them.
         can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
         skipping: the time of a real token if the model skips, relative to that if it does not; None if it cannot.
+        least_threads: for how many threads a batch must be large to be trimmed, which needs no second wave.
     """
 
     count: int | None
@@ -106,14 +107,15 @@ class Wish:
     fixed: list[list[int]] | None = None
     can_repeat: bool = True
     skipping: float | None = None
+    least_threads: int = 1
 
     def is_worthwhile(self, rows: Rows, verdict: Verdict) -> bool:
         """Whether the batch would be split at all."""
         if self.count or self.min_count > 1 or verdict.cost is None:
             return True
         elements = elements_of(rows.batch)
-        is_large = cost.is_large(elements * verdict.cost.per_element, self.threads)
-        return is_large and verdict.cost.max_microbatches(elements, self.threads) > 1
+        is_large = cost.is_large(elements * verdict.cost.per_element, self.least_threads)
+        return is_large and verdict.cost.max_microbatches(elements, self.least_threads) > 1
 
     def groups(self, rows: Rows, verdict: Verdict) -> tuple[list[list[int]], bool]:
         """Return the samples of each microbatch, and whether skipping is worth its cost in them."""
@@ -126,7 +128,8 @@ class Wish:
         fields, elements = fields_of(rows.batch), max(1, elements_of(rows.batch))
         per_token = elements / rows.size / max(1, sum(side.width(fields) or 0 for side in verdict.sides))
         most = max(2, known.max_microbatches(lengths.sum() * per_token, self.threads))
-        overlaps = self.overlaps and not known.is_serial
+        is_large = self.min_count > 1 or cost.is_large(elements * known.per_element, self.threads)
+        overlaps = self.overlaps and not known.is_serial and is_large
         if overlaps and (lengths == lengths[0]).all() and known.saturates(elements, self.threads):
             most = 1
         best = partial(cost.best_groups, lengths, most, min_rows, overlaps=overlaps)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from wavelet._torch.autograd import next_node_number, node_number
 from wavelet._torch.modules import BatchNorm, hook_tables
-from wavelet.devices import Device, bytes_of
+from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.in_place.inside.assembly import Assembly, Placement, learn_placements
 from wavelet.in_place.inside.calls import Call, Run, leaves_of
 from wavelet.memory.available import is_allocation_failure
@@ -25,6 +25,7 @@ from wavelet.microbatches.outputs import is_same_output
 from wavelet.microbatches.padding import Side
 from wavelet.microbatches.projection import Comparison, Projection, norm_of, projector
 from wavelet.microbatches.sandbox import DroppedActivations, Sandbox
+from wavelet.microbatches.verdict import operators_of
 from wavelet.skipping.deferred import computed
 from wavelet.skipping.fast_path import FastPath
 from wavelet.waves.executor import without_autocast
@@ -46,6 +47,7 @@ class Finding:
         placements: of the outputs that have rows.
         cost: of a forward, in which a token or else a sample counts as an element.
         tolerance: for comparing its outputs.
+        operators: the kinds of autograd node that the check has seen.
         sample: the bytes of one sample's activations, and of its outputs.
     """
 
@@ -54,6 +56,7 @@ class Finding:
     placements: dict[int, Placement]
     cost: Cost
     tolerance: float
+    operators: set[str]
     sample: tuple[int, int] = 0, 0
 
 
@@ -147,10 +150,12 @@ def _compare(whole: Call, cut: Call) -> Finding:
         outline = run(whole, whole.piece(rows))
         per_element = sandbox.work / (whole.size * _elements(cut))
         cost = Cost(per_element, sandbox.operators, sandbox.weights, 0, 0)
-        placements = learn_placements(cut, outline, [run(cut, each) for each in pieces])
+        runs = [outline, *(run(cut, each) for each in pieces)]
+        placements = learn_placements(cut, outline, runs[1:])
+    operators = operators_of(Graph(*tensors_in([each.result for each in runs])))
     if not placements:
         raise Mismatch("it returns nothing for each sample")
-    del outline
+    del outline, runs
     found = []
     for call, parts, own in (
         (whole, [whole.piece(rows)], dict.fromkeys(placements, Placement())),
@@ -176,7 +181,7 @@ def _compare(whole: Call, cut: Call) -> Finding:
         errors = Comparison(whole.module, gradient, [of_parts], 0).errors([1.0])[:2]
         if not (math.isfinite(norm_of(gradient)) and max(errors) <= tolerance):
             raise Mismatch("its gradient depends on the other samples")
-    return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance)
+    return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance, operators)
 
 
 def _is_padding_unread(whole: Call, cut: Call, finding: Finding, fast: FastPath | None) -> bool:

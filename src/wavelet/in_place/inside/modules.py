@@ -62,6 +62,7 @@ class Knowledge:
         untrimmed: the modules whose outputs the loss reads at the padding.
         samples: for the modules that have passed a check, the bytes of a sample's activations and of its outputs.
         footprints, verdicts, findings: for each module and kind of call.
+        operators: likewise, the kinds of node that its microbatches have had, with those that skipping adds.
     """
 
     refused: dict[str, str] = field(default_factory=dict)
@@ -70,6 +71,7 @@ class Knowledge:
     footprints: dict[str, Footprint] = field(default_factory=dict)
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     findings: dict[str, Finding] = field(default_factory=dict)
+    operators: dict[str, set[str]] = field(default_factory=dict)
 
     def used(self) -> dict[str, tuple[int, int]]:
         """Return the `samples` of the modules that run as microbatches."""
@@ -230,6 +232,7 @@ class Inside:
             self.known.samples.setdefault(name, found.sample)
             if is_real:
                 verdict.due, verdict.passed_at = verdict.next_due(), verdict.seen
+                verdict.operators = sorted({*verdict.operators, *found.operators})
                 verdict.widths[""] = max(width, verdict.widths.get("", 0))
         verdict.seen += is_real and not again
         found = self.known.findings[key]
@@ -246,10 +249,13 @@ class Inside:
         if changed := state.changed():
             state.restore()
             raise Unchecked(f"its forward changes {changed!r}")
-        if not passes.operators <= {*verdict.operators}:
-            if verdict.operators:
-                self._checked(name, Call.of(call.module, call.forward, *call.arguments), again=True)
-            verdict.operators = sorted({*verdict.operators, *passes.operators})
+        used = passes.operators - (self._fast.added_operators if self._fast else set())
+        earlier = self.known.operators.setdefault(key, passes.operators)
+        if not (used <= {*verdict.operators} and passes.operators <= earlier):
+            earlier |= passes.operators
+            self._checked(name, Call.of(call.module, call.forward, *call.arguments), again=True)
+        if unseen := used - {*verdict.operators}:
+            raise Unchecked(f"some of its samples make it use {min(unseen)}, which the checked ones do not")
         self.is_trimmed |= bool(call.sides)
         return passes, assembly, schedules.recomputation(len(pieces), torch.get_num_threads(), waves)
 
