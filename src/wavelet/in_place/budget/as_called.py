@@ -44,7 +44,7 @@ class AsCalled:
 
 
 def _copied(module: nn.Module, attributes: dict[str, Any]) -> dict[str, Any]:
-    copies = {}
+    copies: dict[str, Any] = {}
     for name, value in attributes.items():
         is_sharded = value is parameter_table(module) and any(hasattr(each, "device_mesh") for each in value.values())
         if name in _LEFT_ALONE or is_sharded:  # FSDP puts the gathered weights there
