@@ -11,7 +11,7 @@ from torch.nn import functional as F
 import wavelet
 
 from .test_every_batch import boxes, run_all
-from .texts import WORDS, Text, assert_close, classify, gradients, next_token, pooled, texts
+from .texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
 
 
 class Centre(nn.Module):
@@ -191,16 +191,23 @@ def test_batches_that_keep_failing_are_tried_less_often():
     assert len(attempts) == 7  # batches 0, 1, 2, 4, 8, 16 and 32
 
 
-def test_a_budget_that_the_whole_batch_cannot_meet_raises_before_any_update():
+@pytest.mark.parametrize("budget", ["2MiB", "8MiB"])
+def test_a_batch_that_must_stay_whole_under_a_budget_runs_inside_modules_or_raises_before_any_update(budget):
+    """The whole batch's logits alone take more than the smaller budget."""
+
     def loss(model, batch):
         return classify(model, batch) + (boxes(model, batch) if is_on else 0)
 
     model, is_on = Text(), False
     optimizer, batch = torch.optim.SGD(model.parameters(), lr=0.1), texts(0, 256, longest=100)
-    with warnings.catch_warnings(), wavelet.Wavelet(model, optimizer, loss, budget="8MiB") as engine:
+    with warnings.catch_warnings(), wavelet.Wavelet(model, optimizer, loss, budget=budget) as engine:
         warnings.simplefilter("ignore", wavelet.BudgetWarning)
         engine.step(batch)
         before, is_on = copy.deepcopy(list(model.parameters())), True
-        with pytest.raises(wavelet.BudgetError, match="stays whole because"):
-            engine.step(batch)
+        if budget == "8MiB":
+            assert_plain(engine, model, loss, batch)
+            assert engine.schedule.name == "inside modules"
+        else:
+            with pytest.raises(wavelet.BudgetError, match="stays whole because"):
+                engine.step(batch)
         assert_close(list(model.parameters()), before, 0)
