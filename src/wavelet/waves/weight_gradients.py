@@ -2,6 +2,9 @@
 
 Autograd makes a temporary as large as the weight for each microbatch and then adds it. Here a matrix product adds
 straight into ``.grad``, an embedding adds only its rows, and either wave can do the work. The model is not patched.
+
+The products stay with torch's own kernels. oneDNN's are faster for some microbatches on AMD processors, but it keeps
+compiled code for every new shape, which no budget would bound.
 """
 
 from __future__ import annotations

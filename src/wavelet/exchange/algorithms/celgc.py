@@ -14,7 +14,7 @@ class CELGC(LocalSGD):
 
     Liu, Zhuang, Lei, Liao, "A Communication-Efficient Distributed Gradient Clipping Algorithm for Training Deep Neural
     Networks", NeurIPS 2022, use 8 workers and period 2, with γ = 1.0 and η = 0.1 for a ResNet-32, and γ = 7.5 and η =
-    30 for an LSTM. The other arguments are those of `LocalSGD`.
+    30 for an LSTM. Here all ranks take part in each average. The other arguments are those of `LocalSGD`.
 
     Args:
         max_norm: γ, the limit on the learning rate times the gradient norm. Infinity gives local SGD.

@@ -60,7 +60,22 @@ def advise(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Time the plain loop, one wave and two waves, and recommend one. Under torchrun, compare rules and strategies."""
+    """Time the plain loop, one wave and the default, and recommend one. Under torchrun, compare rules and strategies.
+
+    Each system trains a copy of the job. If the default keeps batches whole, the command gives the reason. Where it
+    does not pay, batches up to eight times as large are tried too. Further tables show the speed under smaller memory
+    budgets, and the largest stable learning rate of each update rule, which matters only for the asynchronous ones.
+
+    Under torchrun the command measures the link's bandwidth and latency. It then trains from the same weights with no
+    exchange, the default, bf16 gradients, predicted, neighbour, LocalSGD and DreamDDP. The period of the last two is
+    the number of steps that fit into one all-reduce, but at least 2 and at most a third of the timed steps.
+
+    A system's cost is the share of the default's decrease in loss that it lacks. If the loss falls from 4.0 to 2.0
+    under the default and to 2.1 under LocalSGD, the cost is 5%. The loss is that of the validation data, or else of the
+    next eight training batches. Among the systems within the tolerance, the command recommends the first that is within
+    10% of the fastest. The model must not be wrapped in DDP or FSDP, and the asynchronous rules need memory for their
+    replicas.
+    """
     if unused := given(context, *(("seconds",) if num_ranks() > 1 else ("steps", "tolerance"))):
         raise Refusal(f"{unused[0]} has no effect {'under' if num_ranks() > 1 else 'without'} torchrun: leave it out")
     if not 0 <= tolerance <= 1:

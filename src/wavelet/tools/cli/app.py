@@ -33,7 +33,10 @@ from wavelet.tools.cli.train import train
 UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 
 app = typer.Typer(
-    add_completion=False, pretty_exceptions_enable=False, context_settings={"help_option_names": ["-h", "--help"]}
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    rich_markup_mode="markdown",  # which wraps the paragraphs of a command's help to the terminal
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 for command in (jobs, train, profile, plan, advise, simulate, bench, doctor):
     app.command()(with_fine_tuning(command))

@@ -95,7 +95,20 @@ def simulate(
     report: Report = None,
     force: Force = False,
 ) -> None:
-    """Simulate DDP, the default, asynchronous waves, local SGD and DreamDDP on a cluster."""
+    """Simulate DDP, the default, asynchronous waves, local SGD and DreamDDP on a cluster.
+
+    A job, or its profile, gives the times of six batches under the plain loop and under the default, measured without
+    a network. Each simulated rank draws from these times, so uneven batches make ranks wait.
+
+    The rows naive and DDP compute whole batches and send all trained gradients. Wavelet's default runs its own
+    schedule, and sends buckets during the last backward and then the used rows of untied embeddings, whose number is
+    extrapolated to many ranks by a power law. A model table, a plan, or a profile without workloads has no schedule,
+    so it gives no row for the default. Strategies compute as long as the default, and send the trained weights once
+    per period.
+
+    The row predicted (K=2) runs whole batches in K waves under that asynchronous rule, and only it uses --waves and
+    --budget. The JSON calls it Wavelet (K=2).
+    """
     target, page = json_file(json, force), output_file(report, force)
     counts = waves_to_measure(waves)
     numbers, bandwidths = _numbers(ranks), _bandwidths(rates)
