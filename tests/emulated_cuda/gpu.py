@@ -64,13 +64,13 @@ class Gpu:
     @contextmanager
     def drawing(self):
         """Let a CPU kernel draw from the device's generator."""
-        before = torch.get_rng_state()
-        torch.set_rng_state(self.generator.get_state())
+        before = torch.default_generator.get_state()
+        torch.default_generator.set_state(self.generator.get_state())
         try:
             yield
         finally:
-            self.generator.set_state(torch.get_rng_state())
-            torch.set_rng_state(before)
+            self.generator.set_state(torch.default_generator.get_state())
+            torch.default_generator.set_state(before)
 
 
 def _built(source):

@@ -143,7 +143,8 @@ def test_grpo(tmp_path):
 )
 def test_sentence_transformers(tmp_path, loss, splits):
     transformers.set_seed(0)
-    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
+    rate = 0.1 if loss.startswith("Cached") else 0.0  # it replays its masks, so it must get torch's own
+    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=rate, attention_probs_dropout_prob=rate)
     transformers.BertModel(config).save_pretrained(tmp_path)
     tokenizer().save_pretrained(tmp_path)
 

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.emulated_cuda.worker import on_cuda
 from tests.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_of, pair, plain_backward
-from tests.texts import assert_close, gradients
+from tests.texts import Text, assert_close, assert_plain, classify, gradients, texts
 from tests.waves.microbatches import test_random_losses
 from wavelet.devices import move
 from wavelet.integrations.transformers import WaveletTrainer
@@ -61,6 +61,18 @@ def test_random_losses_have_the_plain_gradient_under_autocast(options):
             test_random_losses.run_example(seed, "cuda", 4, autocast=torch.bfloat16, **options) for seed in range(12)
         ]
     assert sum(fast for _, fast in results) > len(results), results
+
+
+@on_cuda
+def test_a_loss_that_seeds_its_dropout_gets_the_plain_loops_masks():
+    def seeded(model, batch):
+        torch.manual_seed(7)
+        return classify(model, batch)
+
+    model, batch = Text(dropout=0.3).to(CUDA), move(texts(), CUDA)
+    with as_large_model(), wavelet.Wavelet(model, None, seeded) as engine:
+        assert_plain(engine, model, seeded, batch)
+    assert engine.schedule.computed < 0.9, engine.schedule
 
 
 @on_cuda

@@ -54,7 +54,7 @@ def test_the_first_batch_does_not_skip_in_larger_microbatches_than_later_ones():
         for _ in range(2):
             assert_plain(engine, model, next_token, batch)
             assert engine.schedule.microbatches == 4
-            assert "trimming alone is about as fast" in engine.schedule.reason
+            assert "microbatches alone are predicted to be about as fast" in engine.schedule.reason
 
 
 @pytest.mark.parametrize("reentrant", [False, True])

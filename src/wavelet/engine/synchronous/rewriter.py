@@ -30,7 +30,7 @@ from wavelet.waves.skipping.skipper import TOO_SMALL_TO_SKIP, Skipper, SkipReque
 COMPILED, _SLOWER = "a module is compiled", "skipping is predicted to gain nothing on a GPU"
 _TOO_LITTLE = "the batch has too little padding to gain from skipping on a GPU"
 _MORE_MEMORY = "keeping the accumulated gradient apart would take more memory than the plain loop"
-_AS_FAST = "trimming alone is about as fast, in less memory"
+_AS_FAST = "microbatches alone are predicted to be about as fast, in less memory"
 LASTING = ("", COMPILED, _SLOWER, TOO_SMALL_TO_SKIP)
 """The reasons against skipping that do not depend on the data of one batch."""
 

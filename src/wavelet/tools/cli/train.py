@@ -89,7 +89,10 @@ def train(
     plain: Annotated[bool, typer.Option("--plain", help="Use the plain PyTorch loop, for comparison.")] = False,
     report: Report = None,
     trace: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a Perfetto trace here.")] = None,
-    model: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the trained model here.")] = None,
+    model: Annotated[
+        Path | None,
+        typer.Option(metavar="PATH", help="Save the trained weights: a file, or a folder for a Hugging Face model."),
+    ] = None,
     save: Save = None,
     every: Every = None,
     resume: Resume = "never",

@@ -31,7 +31,7 @@ from wavelet.waves.microbatches.outputs import learn_ways, without_caches
 from wavelet.waves.microbatches.padding import Side, needed_widths, sample_lengths, trim
 from wavelet.waves.microbatches.projection import Comparison, Projection, norm_of, projector
 from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.microbatches.sandbox import DroppedActivations, Sandbox
+from wavelet.waves.microbatches.sandbox import DroppedActivations, Sandbox, refusing_replays
 from wavelet.waves.microbatches.terms import Terms, read_terms, term_gradients
 from wavelet.waves.microbatches.verdict import Verdict, operators_of
 from wavelet.waves.microbatches.weighting import all_shares, count, known_shares
@@ -273,7 +273,7 @@ class Check:
         drawn, first_node = RandomState().others, next_node_number()
         torch.clear_autocast_cache()
         with sandbox:
-            with self._saving_memory(microbatch, has_backward=backward), self._state.tracing_once():
+            with self._saving_memory(microbatch, has_backward=backward), self._state.tracing_once(), refusing_replays():
                 batch = move(microbatch.batch, self._device.device, copy=True)
                 loss, weight, outputs = split_result(self._loss(self._model, batch))
             sandbox.in_forward = False

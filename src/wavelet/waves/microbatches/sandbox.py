@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 import traceback
 import weakref
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import is_in_backward
+from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import TorchDispatchMode, schema_of, storage_id
 from wavelet.waves.microbatches.cost import PER_ELEMENT
 from wavelet.waves.microbatches.microbatch import Unchecked
@@ -25,6 +27,16 @@ _COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embeddin
 def eager() -> Any:
     """Run compiled code as it was written: compiling for a few samples would take longer than all else."""
     return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+
+
+@contextmanager
+def refusing_replays() -> Iterator[None]:
+    """Raise `Unchecked` after a forward that may replay its dropout masks, since microbatches draw other ones."""
+    noticed: list[None] = []
+    with noticing_replays(lambda: noticed.append(None)):
+        yield
+    if noticed:
+        raise Unchecked(REPLAYS)
 
 
 class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):

@@ -31,7 +31,7 @@ from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.microbatches.weighting import DIVISOR, SUM, agreed_shares
 
 NOT_FASTER = "microbatches would not be faster"
-TOO_SMALL = "the model and the batch are too small to gain from microbatches"
+TOO_SMALL = "the model and the batch are too small to gain from microbatches or from skipping"
 _UNDECIDED = "the check could not tell what the loss is a mean over"
 _IN_CHECK = " in the gradient check"
 _WIDER = 1.5

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
@@ -21,6 +21,7 @@ from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
 from wavelet.waves.microbatches.microbatch import Rescaled, Result, StaysWhole, Unchecked, describe
 from wavelet.waves.microbatches.module_state import ModuleState
 from wavelet.waves.microbatches.outputs import without_caches
+from wavelet.waves.microbatches.sandbox import refusing_replays
 from wavelet.waves.microbatches.terms import read_terms
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.turns import NoProgressError
@@ -59,9 +60,14 @@ class Verification:
         self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
         self._coefficients = Coefficients(verdict.form) if verdict and verdict.form else None
 
-    def forward(self) -> AbstractContextManager[Any]:
+    @contextmanager
+    def forward(self) -> Iterator[None]:
         """Surround a call of the loss function. Torch warns of the hook that finds new modules if any are compiled."""
-        return nullcontext() if self._is_compiled else self._state.watching()
+        with (
+            nullcontext() if self._is_compiled else self._state.watching(),
+            nullcontext() if self._verdict is None else refusing_replays(),
+        ):
+            yield
 
     def after_forward(
         self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool, added: Set[str] = frozenset()

@@ -144,6 +144,8 @@ class FastPath:
         """Return the parts without which the batch is repeated, each with the reason."""
         verdict = self.verdict
         reason = str(error) if isinstance(error, Unchecked) else f"skipping raised {describe(error)}"
+        if self.ledger.failure and self.ledger.failure[1] == DROPOUT:  # under FSDP the error does not name the part
+            verdict.refused[DROPOUT] = self.ledger.failure[0]
         if isinstance(error, NotRewritten) and error.part != TOKENS:
             verdict.refused[error.part] = reason
             return {error.part: reason}

@@ -60,6 +60,13 @@ class Ledger:
         if not self.is_lenient:
             self.verify()
 
+    def forgo(self, reason: str, part: str) -> None:
+        """Do without a part from now on, which is a failure if it has been used. A check then keeps it."""
+        if part not in self.used:
+            self.parts = {*self.parts} - {part}
+        elif not self.is_trial:
+            self.note(reason, part)
+
     def verify(self) -> None:
         """Raise `NotRewritten` if anything has failed."""
         if self.failure is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from wavelet._utils._torch.interception import (
     within_reach,
     without_modes,
 )
+from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
 from wavelet._utils._torch.wrappers import may_return_lazily
 from wavelet.waves.microbatches import cost
@@ -32,7 +34,7 @@ from wavelet.waves.skipping.channels import ChannelsLast, as_written
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, Storage, TokenRows, computed
 from wavelet.waves.skipping.dropout import Mask, attention
 from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import CHANNELS_LAST, DROPOUT, PREFIXES, Ledger
+from wavelet.waves.skipping.ledger import CHANNELS_LAST, DROPOUT, PREFIXES, TOKENS, Ledger
 
 Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
 """Takes an operator and its arguments, and returns the result, or None to leave the call to torch."""
@@ -101,13 +103,14 @@ class Rewriting(TorchFunctionMode):
             **(self._channels.handlers() if CHANNELS_LAST in ledger.parts else {}),
             F.dropout: self._dropout,
             F.scaled_dot_product_attention: self._attention,
+            **dict.fromkeys((Tensor.backward, torch.autograd.backward), self._own_backward),
         }
 
     @contextmanager
     def forward(self, sharded: Sequence[nn.Module], gates: Sequence[nn.Module]) -> Iterator[None]:
         """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits."""
         self._sharded, self._gates = sharded, gates
-        with self._entered():
+        with self._entered(), noticing_replays(partial(self.ledger.forgo, REPLAYS, DROPOUT)):
             yield
         self._finish()
 
@@ -288,6 +291,12 @@ class Rewriting(TorchFunctionMode):
             self.ledger.stop("the forward uses the gradient or the .data of an activation")
         if func in GRADIENT_HOOKS:
             self._require_unshared(args[0], "a hook sees the gradient of each token")
+
+    def _own_backward(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Give up while ``.grad`` is untouched. Only a batch that skips keeps its gradient apart, to undo it later."""
+        if TOKENS not in self.ledger.parts:
+            for part in sorted(self.ledger.parts):
+                self.ledger.stop("the loss function runs a backward of its own", part)
 
     def _require_unshared(self, value: Any, reason: str) -> None:
         if (layout := self._layout(value)) is not None and len(layout.shared):

@@ -177,7 +177,7 @@ class Skipper:
             is_narrowed = request.split is not None or path.is_on_gpu  # so that the samples have less padding
             has_padding = is_narrowed and ledger.has_padding
             if not has_padding and ledger.computed - ledger.repeated >= _MAX_COMPUTED * ledger.work:
-                raise Inconclusive("too few of them can be skipped")
+                raise Inconclusive("too few tokens can be skipped")
 
     def _first_match(
         self, few: Any, request: SkipRequest, state: ModuleState, plain: _Run, parts: Collection[str]

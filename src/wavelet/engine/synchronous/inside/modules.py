@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.interception import current_mode, is_out_of_reach, not_intercepting, saved_tensor_hooks
+from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
@@ -146,6 +147,7 @@ class Inside:
             stack.callback(setattr, self, "_place", None)
             self._place = threading.get_ident(), saved_tensor_hooks()
             stack.callback(self._aliased.clear)
+            stack.enter_context(noticing_replays(self._refuse_all))
             yield
             for name in {name for name, each, version in self._aliased if version_of(each) != version}:
                 self._fail(name, Unchecked("the loss writes to an output that shares its memory"))
@@ -298,6 +300,12 @@ class Inside:
         if self.stand_in is not None:
             self.stand_in()
         return found
+
+    def _refuse_all(self) -> None:
+        """Microbatches draw other dropout masks than the whole call that the loss may replay."""
+        if names := [name for name, _ in self.model.module.named_modules() if name not in self.known.refused]:
+            self.known.refused |= dict.fromkeys(names, REPLAYS)
+            self._fail(self.ran[0][0] if self.ran else names[0], Unchecked(REPLAYS))
 
     def _fail(self, name: str, error: Exception) -> None:
         reason = str(error) if isinstance(error, Unchecked) else f"a microbatch raised {describe(error)}"
