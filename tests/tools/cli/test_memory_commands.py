@@ -117,7 +117,11 @@ def test_train_under_a_budget_with_pictures(wavelet, tiny, tmp_path):
     assert document["budget"] == "1.5x"
     assert Plan.from_json(document["plan"]).waves == 2
     assert json.loads((tmp_path / "t.trace").read_text())["traceEvents"]
-    assert "tiny" in (tmp_path / "t.html").read_text()
+    page = (tmp_path / "t.html").read_text()
+    assert "tiny" in page
+    assert "1 wave (serial)" in document["schedule"]  # since it has one thread
+    assert "Wavelet, 1 wave," in page
+    assert "tock-wave" not in page
     freely = wavelet("train", tiny, "--steps", 60, "--threads", 1, "--microbatches", 2, "--json", "free.json")
     assert freely.returncode == 0
     assert json.loads((tmp_path / "free.json").read_text())["losses"] == document["losses"]

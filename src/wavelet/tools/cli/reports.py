@@ -7,6 +7,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
@@ -23,8 +24,9 @@ from wavelet.tools.report.frontier import Point
 from wavelet.tools.report.machine import machine, versions
 from wavelet.tools.report.page import Page, RunSummary, render_page
 from wavelet.tools.report.progress import Bar
-from wavelet.tools.report.timeline import TimelineSpan, predicted_spans
+from wavelet.tools.report.timeline import TimelineSpan, is_serial, predicted_spans
 from wavelet.waves.memory.costs import one_wave_bytes
+from wavelet.waves.memory.interlock import Interlock
 from wavelet.waves.memory.plan import Plan, make_plan
 from wavelet.waves.memory.profile import Profile
 
@@ -47,6 +49,9 @@ def page_of_profile(job: Job, seed: int, found: Profile, batch: Any) -> str:
 def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[TimelineSpan], batch: Any, run: RunSummary) -> str:
     """The page of a run; one wave and other plans are measured on copies, or predicted from a profile made for it."""
     found, sentences = plan.profile, [f"Schedule: {run.schedule}."]
+    if plan.update == "synchronous" and run.schedule.waves == 1 and is_serial(spans):  # though the plan allows more
+        plan = replace(plan, waves=1, interlock=Interlock(((),) * plan.profile.num_blocks))
+        spans = [span._replace(wave=0) for span in spans]
     if plan.update != "synchronous":
         found = profile_job(job, batch)
         alone = make_plan(found, "1x", 1).samples_per_second

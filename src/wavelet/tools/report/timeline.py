@@ -104,6 +104,12 @@ def predicted_spans(plan: Plan, *, num_batches: int = 12) -> list[TimelineSpan]:
     return _by_start([*spans, *_waits(spans, plan.waves)])
 
 
+def is_serial(spans: Iterable[TimelineSpan]) -> bool:
+    """Whether each batch ends its forward and backward before the next one begins."""
+    order = [span.batch for span in _by_start(spans) if span.kind in ("forward", "backward")]
+    return order == sorted(order)
+
+
 def _waits(spans: Sequence[TimelineSpan], num_waves: int) -> Iterator[TimelineSpan]:
     """The gaps in each batch's work, and before it, from when its wave and the caller's thread were both free."""
     batches: defaultdict[int, list[TimelineSpan]] = defaultdict(list)
