@@ -4,6 +4,7 @@ import functools
 import gc
 import sys
 import warnings
+import weakref
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from torch import nn
 
 import wavelet
 from tests import models
+from wavelet.devices import tensors_in
 from wavelet.exchange import BMUF, AllReduce, Alone, DreamDDP
 
 from .ranks import run
@@ -28,14 +30,18 @@ def wide():
     return nn.Sequential(*layers, nn.ReLU(), nn.Linear(256, 4))
 
 
-def held_bytes():
-    """Of all tensors that Python can see."""
+def storages():
+    """Of all tensors that Python can see, by their addresses: a weak reference to each, and its bytes."""
     gc.collect()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         tensors = [thing for thing in gc.get_objects() if isinstance(thing, torch.Tensor)]
     tensors += [tensor.grad for tensor in tensors if tensor.is_leaf and tensor.grad is not None]
-    return sum({s.data_ptr(): s.nbytes() for s in (tensor.untyped_storage() for tensor in tensors)}.values())
+    return {s.data_ptr(): (weakref.ref(s), s.nbytes()) for s in (tensor.untyped_storage() for tensor in tensors)}
+
+
+def bytes_of(found):
+    return sum(size for _, size in found.values())
 
 
 def measure(rank, size, cases):
@@ -46,7 +52,7 @@ def measure(rank, size, cases):
 def _measure(rank, update, kind, arguments):
     from models.held import _peak_of
 
-    before = held_bytes()
+    before = bytes_of(storages())
     model = wide()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     data = models.batches(18, seed=rank)
@@ -60,14 +66,16 @@ def _measure(rank, update, kind, arguments):
 
     with engine:
         train(data[:12])
-        held = held_bytes() - before
+        at_rest = storages()
+        held = bytes_of(at_rest) - before
+        own = {each.untyped_storage().data_ptr() for each in tensors_in(engine.runtime.live_state())}
         # What was there before and is replaced meanwhile would count twice.
         replaced = [g for kept in engine.runtime.live_state()["kept"].get("window", []) for g in kept]
         twice = sum(tensor.nbytes for tensor in replaced if tensor is not None)
         del replaced
         peak = _peak_of(functools.partial(train, data[12:]))
         # Gloo lets go of a bucket some time after the drain. One that it still had above would count twice as well.
-        twice += max(0, held - (held_bytes() - before))
+        twice += sum(size for address, (alive, size) in at_rest.items() if address not in own and alive() is None)
         plan = engine.plan
     return {
         "promised_at_rest": plan.resting_bytes,
