@@ -61,8 +61,8 @@ bench-pretrained: .venv/ready  ## the eleven pretrained jobs; DATA is the folder
 		--json benchmarks/pretrained/results.json --force
 
 bench-asynchronous: .venv/ready  ## speed and loss of the asynchronous rules on MiniLM; DATA as above
-	$(BIN)/wavelet bench minilm --data "$(DATA)" --against plain --no-compile --allocators pool --steps 60 \
-		--json benchmarks/asynchronous/results.json --force
+	$(BIN)/wavelet bench minilm --data "$(DATA)" --against plain --no-compile --allocators pool \
+		--batch-size 8 --learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/asynchronous/results.json --force
 
 docs: .venv/docs  ## build the documentation into site/
 	$(BIN)/mkdocs build --strict

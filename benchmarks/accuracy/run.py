@@ -51,7 +51,8 @@ def train(system: str, seed: int, folder: str, steps: int | None) -> dict[str, A
 def describe(system: str, runs: list[dict[str, Any]]) -> str:
     """The median and range of a system's test accuracy."""
     found = Spread.of([run["accuracy"] for run in runs if run["system"] == system])
-    return f"{system}: test accuracy {found.median:.1%} ({found.lowest:.1%} to {found.highest:.1%})"
+    spread = f" ({found.lowest:.1%} to {found.highest:.1%})" if found.lowest < found.highest else ""
+    return f"{system}: test accuracy {found.median:.1%}{spread}"
 
 
 def plot(runs: list[dict[str, Any]], path: Path) -> None:

@@ -259,7 +259,7 @@ def main() -> None:
     parser.add_argument("--memory", action="store_true", help="also measure whether a budget is kept")
     parser.add_argument("--json", type=Path)
     parser.add_argument(
-        "--markdown", action="store_true", help="print the table as docs/benchmarks.md#model-families has it"
+        "--markdown", action="store_true", help="print the table as Markdown"
     )
     given = parser.parse_args()
     warnings.simplefilter("ignore")
