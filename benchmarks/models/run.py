@@ -258,9 +258,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--memory", action="store_true", help="also measure whether a budget is kept")
     parser.add_argument("--json", type=Path)
-    parser.add_argument(
-        "--markdown", action="store_true", help="print the table as Markdown"
-    )
+    parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
     given = parser.parse_args()
     warnings.simplefilter("ignore")
     torch.set_flush_denormal(True)
