@@ -130,8 +130,8 @@ MUTANTS = [
     Mutant(
         "coefficients-elements",
         COEFFICIENTS,
-        "if term.uses_samples and term.elements is not None",
-        "if False and term.elements is not None",
+        "if not whole.uses_samples or whole.elements is None:",
+        "if True:",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[pairs]",
     ),
     Mutant(
@@ -165,8 +165,8 @@ MUTANTS = [
     Mutant(
         "coefficients-different-divisors",
         COEFFICIENTS,
-        "zip(scales, self._scales,",
-        "zip(scales, scales,",
+        "_are_close(scales, self._first_scales,",
+        "_are_close(scales, scales,",
         f"{TERM_GUARDS}::test_a_microbatch_like_the_checked_ones_passes_until_one_has_another_divisor",
     ),
     Mutant(
@@ -179,8 +179,8 @@ MUTANTS = [
     Mutant(
         "coefficients-clamped-python-count",
         COEFFICIENTS,
-        "term.ones + term.python_ones > ones",
-        "term.ones > ones",
+        "term.ones + term.python_ones > constant_ones",
+        "term.ones > constant_ones",
         f"{TERM_GUARDS}::test_a_divisor_of_one_may_be_a_clamped_count[integer]",
     ),
     Mutant(
@@ -193,15 +193,15 @@ MUTANTS = [
     Mutant(
         "coefficients-new-weights",
         COEFFICIENTS,
-        "(not form.reweighs or",
-        "(False or",
+        "is_confirmed = form.reweighs and",
+        "is_confirmed = True and",
         f"{TERM_GUARDS}::test_new_weights_of_the_terms_need_a_check",
     ),
     Mutant(
         "coefficients-grown-weight",
         COEFFICIENTS,
-        "abs(now) > _GROWTH * abs(then)",
-        "False",
+        "if not is_confirmed:",
+        "if not form.reweighs:",
         f"{TERM_GUARDS}::test_a_weight_that_follows_a_schedule_needs_a_check_when_it_has_grown_much",
     ),
     Mutant(
@@ -214,7 +214,7 @@ MUTANTS = [
     Mutant(
         "outputs-unmergeable",
         OUTPUTS,
-        "not all(ways[name]):",
+        "not all(rules[name]):",
         "False:",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[median output]",
     ),
@@ -235,8 +235,8 @@ MUTANTS = [
     Mutant(
         "padding-column-before-the-text",
         PADDING,
-        " + self.left).clamp",
-        ").clamp",
+        "extra_columns = 1 if self.left else 0",
+        "extra_columns = 0",
         f"{RECHECK_GUARDS}::test_left_padding_keeps_the_column_that_predicts_the_first_token",
     ),
     Mutant(

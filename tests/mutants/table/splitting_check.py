@@ -308,7 +308,7 @@ MUTANTS = [
     Mutant(
         "rows-flag-in-batch",
         ROWS,
-        "isinstance(value, (bool, str)) and not listed",
+        "isinstance(value, (bool, str)) and not in_list",
         "False",
         f"{RECHECK_GUARDS}::test_each_flag_in_a_batch_has_its_own_check",
     ),

@@ -28,7 +28,7 @@ from wavelet.waves.microbatches.cost import Cost
 from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
 from wavelet.waves.microbatches.microbatch import Coupled, Inconclusive, Microbatch, Mismatch, Result, Unchecked
 from wavelet.waves.microbatches.module_state import ModuleState
-from wavelet.waves.microbatches.outputs import learn_ways, without_caches
+from wavelet.waves.microbatches.outputs import learn_merge_rules, without_caches
 from wavelet.waves.microbatches.padding import Side, needed_widths, sample_lengths, trim
 from wavelet.waves.microbatches.projection import Comparison, Projection, norm_of, projector
 from wavelet.waves.microbatches.rows import Rows
@@ -231,7 +231,7 @@ class Check:
         best = min(each[0] for each in errors.values())
         weightings = [name for name, each in errors.items() if each[0] <= max(2 * best, self._tolerance / 10)]
         try:
-            ways = learn_ways(whole.outputs, parts, verdict.outputs, 2 * self._output_tolerance)
+            ways = learn_merge_rules(whole.outputs, parts, verdict.outputs, 2 * self._output_tolerance)
         except Unchecked as error:
             if self._needs_outputs or verdict.sides:
                 raise Mismatch(str(error)) from None

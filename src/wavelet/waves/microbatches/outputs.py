@@ -1,6 +1,19 @@
 """Putting the outputs of microbatches together so that they look like those of the whole batch.
 
-How an output merges is not guessed. The check tries every way on the whole batch's outputs and keeps those that match.
+How an output merges is not guessed. The check tries every merge rule on each leaf of each output, and keeps the rules
+that give the whole batch's value. A later batch is merged only if all the rules that are left agree on it. A rule is
+one of these strings, which checkpoints store:
+
+- ``"same"``: all microbatches have the same value.
+- ``"sum"``: the values are added.
+- The name of a weighting: the values are averaged with the microbatches' shares under it.
+- ``"list"``: lists with an entry for each sample are joined, in the order of the batch.
+- ``"rows"``: tensors with a row for each sample are joined likewise. A word follows for each further dimension: the
+  index of the `Side` whose trimmed padding is put back there, or ``-``. The padding is zero, unless the rule ends in
+  ``=`` and another value.
+
+For example, ``"rows 0 -"`` merges logits of shapes (2, 9, 50) and (2, 5, 50), from a batch of width 9, into (4, 9, 50).
+The labels beside them merge by ``"rows 0=-100.0"``.
 """
 
 from __future__ import annotations
@@ -20,16 +33,25 @@ from wavelet.waves.microbatches.weighting import all_shares
 
 SHAPES = "shapes in "
 """Begins the name of an output that describes the arguments of a postponed call."""
-Ways = dict[str, list[list[str]]]
-"""For each output and each value inside it, the ways of merging that have always matched.
+MergeRules = dict[str, list[list[str]]]
+"""For each output and each leaf inside it, the merge rules that have matched at every check."""
 
-A way for rows may end in ``=`` and the value that the whole batch has where padding is trimmed.
-"""
+_Shares = Mapping[str, list[float]]
+"""For each weighting, the share of each microbatch."""
+
+_SAME = "same"
+_SUM = "sum"
+_LIST = "list"
+_ROWS = "rows"
+_UNTRIMMED = "-"
+
+_AGREEMENT = 2e-4
+"""The relative difference up to which two rules give the same result. Less would repeat batches for mere rounding."""
 
 
 def is_cache(value: Any) -> bool:
     """Whether an output is a model's cache for generation, such as its attention keys and values."""
-    return any(kind.__name__.endswith("Cache") for kind in type(value).__mro__)
+    return any(base.__name__.endswith("Cache") for base in type(value).__mro__)
 
 
 def needs_padding(outputs: Mapping[str, Any]) -> bool:
@@ -39,224 +61,325 @@ def needs_padding(outputs: Mapping[str, Any]) -> bool:
 
 def without_caches(outputs: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the caches, which training does not use and microbatches cannot put together. A nested one becomes None."""
+
+    def drop_cache(leaf: Any) -> Any:
+        return None if is_cache(leaf) else leaf
+
     return {
-        name: map_tensors(value, lambda each: None if is_cache(each) else each, opens=lambda each: not is_cache(each))
+        name: map_tensors(value, drop_cache, opens=lambda container: not is_cache(container))
         for name, value in outputs.items()
         if name != "past_key_values" and not is_cache(value)
     }
 
 
-def learn_ways(whole: Mapping[str, Any], parts: Sequence[Result], known: Ways | None, tolerance: float) -> Ways:
-    """Find the ways, among those ``known``, in which the outputs of ``parts`` give those of the ``whole`` batch.
+def learn_merge_rules(
+    whole: Mapping[str, Any], parts: Sequence[Result], known: MergeRules | None, tolerance: float
+) -> MergeRules:
+    """Find the rules, among those ``known``, by which the outputs of ``parts`` give those of the ``whole`` batch.
 
     Raises:
         Unchecked: an output has none.
     """
-    ways: Ways = {}
-    shares, microbatches = all_shares(parts), [part.microbatch for part in parts]
-    for name, value in whole.items():
-        wanted, columns = _leaves(value, sum(len(each.rows) for each in microbatches)), _columns(name, parts)
-        candidates = (known or {}).get(name) or [list(_candidates(each, shares, microbatches)) for each in wanted]
-        ways[name] = [
-            [
-                _with_fill(way, leaf, column, microbatches)
-                for way, found in _merges(tried, column, microbatches, shares)
-                if _is_close(found, _visible(way, leaf, column, microbatches), tolerance)
-            ]
-            for leaf, column, tried in zip(wanted, columns, candidates, strict=False)
+    rules: MergeRules = {}
+    shares = all_shares(parts)
+    microbatches = [part.microbatch for part in parts]
+    num_samples = sum(len(microbatch.rows) for microbatch in microbatches)
+    for name, output in whole.items():
+        whole_leaves = _leaves(output, num_samples)
+        values_by_leaf = _values_by_leaf(name, parts)
+        candidates_by_leaf = known.get(name) if known else None
+        if not candidates_by_leaf:
+            candidates_by_leaf = [list(_candidate_rules(leaf, shares, microbatches)) for leaf in whole_leaves]
+
+        rules[name] = [
+            _matching_rules(candidates, leaf, values, microbatches, shares, tolerance)
+            for leaf, values, candidates in zip(whole_leaves, values_by_leaf, candidates_by_leaf, strict=False)
         ]
-        if not len(wanted) == len(columns) == len(candidates) or not all(ways[name]):
+        has_same_structure = len(whole_leaves) == len(values_by_leaf) == len(candidates_by_leaf)
+        if not has_same_structure or not all(rules[name]):
             raise Unchecked(
                 f"the output {name!r} cannot be put together from microbatches (leave it out of the result)"
             )
-    return ways
+    return rules
 
 
-def merge_outputs(parts: Sequence[Result], ways: Ways | None) -> dict[str, Any]:
-    """Merge the outputs in the given ways; without any, as `joined` does.
+def merge_outputs(parts: Sequence[Result], ways: MergeRules | None) -> dict[str, Any]:
+    """Merge the outputs by the given rules; without any, as `joined` does.
 
     Raises:
-        Unchecked: an output is new, or the ways that have matched so far now give different results.
+        Unchecked: an output is new, or the rules that have matched so far now give different results.
     """
-    microbatches, merged = [part.microbatch for part in parts], {}
-    for name in dict.fromkeys(name for part in parts for name in part.outputs):
+    merged = {}
+    names = dict.fromkeys(name for part in parts for name in part.outputs)
+    for name in names:
         if ways is None:
-            having = [part for part in parts if name in part.outputs]
-            merged[name] = joined([part.outputs[name] for part in having], [part.microbatch.rows for part in having])
-            continue
-        columns, shares = _columns(name, parts), all_shares(parts)
-        found = [
-            [value for _, value in _merges(tried, column, microbatches, shares)]
-            for column, tried in zip(columns, ways.get(name, ()), strict=False)
-        ]
-        if len(found) != len(columns) or not all(
-            each and all(_is_close(other, each[0], 2e-4) for other in each[1:]) for each in found
-        ):
-            raise Unchecked(f"the check could not tell how to put the output {name!r} together")
-        merged[name] = _rebuilt(parts[0].outputs[name], len(microbatches[0].rows), (each[0] for each in found))
+            owners = [part for part in parts if name in part.outputs]
+            merged[name] = joined([part.outputs[name] for part in owners], [part.microbatch.rows for part in owners])
+        else:
+            merged[name] = _merge_output(name, parts, ways.get(name, ()))
     return merged
 
 
-def _columns(name: str, parts: Sequence[Result]) -> list[tuple[Any, ...]]:
-    leaves = [_leaves(part.outputs.get(name), len(part.microbatch.rows)) for part in parts]
-    if len({len(each) for each in leaves}) > 1:
+def _merge_output(name: str, parts: Sequence[Result], rules_by_leaf: Sequence[list[str]]) -> Any:
+    """Merge one output by all of its rules, and return their common result."""
+    microbatches = [part.microbatch for part in parts]
+    values_by_leaf = _values_by_leaf(name, parts)
+    shares = all_shares(parts)
+    results_by_leaf = [
+        [merged for _, merged in _apply_rules(rules, values, microbatches, shares)]
+        for values, rules in zip(values_by_leaf, rules_by_leaf, strict=False)
+    ]
+    # Rules can match at the check by coincidence, as two weightings do on samples of equal length.
+    if len(results_by_leaf) != len(values_by_leaf) or not all(map(_is_unanimous, results_by_leaf)):
+        raise Unchecked(f"the check could not tell how to put the output {name!r} together")
+    leaves = (results[0] for results in results_by_leaf)
+    return _with_leaves(parts[0].outputs[name], len(microbatches[0].rows), leaves)
+
+
+def _is_unanimous(results: Sequence[Any]) -> bool:
+    """Whether some rule has given a result, and all others the same."""
+    if not results:
+        return False
+    return all(_is_close(other, results[0], _AGREEMENT) for other in results[1:])
+
+
+def _values_by_leaf(name: str, parts: Sequence[Result]) -> list[tuple[Any, ...]]:
+    """Return, for each leaf of an output, its value in every microbatch."""
+    leaves_by_part = [_leaves(part.outputs.get(name), len(part.microbatch.rows)) for part in parts]
+    if len({len(leaves) for leaves in leaves_by_part}) > 1:
         raise Unchecked(f"the output {name!r} has a different structure in each microbatch")
-    return list(zip(*leaves, strict=True))
+    return list(zip(*leaves_by_part, strict=True))
 
 
-def _candidates(value: Any, shares: Mapping[str, list[float]], microbatches: Sequence[Microbatch]) -> Iterator[str]:
-    if isinstance(value, Tensor) and value.dim():  # for each later dimension, the side whose padding it has
-        sides = ["-", *map(str, range(len(microbatches[0].cuts)))]
-        yield from (" ".join(("rows", *each)) for each in product(sides, repeat=value.dim() - 1))
-    yield from ("list", "same", "sum")
-    if isinstance(value, float) or (isinstance(value, Tensor) and value.is_floating_point()):
-        yield from (name for name in shares if name != "sum")
+def _candidate_rules(leaf: Any, shares: _Shares, microbatches: Sequence[Microbatch]) -> Iterator[str]:
+    """Yield every rule that might give a leaf of the whole batch's output, in the order of preference."""
+    if isinstance(leaf, Tensor) and leaf.dim():
+        num_sides = len(microbatches[0].cuts)
+        sides = [_UNTRIMMED, *map(str, range(num_sides))]
+        for side_of_each_dimension in product(sides, repeat=leaf.dim() - 1):
+            yield " ".join((_ROWS, *side_of_each_dimension))
+    yield from (_LIST, _SAME, _SUM)
+    may_be_mean = isinstance(leaf, float) or (isinstance(leaf, Tensor) and leaf.is_floating_point())
+    if may_be_mean:
+        yield from (weighting for weighting in shares if weighting != _SUM)
 
 
-def _merges(
-    ways: Sequence[str], values: Sequence[Any], microbatches: Sequence[Microbatch], shares: Mapping[str, list[float]]
+def _matching_rules(
+    candidates: Sequence[str],
+    whole: Any,
+    values: Sequence[Any],
+    microbatches: Sequence[Microbatch],
+    shares: _Shares,
+    tolerance: float,
+) -> list[str]:
+    """Return the candidates that merge the microbatches' ``values`` of one leaf into the ``whole`` batch's."""
+    return [
+        _with_learned_fill(rule, whole, values, microbatches)
+        for rule, merged in _apply_rules(candidates, values, microbatches, shares)
+        if _is_close(merged, _fill_trimmed(rule, whole, values, microbatches), tolerance)
+    ]
+
+
+def _apply_rules(
+    rules: Sequence[str], values: Sequence[Any], microbatches: Sequence[Microbatch], shares: _Shares
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the ways that can be applied to the values, each with its result."""
-    for way in ways:
+    """Yield the rules that can be applied to the values, each with its result."""
+    for rule in rules:
+        # The values are the user's and can be anything. A rule that raises on them does not apply.
         with suppress(RuntimeError, TypeError, ValueError, KeyError, IndexError, AttributeError):
-            if way == "same":
-                if all(_is_close(each, values[0], 0.0) for each in values):
-                    yield way, values[0]
-            elif way == "list":
+            if rule == _SAME:
+                if all(_is_close(value, values[0], 0.0) for value in values):
+                    yield rule, values[0]
+            elif rule == _LIST:
                 if isinstance(values[0], (list, tuple)):
-                    yield way, joined(values, [each.rows for each in microbatches])
-            elif way.startswith("rows"):
-                yield way, _restored(way, values, microbatches)
-            elif len({getattr(each, "shape", ()) for each in values}) == 1:
-                yield (
-                    way,
-                    sum(values)
-                    if way == "sum"
-                    else sum(value * share for value, share in zip(values, shares[way], strict=True) if share),
-                )
+                    yield rule, joined(values, [microbatch.rows for microbatch in microbatches])
+            elif rule.startswith(_ROWS):
+                yield rule, _merge_rows(rule, values, microbatches)
+            elif len({getattr(value, "shape", ()) for value in values}) == 1:  # or else adding would broadcast
+                yield rule, _add_up(rule, values, shares)
 
 
-def _restored(way: str, values: Sequence[Tensor], microbatches: Sequence[Microbatch]) -> Tensor:
-    """Return the rows in their original order, with the way's value, or else zeros, where padding was trimmed."""
-    way, _, fill = way.partition("=")
-    cuts = [[(0, 0) if side == "-" else each.cuts[int(side)] for side in way.split()[1:]] for each in microbatches]
-    (shape,) = {
-        tuple(size + sum(cut) for size, cut in zip(value.shape[1:], own, strict=True))
-        for value, own in zip(values, cuts, strict=True)
+def _add_up(rule: str, values: Sequence[Any], shares: _Shares) -> Any:
+    """Return the sum of the values, or their mean under the weighting that ``rule`` names."""
+    if rule == _SUM:
+        return sum(values)
+    # A microbatch without a share is left out, since its mean of nothing may be NaN.
+    return sum(value * share for value, share in zip(values, shares[rule], strict=True) if share)
+
+
+def _without_fill(rule: str) -> str:
+    return rule.partition("=")[0]
+
+
+def _fill_of(rule: str) -> float:
+    """Return the value that a rule for rows puts where padding was trimmed."""
+    return float(rule.partition("=")[2] or 0)
+
+
+def _cuts_under(rule: str, microbatch: Microbatch) -> list[tuple[int, int]]:
+    """Return what a microbatch lacks on the left and right of each dimension after the first, by a rule for rows."""
+    sides = _without_fill(rule).split()[1:]
+    return [(0, 0) if side == _UNTRIMMED else microbatch.cuts[int(side)] for side in sides]
+
+
+def _merge_rows(rule: str, values: Sequence[Tensor], microbatches: Sequence[Microbatch]) -> Tensor:
+    """Return the rows in their original order, with the rule's fill where padding was trimmed.
+
+    Raises:
+        ValueError: the values do not have the shapes that the rule implies.
+    """
+    cuts_by_microbatch = [_cuts_under(rule, microbatch) for microbatch in microbatches]
+    untrimmed_shapes = {
+        tuple(size + left + right for size, (left, right) in zip(value.shape[1:], cuts, strict=True))
+        for value, cuts in zip(values, cuts_by_microbatch, strict=True)
     }
-    if any(len(value) != len(each.rows) for value, each in zip(values, microbatches, strict=True)):
+    (row_shape,) = untrimmed_shapes  # raises unless all microbatches agree
+    if any(len(value) != len(microbatch.rows) for value, microbatch in zip(values, microbatches, strict=True)):
         raise ValueError("the value has no entry per sample")
-    whole = values[0].new_full((sum(map(len, values)), *shape), float(fill or 0))
-    for value, each, own in zip(values, microbatches, cuts, strict=True):
-        rows = send(torch.tensor(each.rows, device="cpu"), whole.device)
-        place: Any = (rows, *(slice(left, size - right) for size, (left, right) in zip(shape, own, strict=True)))
-        whole[place] = value
+
+    num_samples = sum(map(len, values))
+    whole = values[0].new_full((num_samples, *row_shape), _fill_of(rule))
+    for value, microbatch, cuts in zip(values, microbatches, cuts_by_microbatch, strict=True):
+        rows = send(torch.tensor(microbatch.rows, device="cpu"), whole.device)
+        kept = [slice(left, size - right) for size, (left, right) in zip(row_shape, cuts, strict=True)]
+        index: Any = (rows, *kept)
+        whole[index] = value
     return whole
 
 
-def _visible(way: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Any:
-    """Return the whole batch's value with the way's fill where the microbatches have none."""
-    trimmed = _trimmed(way, whole, values, microbatches)
-    return whole if trimmed is None else whole.masked_fill(trimmed, float(way.partition("=")[2] or 0))
+def _fill_trimmed(rule: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Any:
+    """Return the whole batch's value with the rule's fill at trimmed padding, where microbatches compute nothing."""
+    trimmed = _trimmed_mask(rule, whole, values, microbatches)
+    if trimmed is None:
+        return whole
+    return whole.masked_fill(trimmed, _fill_of(rule))
 
 
-def _with_fill(way: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> str:
-    """Name the value that an output has at all of its trimmed padding, as labels and masks do."""
-    trimmed, plain = _trimmed(way, whole, values, microbatches), way.partition("=")[0]
+def _with_learned_fill(rule: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> str:
+    """Add to a rule the value that an output has at all of its trimmed padding, as labels and masks do."""
+    trimmed = _trimmed_mask(rule, whole, values, microbatches)
     if trimmed is None or whole.is_complex() or not trimmed.any():
-        return way
-    first = whole.flatten()[trimmed.flatten().view(torch.uint8).argmax()]
-    return f"{plain}={float(first)}" if first != 0 and bool(((whole == first) | ~trimmed).all()) else plain
+        return rule
+    fill = whole.flatten()[trimmed.flatten().view(torch.uint8).argmax()]  # at the first trimmed position
+    if fill != 0 and bool(((whole == fill) | ~trimmed).all()):
+        return f"{_without_fill(rule)}={float(fill)}"
+    return _without_fill(rule)
 
 
-def _trimmed(way: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Tensor | None:
-    if not way.startswith("rows"):
+def _trimmed_mask(rule: str, whole: Any, values: Sequence[Any], microbatches: Sequence[Microbatch]) -> Tensor | None:
+    """Return which entries of ``whole`` no microbatch has; None unless the rule is for rows and gives its shape."""
+    if not rule.startswith(_ROWS):
         return None
-    kept = [torch.ones_like(each, dtype=torch.bool) for each in values]
-    trimmed = ~_restored(way.partition("=")[0], kept, microbatches)
+    kept = [torch.ones_like(value, dtype=torch.bool) for value in values]
+    trimmed = ~_merge_rows(_without_fill(rule), kept, microbatches)
     return trimmed if trimmed.shape == whole.shape else None
 
 
-def _is_close(found: Any, wanted: Any, tolerance: float) -> bool:
-    if isinstance(wanted, (list, tuple)):
-        return (
-            type(found) is type(wanted)
-            and len(found) == len(wanted)
-            and all(_is_close(*pair, tolerance) for pair in zip(found, wanted, strict=True))
-        )
-    if isinstance(wanted, float) and isinstance(found, (int, float)):
-        return abs(found - wanted) <= tolerance * abs(wanted)
-    if not isinstance(wanted, Tensor):
-        return isinstance(wanted, (int, str, bytes, type(None))) and type(found) is type(wanted) and found == wanted
-    if not isinstance(found, Tensor) or (found.shape, found.dtype) != (wanted.shape, wanted.dtype):
+def _is_close(actual: Any, expected: Any, tolerance: float) -> bool:
+    """Whether two leaves are equal, or within a relative tolerance if they are floats. Unknown types never are."""
+    if isinstance(expected, (list, tuple)):
+        if type(actual) is not type(expected) or len(actual) != len(expected):
+            return False
+        return all(_is_close(*pair, tolerance) for pair in zip(actual, expected, strict=True))
+    if isinstance(expected, float) and isinstance(actual, (int, float)):
+        return abs(actual - expected) <= tolerance * abs(expected)
+    if isinstance(expected, Tensor):
+        return _is_close_tensor(actual, expected, tolerance)
+    is_comparable = isinstance(expected, (int, str, bytes, type(None))) and type(actual) is type(expected)
+    return is_comparable and actual == expected
+
+
+def _is_close_tensor(actual: Any, expected: Tensor, tolerance: float) -> bool:
+    if not isinstance(actual, Tensor) or actual.shape != expected.shape or actual.dtype != expected.dtype:
         return False
-    return torch.equal(found, wanted) or (
-        wanted.is_floating_point() and bool(torch.dist(found, wanted) <= tolerance * wanted.norm())
-    )
+    if torch.equal(actual, expected):
+        return True
+    return expected.is_floating_point() and bool(torch.dist(actual, expected) <= tolerance * expected.norm())
 
 
 def is_same_output(found: Any, wanted: Any, tolerance: float) -> bool:
     """Whether two values of an output are equal up to rounding."""
-    first, second = _leaves(found, 0), _leaves(wanted, 0)
-    return len(first) == len(second) and all(_is_close(*pair, tolerance) for pair in zip(first, second, strict=True))
-
-
-def _rebuilt(like: Any, samples: int, leaves: Iterator[Any]) -> Any:
-    return map_tensors(like, lambda _: next(leaves), opens=lambda value: not _has_samples(value, samples))
+    found_leaves = _leaves(found, 0)
+    wanted_leaves = _leaves(wanted, 0)
+    if len(found_leaves) != len(wanted_leaves):
+        return False
+    return all(_is_close(*pair, tolerance) for pair in zip(found_leaves, wanted_leaves, strict=True))
 
 
 def joined(values: Sequence[Any], numbers: Sequence[Sequence[int]]) -> Any:
-    """What the parts of a batch gave, as one: tensors and lists with an entry a sample, in the order of the batch.
+    """Join the outputs of the parts of a batch, without any rules from a check.
 
-    Of anything else but texts there is one value a part, whose mean or sum only the user can choose: in a list, or
-    stacked where they are tensors.
+    Tensors and lists with an entry for each sample are put in the order of the batch. None, and a string that all parts
+    share, are returned once. Anything else keeps one value for each part, since only the user can choose between their
+    mean and their sum: stacked if they are tensors of one shape, and otherwise in a list.
 
     Args:
-        values: of each part.
-        numbers: of the samples of each part; none for what has no entry a sample.
+        values: the output of each part.
+        numbers: the indexes of each part's samples; empty if the outputs have no entry for each sample.
     """
     if len(values) == 1:
         return values[0]
-    samples = list(map(len, numbers))
-    leaves = [_leaves(value, count) for value, count in zip(values, samples, strict=True)]
-    if len({len(each) for each in leaves}) > 1:
+    sample_counts = list(map(len, numbers))
+    leaves_by_part = [_leaves(value, count) for value, count in zip(values, sample_counts, strict=True)]
+    if len({len(leaves) for leaves in leaves_by_part}) > 1:
         return list(values)
-    in_parts = list(chain(*numbers))
-    order = sorted(range(len(in_parts)), key=in_parts.__getitem__)
-    together = (_joined(each, samples, order) for each in zip(*leaves, strict=True))
-    return _rebuilt(values[0], samples[0], together)
+    sample_indexes = list(chain(*numbers))
+    order = sorted(range(len(sample_indexes)), key=sample_indexes.__getitem__)
+    joined_leaves = (_join_leaf(leaves, sample_counts, order) for leaves in zip(*leaves_by_part, strict=True))
+    return _with_leaves(values[0], sample_counts[0], joined_leaves)
 
 
-def _leaves(value: Any, samples: int) -> list[Any]:
-    found: list[Any] = []
+def _join_leaf(values: Sequence[Any], sample_counts: Sequence[int], order: list[int]) -> Any:
+    """Join the parts' values of one leaf. ``order`` takes their concatenated samples to the order of the batch."""
+    first = values[0]
+    if isinstance(first, Tensor):
+        return _join_tensors(values, sample_counts, order)
+    if isinstance(first, (list, tuple)):
+        items = list(chain(*values))
+        return type(first)(items[index] for index in order)
+    if first is None:
+        return None
+    if isinstance(first, str) and values.count(first) == len(values):
+        return first
+    return list(values)
 
-    def keep(leaf: Any) -> Any:
-        found.append(leaf)
+
+def _join_tensors(tensors: Sequence[Tensor], sample_counts: Sequence[int], order: list[int]) -> Any:
+    """Concatenate tensors that have a row for each sample, stack others of one shape, and list the rest."""
+    if len({tensor.shape[1:] for tensor in tensors}) > 1 or len({tensor.dim() for tensor in tensors}) > 1:
+        return list(tensors)
+    may_have_rows = bool(order) and tensors[0].dim() > 0
+    if may_have_rows and all(len(tensor) == count for tensor, count in zip(tensors, sample_counts, strict=True)):
+        return rows_of(torch.cat(list(tensors)), order)
+    if len({tensor.shape for tensor in tensors}) == 1:
+        return torch.stack(list(tensors))
+    return list(tensors)
+
+
+def _leaves(output: Any, num_samples: int) -> list[Any]:
+    """Flatten an output. A list with an entry for each sample is one leaf, since its length differs between parts."""
+    leaves: list[Any] = []
+
+    def collect(leaf: Any) -> Any:
+        leaves.append(leaf)
         return leaf
 
-    map_tensors(value, keep, opens=lambda each: not _has_samples(each, samples))
-    return found
+    map_tensors(output, collect, opens=lambda container: not _is_list_of_samples(container, num_samples))
+    return leaves
 
 
-def _has_samples(value: Any, samples: int) -> bool:
-    """Whether it is a list with an entry a sample, and not one of tensors with all of them."""
-    return (
-        isinstance(value, (list, tuple))
-        and not hasattr(value, "_fields")
-        and 0 < len(value) == samples
-        and not any(isinstance(item, Tensor) and item.dim() and len(item) == samples for item in value)
+def _with_leaves(template: Any, num_samples: int, leaves: Iterator[Any]) -> Any:
+    """Undo `_leaves`: return the structure of ``template``, which has ``num_samples``, with other leaves."""
+    return map_tensors(
+        template, lambda _: next(leaves), opens=lambda container: not _is_list_of_samples(container, num_samples)
     )
 
 
-def _joined(leaves: Sequence[Any], samples: Sequence[int], order: list[int]) -> Any:
-    first = leaves[0]
-    if isinstance(first, Tensor):
-        if len({leaf.shape[1:] for leaf in leaves}) > 1 or len({leaf.dim() for leaf in leaves}) > 1:
-            return list(leaves)
-        if order and first.dim() and all(len(leaf) == count for leaf, count in zip(leaves, samples, strict=True)):
-            return rows_of(torch.cat(list(leaves)), order)
-        return torch.stack(list(leaves)) if len({leaf.shape for leaf in leaves}) == 1 else list(leaves)
-    if isinstance(first, (list, tuple)):
-        items = list(chain(*leaves))
-        return type(first)(items[place] for place in order)
-    return first if first is None or (isinstance(first, str) and leaves.count(first) == len(leaves)) else list(leaves)
+def _is_list_of_samples(value: Any, num_samples: int) -> bool:
+    """Whether a value is a list or a plain tuple with an entry for each sample."""
+    if not isinstance(value, (list, tuple)) or hasattr(value, "_fields"):
+        return False
+    if not value or len(value) != num_samples:
+        return False
+    # Its length may be a coincidence, as with the hidden states of as many layers as there are samples.
+    return not any(isinstance(item, Tensor) and item.dim() and len(item) == num_samples for item in value)

@@ -1,4 +1,12 @@
-"""Gradients as the check keeps them: a few numbers for each parameter, which still show any difference."""
+"""Gradients as the check keeps them: a few numbers for each parameter, which still show any difference.
+
+1. A vector or a small matrix is kept whole. Each row of a larger gradient is multiplied by one fixed random vector.
+2. That is linear, so the projections of microbatches add up exactly as their gradients do.
+3. Errors are measured overall and for each parameter, since a small parameter would vanish in the overall norm.
+
+For example, a gradient of shape (3072, 768) is kept as 3,072 numbers, so that the check can hold those of the whole
+batch and of all microbatches at once.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +29,16 @@ Projection = dict[int, Tensor]
 """By the id of each trained tensor."""
 
 _KEPT_WHOLE = 4096
-_PER_PARAMETER, _OF_WHOLE = 10, 1e-3
-"""One parameter may differ by ten times the tolerance, since its gradient may be what is left of larger terms. One
-whose gradient is only rounding, such as the bias of attention's keys, is measured against a part of the whole.
-A bias is also measured against a tenth of its layer's weight."""
+"""The most elements of a gradient that is not projected, as that would save little memory."""
+_PER_PARAMETER = 10
+"""One parameter may differ by so many times the tolerance, since its gradient may be what is left of larger terms."""
+_OF_WHOLE = 1e-3
+"""A gradient that is only rounding, such as that of the bias of attention's keys, is measured against this part of the
+whole gradient's norm."""
+_WEIGHT_TO_BIAS = 10
+"""For the same reason, a bias is measured against at least its layer's weight divided by this."""
+_NEARLY_ZERO = 1e-300
+"""Stands in for the norm when all gradients are zero."""
 
 
 def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
@@ -33,10 +47,12 @@ def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
     Raises:
         Unchecked: the backward cannot be split.
     """
-    leaves = {id(each): each for each in (*model.parameters(), *graph.leaves.values()) if each.requires_grad}
+    leaves = {id(leaf): leaf for leaf in (*model.parameters(), *graph.leaves.values()) if leaf.requires_grad}
+    # A hook that is not linear, such as one that clips, gives another sum when it sees each microbatch alone.
     if any(map(has_gradient_hooks, leaves.values())):
         raise Unchecked("a trained tensor has a gradient hook, which expects the whole gradient")
-    has_ddp = any(isinstance(each, nn.parallel.DistributedDataParallel) for each in model.modules())
+    has_ddp = any(isinstance(module, nn.parallel.DistributedDataParallel) for module in model.modules())
+    # Under DDP the check uses ``torch.autograd.grad``, which reentrant checkpointing does not support.
     if has_ddp and any(kind.__name__ == "CheckpointFunctionBackward" for kind in graph.kinds):
         raise Unchecked("under DDP, microbatches need activation checkpointing with use_reentrant=False")
 
@@ -44,14 +60,20 @@ def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
         projection: Projection = {}
 
         def take(leaf: Tensor) -> None:
-            found, leaf.grad = leaf.grad, None
-            if found is not None:
-                projection[id(leaf)] = projection.get(id(leaf), 0) + projected(found)
+            """Project a gradient as soon as it arrives and free it, so that they never all exist at once."""
+            leaf_gradient = leaf.grad
+            leaf.grad = None
+            if leaf_gradient is not None:
+                projection[id(leaf)] = projection.get(id(leaf), 0) + projected(leaf_gradient)
 
         if has_ddp:  # DDP's own hooks see every accumulation, and other ranks may not be checking
             inputs = list(leaves.values())
-            found = delegate(torch.autograd.grad, start, inputs, gradient, retain_graph, allow_unused=True)
-            return {key: projected(each) for key, each in zip(leaves, found, strict=True) if each is not None}
+            gradients = delegate(torch.autograd.grad, start, inputs, gradient, retain_graph, allow_unused=True)
+            return {
+                leaf_id: projected(leaf_gradient)
+                for leaf_id, leaf_gradient in zip(leaves, gradients, strict=True)
+                if leaf_gradient is not None
+            }
         with ExitStack() as stack:
             for leaf in leaves.values():
                 stack.callback(setattr, leaf, "grad", leaf.grad)
@@ -78,37 +100,67 @@ class Comparison:
     """
 
     def __init__(self, model: nn.Module, whole: Projection, parts: Sequence[Projection], least: float) -> None:
-        zeros = {key: torch.zeros_like(value) for each in (whole, *parts) for key, value in each.items()}
-        self._keys, self._least = list(zeros), least
-        places = {key: place for place, key in enumerate(zeros)}
-        self._beside = numpy.arange(len(places))  # for a bias, the place of its weight
-        for own in map(parameter_table, model.modules()):
-            if id(own.get("bias")) in places and id(own.get("weight")) in places:
-                self._beside[places[id(own["bias"])]] = places[id(own["weight"])]
-        self._starts = numpy.cumsum([0, *map(len, zeros.values())])[:-1]
-        self._whole, *self._parts = (torch.cat(list((zeros | each).values())).numpy() for each in (whole, *parts))
+        # A parameter that one backward has not reached counts as zero there.
+        zeros = {
+            leaf_id: torch.zeros_like(values)
+            for projection in (whole, *parts)
+            for leaf_id, values in projection.items()
+        }
+
+        def concatenated(projection: Projection) -> Any:
+            return torch.cat(list((zeros | projection).values())).numpy()
+
+        self._leaf_ids = list(zeros)
+        self._least = least
+        self._weight_indexes = _weight_indexes(model, self._leaf_ids)
+        self._starts = numpy.cumsum([0, *map(len, zeros.values())])[:-1]  # of each parameter, once concatenated
+        self._whole = concatenated(whole)
+        self._parts = [concatenated(part) for part in parts]
 
     def errors(self, shares: Sequence[float]) -> tuple[float, float, int]:
         """Return the relative error overall, the largest for one parameter on the same scale, and that one's id."""
-        terms = [share * each for share, each in zip(shares, self._parts, strict=True) if share]
-        squares = numpy.add.reduceat(numpy.square([sum(terms) - self._whole, self._whole, *terms]), self._starts, 1)
-        error, *norms = numpy.sqrt(squares.sum(1))
-        scale = max(self._least, *norms, 1e-300)
-        sizes = numpy.sqrt(squares[1:].max(0))
-        sizes = numpy.maximum(sizes, sizes[self._beside] / 10)
-        own = numpy.sqrt(squares[0]) / (_PER_PARAMETER * sizes + _OF_WHOLE * scale)
-        return float(error / scale), float(own.max()), self._keys[int(own.argmax())]
+        weighted_parts = [share * part for share, part in zip(shares, self._parts, strict=True) if share]
+        vectors = [sum(weighted_parts) - self._whole, self._whole, *weighted_parts]
+        # The squared norms, with shape (vectors, parameters). Row 0 is the error, and the others are gradients.
+        squares = numpy.add.reduceat(numpy.square(vectors), self._starts, 1)
+
+        # Parts may cancel each other. Rounding then follows their size, and not that of the whole gradient.
+        error, *gradient_norms = numpy.sqrt(squares.sum(1))
+        scale = max(self._least, *gradient_norms, _NEARLY_ZERO)
+
+        parameter_norms = numpy.sqrt(squares[1:].max(0))
+        parameter_norms = numpy.maximum(parameter_norms, parameter_norms[self._weight_indexes] / _WEIGHT_TO_BIAS)
+        parameter_errors = numpy.sqrt(squares[0]) / (_PER_PARAMETER * parameter_norms + _OF_WHOLE * scale)
+        worst_id = self._leaf_ids[int(parameter_errors.argmax())]
+        return float(error / scale), float(parameter_errors.max()), worst_id
+
+
+def _weight_indexes(model: nn.Module, leaf_ids: Sequence[int]) -> Any:
+    """Return for each bias among ``leaf_ids`` the index of its layer's weight, and for other tensors their own."""
+    index_of = {leaf_id: index for index, leaf_id in enumerate(leaf_ids)}
+    weight_indexes = numpy.arange(len(index_of))
+    for parameters in map(parameter_table, model.modules()):
+        bias_id = id(parameters.get("bias"))
+        weight_id = id(parameters.get("weight"))
+        if bias_id in index_of and weight_id in index_of:
+            weight_indexes[index_of[bias_id]] = index_of[weight_id]
+    return weight_indexes
 
 
 def projected(gradient: Tensor) -> Tensor:
     """Multiply each row by one random vector, which keeps the norm in expectation."""
     gradient = gradient.to_dense()
-    gradient = torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient
+    if gradient.is_complex():
+        gradient = torch.view_as_real(gradient.resolve_conj())
     if gradient.dim() > 1 and gradient.numel() > _KEPT_WHOLE:
-        gradient = gradient.flatten(1) @ torch.from_numpy(_direction(gradient.shape[1:].numel())).to(gradient)
-    return gradient.flatten().cpu().double() if gradient.numel() else torch.zeros(1, dtype=torch.double, device="cpu")
+        row_size = gradient.shape[1:].numel()
+        gradient = gradient.flatten(1) @ torch.from_numpy(_direction(row_size)).to(gradient)
+    if not gradient.numel():  # `Comparison` needs at least one number for each parameter
+        return torch.zeros(1, dtype=torch.double, device="cpu")
+    return gradient.flatten().cpu().double()
 
 
 @cache
 def _direction(size: int) -> Any:
+    """Return the random vector for rows of this size. It has its own generator, so the user's is left alone."""
     return numpy.random.default_rng(size).standard_normal(size)

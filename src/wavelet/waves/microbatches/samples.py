@@ -1,7 +1,19 @@
-"""Finding along which dimensions and lists a batch has its samples, and selecting some of them."""
+"""Finding along which dimensions and lists a batch has its samples, and selecting some of them.
+
+1. A tensor or an array has its samples along its first dimension.
+2. Strings, flags and None belong to all samples.
+3. Mappings, dataclasses and named tuples hold fields, which must all have the same number of samples.
+4. A list without tensors has an entry for each sample. A batch that is itself a list of tensors holds fields.
+5. Any other list may hold either. The sizes decide, and where both readings fit, the earlier batches of that kind do.
+
+For example, in ``{"ids": (8, 20), "views": [(8, 3), (8, 3)]}``, with tensors given by their shapes, the list could be
+two samples or two fields of 8 samples. The ids have 8, so it holds fields. With 2 in the place of every 8, the first
+batch would be refused.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -13,8 +25,24 @@ from torch.nn.utils.rnn import PackedSequence
 from wavelet.devices.containers import entries_of, map_tensors
 from wavelet.devices.host import rows_of
 
-_MANY = 8
-"""Fields of one shape; a longer list of tensors may be a list of samples."""
+_MAX_FIELDS = 8
+"""The most tensors of one shape that a list is taken to have as fields. A longer one may be a list of samples."""
+_MAX_ENCODINGS = 3
+"""A batch that is a list of so few entries holds the encodings of pairs or triplets, rather than so few samples."""
+_RUN = 4
+"""`Samples.some` takes so many neighbours at a time, to keep samples together that belong together."""
+_MIN_UNCOMMON = 10
+"""The least of the uncommon numbers of samples. Below it, too few are left to drop any."""
+
+_Layout = Any
+"""Where a value has its samples: for a container of fields, a tuple with the layout of each; else one of these."""
+_SHARED = None
+_ALONG_ROWS = "cut"
+_LIST_OF_SAMPLES = "cut, as a list"
+_AMBIGUOUS = "cut or opened"
+
+_Readings = dict[int | None, _Layout]
+"""For each number of samples that a value may have, its layout. The number is None if it belongs to all samples."""
 
 
 class Part(NamedTuple):
@@ -23,7 +51,7 @@ class Part(NamedTuple):
     Args:
         batch: of the kind that the loss function takes.
         samples: how many; None if that cannot be told, which only matters where a batch is divided.
-        numbers: which of a larger batch; None for all.
+        numbers: their indexes in a larger batch; None for all.
         copies: those of its tensors that are not the loader's.
     """
 
@@ -34,11 +62,7 @@ class Part(NamedTuple):
 
 
 class Samples:
-    """Where a batch has its samples: along the first dimension of tensors and arrays, and in lists beside them.
-
-    Containers of fields are mappings, dataclasses, named tuples, and lists and tuples of tensors; texts, flags and None
-    belong to all samples. A list within may hold fields or samples: sizes tell, and where they happen to agree, the
-    batches before.
+    """Finds and selects the samples of batches, and remembers the layout of each kind of batch.
 
     Args:
         shares_numbers: whether single numbers belong to all samples too. Only a gradient check can make that safe.
@@ -46,10 +70,10 @@ class Samples:
 
     def __init__(self, *, shares_numbers: bool = False) -> None:
         self._shares_numbers = shares_numbers
-        self._places: dict[Any, _Places] = {}  # in each kind of batch
+        self._layouts: dict[Any, _Layout] = {}  # by `_batch_kind`
 
     def share_out(self, batch: Any, count: int, *, least: int = 1) -> list[Part]:
-        """``count`` parts of as many samples, or one more in the first ones; `cut` is still to come for each.
+        """Assign the samples to ``count`` parts, of which the first may have one more. Each still needs `cut`.
 
         The last ones are empty where the others would have fewer than ``least`` samples.
 
@@ -58,190 +82,224 @@ class Samples:
         """
         if count == 1:
             return [Part(batch, self.count(batch))]
-        samples = self.find(batch)
-        if samples is None:
+        num_samples = self.find(batch)
+        if num_samples is None:
             raise ValueError("it holds no samples that can be counted")
-        parts = [Part(batch, samples)]
-        if (used := min(count, samples // least)) > 1:
-            parts = [Part(batch, len(numbers), numbers) for numbers in shared_out(samples, used)]
-        return [*parts, *[Part(None, 0, ())] * (count - len(parts))]
+        num_filled = min(count, num_samples // least)
+        if num_filled > 1:
+            parts = [Part(batch, len(indexes), indexes) for indexes in shared_out(num_samples, num_filled)]
+        else:
+            parts = [Part(batch, num_samples)]
+        empty_parts = [Part(None, 0, ())] * (count - len(parts))
+        return parts + empty_parts
 
     def cut(self, part: Part) -> Part:
-        """The same part without the samples of others."""
+        """Return the same part with a batch that holds only its own samples."""
         if part.numbers is None:
             return part
         copies: list[Tensor] = []
-        return part._replace(batch=self._cut(part.batch, part.numbers, copies), copies=copies)
+        batch = self._select(part.batch, part.numbers, copies)
+        return part._replace(batch=batch, copies=copies)
 
     def divide(self, batch: Any, count: int) -> list[Part]:
-        """Such parts, cut. Raises as `share_out` does."""
+        """Return the parts of `share_out`, each of them cut. Raises as that does."""
         return list(map(self.cut, self.share_out(batch, count)))
 
     def some(self, batch: Any, most: int, *, uncommon: bool = True) -> Part:
-        """At most so many samples, from all over a batch that can be divided.
+        """Return at most ``most`` samples, from all over a batch that can be divided.
 
-        In fours, as samples that belong together are neighbours, or as far apart as two views of a whole batch; and of
-        many, if the number is to be ``uncommon``, 10, 14, 18, …, which is rarely a size of the model's.
+        They are taken in evenly spaced runs of four, since samples that belong together are either neighbours or as far
+        apart as two views of a whole batch. With ``uncommon``, a large number is lowered to one of 10, 14, 18, …, which
+        is rarely also a size in the model.
         """
-        samples = self.find(batch)
-        assert samples is not None
-        apart = 4 * -(-samples // most)
-        chosen = [number for number in range(samples) if number % apart < 4]
-        if len(chosen) >= 10 and uncommon:
-            del chosen[len(chosen) - (len(chosen) - 2) % 4 :]
-        return Part(self._cut(batch, chosen, []), len(chosen))
+        num_samples = self.find(batch)
+        assert num_samples is not None
+        spacing = _RUN * math.ceil(num_samples / most)
+        chosen = [index for index in range(num_samples) if index % spacing < _RUN]
+        if uncommon and len(chosen) >= _MIN_UNCOMMON:
+            excess = (len(chosen) - _MIN_UNCOMMON) % _RUN
+            chosen = chosen[: len(chosen) - excess]
+        return Part(self._select(batch, chosen, []), len(chosen))
 
     def count(self, batch: Any) -> int | None:
-        """How many there are in a batch that need not be divided; None if that cannot be told."""
+        """Return the number of samples in a batch that need not be divided; None if that cannot be told."""
         try:
             return self.find(batch)
         except ValueError:
             return None
 
-    def _cut(self, batch: Any, numbers: Sequence[int], copies: list[Tensor]) -> Any:
-        lists, chosen = set(_lists_of_samples(batch, self._places.get(_outline(batch)))), list(numbers)
+    def find(self, batch: Any) -> int | None:
+        """Return the number of samples, or None without any. Raises a ValueError that says why it cannot be told."""
+        kind = _batch_kind(batch)
+        if self._shares_numbers:
+            batch = map_tensors(batch, lambda value: None if _is_number(value) else value)
+        readings = _readings(batch, self._layouts.get(kind), outermost=True)
+        if self._shares_numbers and len(readings) > 1:
+            may_hold_encodings = isinstance(batch, (tuple, list)) and len(batch) <= _MAX_ENCODINGS
+            if may_hold_encodings:
+                readings.pop(len(batch), None)
 
-        def cut(value: Any) -> Any:
-            if isinstance(value, (list, tuple)):
-                return (tuple if isinstance(value, tuple) else list)(value[each] for each in chosen)
+        num_samples, layout = next(iter(readings.items()))
+        if len(readings) > 1 or _is_ambiguous(layout):
+            raise ValueError("it has a list that may hold samples, or fields of all samples")
+        self._layouts[kind] = layout
+        return num_samples
+
+    def _select(self, batch: Any, indexes: Sequence[int], copies: list[Tensor]) -> Any:
+        """Return a batch of the samples with these indexes, and add the tensors made for it to ``copies``."""
+        layout = self._layouts.get(_batch_kind(batch))
+        sample_list_ids = set(_ids_of_sample_lists(batch, layout))
+        chosen = list(indexes)
+
+        def select(value: Any) -> Any:
+            if isinstance(value, tuple):
+                return tuple(value[index] for index in chosen)
+            if isinstance(value, list):
+                return [value[index] for index in chosen]
             if _is_number(value):
                 return value
             if isinstance(value, Tensor):
-                copies.append(rows_of(value, chosen))
-                return copies[-1]
-            return value[chosen] if isinstance(value, numpy.ndarray) else value
+                rows = rows_of(value, chosen)
+                copies.append(rows)
+                return rows
+            if isinstance(value, numpy.ndarray):
+                return value[chosen]
+            return value
 
-        return map_tensors(batch, cut, opens=lambda value: id(value) not in lists)
-
-    def find(self, batch: Any) -> int | None:
-        """Return the number of samples, or None without any. Raises a ValueError that says why it cannot be told."""
-        kind = _outline(batch)
-        if self._shares_numbers:
-            batch = map_tensors(batch, lambda value: None if _is_number(value) else value)
-        ways = _ways(batch, self._places.get(kind), outermost=True)
-        if self._shares_numbers and len(ways) > 1 and isinstance(batch, (tuple, list)) and len(batch) <= 3:
-            ways.pop(len(batch), None)  # two or three encodings, as of pairs or triplets, rather than so few samples
-        samples, places = next(iter(ways.items()))
-        if len(ways) > 1 or _is_in_doubt(places):
-            raise ValueError("it has a list that may hold samples, or fields of all samples")
-        self._places[kind] = places
-        return samples
+        return map_tensors(batch, select, opens=lambda container: id(container) not in sample_list_ids)
 
 
 def shared_out(samples: int, count: int) -> list[list[int]]:
-    """The numbers of the samples in each of ``count`` parts: two neighbours go to each in turn, and the last singly.
+    """Deal the indexes of the samples to ``count`` parts: two neighbours to each in turn, and the last ones singly.
 
-    So each part has some of all where a batch has its classes one after the other, or in turn. Samples that belong
-    together stay together, mostly, whether they are neighbours or come in two halves of the batch.
+    So each part gets some of every class, whether a batch has its classes one after the other or in turn. Samples that
+    belong together mostly stay together, whether they are neighbours or come in two halves of the batch.
     """
-    in_twos = samples - samples % (2 * count)
+    num_dealt_in_pairs = samples - samples % (2 * count)
     parts: list[list[int]] = [[] for _ in range(count)]
-    for number in range(samples):
-        parts[(number // 2 if number < in_twos else number) % count].append(number)
+    for index in range(samples):
+        turn = index // 2 if index < num_dealt_in_pairs else index
+        parts[turn % count].append(index)
     return parts
 
 
-# How a batch may be read: by the number of samples, where they are.
-
-_Places = Any
-"""Of a container of fields, a tuple with an entry each; else one of these:"""
-_WHOLE = None
-_CUT = "cut"
-_LISTED = "cut, as a list"
-_IN_DOUBT = "cut or opened"
-_Ways = dict[int | None, _Places]
-
-
-def _ways(value: Any, known: _Places, *, outermost: bool = False) -> _Ways:
-    """All ways to read a value, or the ``known`` one; of what belongs to all samples, there are None.
+def _readings(value: Any, earlier_layout: _Layout, *, outermost: bool = False) -> _Readings:
+    """Return all readings of a value. For a list that has several, the layout of an earlier batch decides.
 
     Raises:
         ValueError: there is none.
     """
     if isinstance(value, (Tensor, numpy.ndarray)):
-        return {_length(value): _CUT}
+        return {_num_rows(value): _ALONG_ROWS}
     if value is None or isinstance(value, (bool, str, bytes)):
-        return {None: _WHOLE}
+        return {None: _SHARED}
     fields = _fields(value)
     if fields is None:
         raise ValueError(f"it holds a {type(value).__name__}, which may belong to all of its samples together")
-    if not isinstance(value, (list, tuple)) or hasattr(value, "_fields"):
-        return _together(fields, known)
+
+    has_named_fields = not isinstance(value, (list, tuple)) or hasattr(value, "_fields")
+    if has_named_fields:
+        return _readings_as_fields(fields, earlier_layout)
     if outermost and any(isinstance(item, (Tensor, numpy.ndarray)) for item in fields):
-        if len(fields) > _MANY and len({item.shape for item in fields if isinstance(item, Tensor)}) == 1:
+        if len(fields) > _MAX_FIELDS and len({item.shape for item in fields if isinstance(item, Tensor)}) == 1:
             raise ValueError(f"it is a list of {len(fields)} tensors of one shape, which may be fields or samples")
-        return _together(fields, known)
+        return _readings_as_fields(fields, earlier_layout)
     if not _holds_tensors(value):
-        return {len(value): _LISTED}
-    cut: _Ways = {len(value): _LISTED} if len({_kind(item) for item in value}) == 1 else {}
-    if cut and known == _LISTED:
-        return cut
+        return {len(value): _LIST_OF_SAMPLES}
+    return _readings_of_list(value, fields, earlier_layout)
+
+
+def _readings_of_list(items: Sequence[Any], fields: Sequence[Any], earlier_layout: _Layout) -> _Readings:
+    """Return the readings of a list with tensors in it, whose ``items`` may be samples or the given ``fields``."""
+    may_be_samples = len({_item_kind(item) for item in items}) == 1
+    if may_be_samples and earlier_layout == _LIST_OF_SAMPLES:
+        return {len(items): _LIST_OF_SAMPLES}
     try:
-        opened = _together(fields, known)
+        readings = _readings_as_fields(fields, earlier_layout)
     except ValueError:
-        if cut:
-            return cut
+        if may_be_samples:
+            return {len(items): _LIST_OF_SAMPLES}
         raise
-    if isinstance(known, tuple):
-        return opened
-    return {**opened, **{samples: _IN_DOUBT if samples in opened else _LISTED for samples in cut}}
+    held_fields_earlier = isinstance(earlier_layout, tuple)
+    if may_be_samples and not held_fields_earlier:
+        readings[len(items)] = _AMBIGUOUS if len(items) in readings else _LIST_OF_SAMPLES
+    return readings
 
 
-def _together(fields: Sequence[Any], known: _Places) -> _Ways:
-    """The ways in which all fields have as many samples."""
-    each = known if isinstance(known, tuple) and len(known) == len(fields) else [None] * len(fields)
-    found = list(map(_ways, fields, each))
-    counted = [ways for ways in found if None not in ways]
-    common = [samples for samples in (counted[0] if counted else [None]) if all(samples in ways for ways in counted)]
-    if not common:
-        counts = " and ".join(dict.fromkeys(str(max(ways)) for ways in counted))  # type: ignore[type-var]
+def _readings_as_fields(fields: Sequence[Any], earlier_layout: _Layout) -> _Readings:
+    """Return the readings in which all fields have the same number of samples, or belong to all of them."""
+    has_same_fields = isinstance(earlier_layout, tuple) and len(earlier_layout) == len(fields)
+    earlier_layouts = earlier_layout if has_same_fields else [None] * len(fields)
+    readings_by_field = list(map(_readings, fields, earlier_layouts))
+    with_samples = [readings for readings in readings_by_field if None not in readings]
+    if not with_samples:
+        return {None: tuple(readings[None] for readings in readings_by_field)}
+
+    common_counts = [count for count in with_samples[0] if all(count in readings for readings in with_samples)]
+    if not common_counts:
+        counts = " and ".join(dict.fromkeys(str(max(readings)) for readings in with_samples))  # type: ignore[type-var]
         raise ValueError(f"its fields differ in how many samples they have ({counts})")
-    return {samples: tuple(ways.get(samples) for ways in found) for samples in common}
+    return {count: tuple(readings.get(count, _SHARED) for readings in readings_by_field) for count in common_counts}
 
 
 def _is_number(value: Any) -> bool:
+    """Whether a value is a single number that is not trained."""
     if isinstance(value, Tensor):
         return value.ndim == 0 and not value.requires_grad
     return isinstance(value, (int, float, numpy.generic))
 
 
-def _length(value: Any) -> int:
-    if value.ndim == 0 or (isinstance(value, Tensor) and (value.layout != torch.strided or value.is_nested)):
+def _num_rows(value: Any) -> int:
+    """Return the length of a tensor or an array. Raises a ValueError if its rows cannot be selected."""
+    is_tensor = isinstance(value, Tensor)
+    is_sparse_or_nested = is_tensor and (value.layout != torch.strided or value.is_nested)
+    if value.ndim == 0 or is_sparse_or_nested:
         raise ValueError("it holds a number, or a tensor that is not cut by samples")
-    if isinstance(value, Tensor) and value.requires_grad:
+    if is_tensor and value.requires_grad:
         raise ValueError("it holds a tensor that requires a gradient, which each wave would write")
     return len(value)
 
 
-def _kind(value: Any) -> Any:
-    """In which the samples of a list are alike, and fields mostly differ."""
-    if isinstance(value, (Tensor, numpy.ndarray)):
-        return value.dtype, value.ndim
-    return type(value), _kind(value[0]) if isinstance(value, (list, tuple)) and value else None
+def _item_kind(item: Any) -> Any:
+    """Return a key that is equal for the samples of a list, and mostly differs between fields."""
+    if isinstance(item, (Tensor, numpy.ndarray)):
+        return item.dtype, item.ndim
+    if isinstance(item, (list, tuple)) and item:
+        return type(item), _item_kind(item[0])
+    return type(item), None
 
 
 def _holds_tensors(value: Any) -> bool:
-    return isinstance(value, (Tensor, numpy.ndarray)) or any(map(_holds_tensors, _fields(value) or ()))
+    if isinstance(value, (Tensor, numpy.ndarray)):
+        return True
+    return any(map(_holds_tensors, _fields(value) or ()))
 
 
-def _is_in_doubt(places: _Places) -> bool:
-    return any(map(_is_in_doubt, places)) if isinstance(places, tuple) else places == _IN_DOUBT
+def _is_ambiguous(layout: _Layout) -> bool:
+    """Whether a layout has a list anywhere that fits both as samples and as fields."""
+    if isinstance(layout, tuple):
+        return any(map(_is_ambiguous, layout))
+    return bool(layout == _AMBIGUOUS)
 
 
-def _lists_of_samples(value: Any, places: _Places) -> Iterator[int]:
-    """Their ids."""
-    if isinstance(places, tuple):
-        for field, place in zip(_fields(value) or (), places, strict=True):
-            yield from _lists_of_samples(field, place)
-    elif places == _LISTED:
+def _ids_of_sample_lists(value: Any, layout: _Layout) -> Iterator[int]:
+    """Yield the ``id`` of each list in a value that has an entry for each sample."""
+    if isinstance(layout, tuple):
+        for field, field_layout in zip(_fields(value) or (), layout, strict=True):
+            yield from _ids_of_sample_lists(field, field_layout)
+    elif layout == _LIST_OF_SAMPLES:
         yield id(value)
 
 
-def _outline(batch: Any) -> Any:
-    """In which batches of one kind are alike."""
-    return type(batch), *(batch if isinstance(batch, Mapping) else ())
+def _batch_kind(batch: Any) -> Any:
+    """Return a key that batches of one kind share: their type and, for a mapping, its keys."""
+    keys = batch if isinstance(batch, Mapping) else ()
+    return type(batch), *keys
 
 
 def _fields(value: Any) -> Sequence[Any] | None:
-    entries = None if isinstance(value, PackedSequence) else entries_of(value)
+    """Return the entries of a container; None for anything else."""
+    if isinstance(value, PackedSequence):  # it is a named tuple, but its rows are time steps of all samples
+        return None
+    entries = entries_of(value)
     return None if entries is None else list(entries.values())

@@ -11,7 +11,7 @@ from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.coefficients import Form
 from wavelet.waves.microbatches.cost import Cost
 from wavelet.waves.microbatches.microbatch import Unchecked
-from wavelet.waves.microbatches.outputs import Ways
+from wavelet.waves.microbatches.outputs import MergeRules
 from wavelet.waves.microbatches.padding import Side
 
 FIRST_RECHECK, GROWTH = 8, 8
@@ -72,7 +72,7 @@ class Verdict:
     sides: list[Side] = field(default_factory=list)
     untrimmed: str = ""
     min_rows: int = 1
-    outputs: Ways | None = None
+    outputs: MergeRules | None = None
     sizes: list[int] = field(default_factory=list)
     operators: list[str] = field(default_factory=list)
     norm: float = 0.0

@@ -1,4 +1,7 @@
-"""The candidate weightings: what a loss may be a mean over, and the share of each microbatch in that."""
+"""The candidate weightings: what a loss may be a mean over, and the share of each microbatch in that.
+
+A weighting is named by a string, such as ``"entries of 'labels' other than -100"``. Checkpoints store these names.
+"""
 
 from __future__ import annotations
 
@@ -13,43 +16,65 @@ from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
 from wavelet.waves.microbatches.rows import fields_of
 
-SUM, DIVISOR = "sum", "the divisor of the loss"
+SUM = "sum"
+"""The weighting of a loss that is no mean: every microbatch has the share one."""
+DIVISOR = "the divisor of the loss"
+"""The weighting by what the autograd graph shows that the loss is divided by."""
 IGNORED = -100
 """The label that torch's losses ignore by default."""
+
+_MAX_FLOAT_DIMS = 2
+"""Weights and masks have a value for each sample or token. Larger tensors are features, and slow to count."""
+_MAX_INTEGER_DIMS = 3
+"""Labels may have one dimension more, as those of pixels do."""
+_SAME_SHARE = 1e-9
+"""Shares that differ by less do so only through the rounding of float64."""
 
 
 def count(batch: Any, samples: int, padding_ids: Sequence[int]) -> dict[str, float]:
     """Count samples, labels, tokens and sample weights; tokens also without the first, which is never predicted."""
     counts = {SAMPLES: float(samples)}
     for name, tensor in fields_of(batch).items():
-        if tensor.is_complex() or tensor.is_sparse or not 1 <= tensor.dim() <= (2 if tensor.is_floating_point() else 3):
+        if not _is_countable(tensor):
             continue
         if tensor.is_floating_point():
             values = on_host(tensor).detach().double().numpy()
             counts[f"finite entries of {name!r}"] = float(numpy.isfinite(values).sum())
-            terms = {f"the sum of {name!r}": numpy.abs(values)}
+            summands = {f"the sum of {name!r}": numpy.abs(values)}
         else:
             values = on_host(tensor).long().numpy()
-            terms = {f"entries of {name!r} other than {each}": values != each for each in (IGNORED, -1, *padding_ids)}
-        for what, term in terms.items():
-            counts[what] = float(term.sum())
-            if term.ndim == 2:
-                counts[f"{what} after the first column"] = float(term[:, 1:].sum())
+            fills = (IGNORED, -1, *padding_ids)
+            summands = {f"entries of {name!r} other than {fill}": values != fill for fill in fills}
+        for weighting, entries in summands.items():
+            counts[weighting] = float(entries.sum())
+            if entries.ndim == 2:
+                counts[f"{weighting} after the first column"] = float(entries[:, 1:].sum())
     return counts
+
+
+def _is_countable(tensor: Tensor) -> bool:
+    """Whether a tensor may hold labels, tokens, a mask or weights."""
+    if tensor.is_complex() or tensor.is_sparse:
+        return False
+    max_dims = _MAX_FLOAT_DIMS if tensor.is_floating_point() else _MAX_INTEGER_DIMS
+    return 1 <= tensor.dim() <= max_dims
 
 
 def known_shares(microbatches: Sequence[Microbatch]) -> dict[str, list[float]]:
     """Return each microbatch's share under every weighting that is known before the forwards."""
-    counts = {name: [each.counts.get(name) for each in microbatches] for name in microbatches[0].counts}
-    return {**_normalized(counts), SUM: [1.0] * len(microbatches)}
+    counts = {
+        weighting: [microbatch.counts.get(weighting) for microbatch in microbatches]
+        for weighting in microbatches[0].counts
+    }
+    return {**_to_shares(counts), SUM: [1.0] * len(microbatches)}
 
 
 def all_shares(results: Sequence[Result]) -> dict[str, list[float]]:
     """Return the shares under every weighting, in the order of preference, including those that only forwards tell."""
-    reported, divided = (
-        _normalized({name: [count_of(each, name) for each in results]}) for name in (REPORTED, DIVISOR)
-    )
-    return reported | known_shares([each.microbatch for each in results]) | divided
+    by_reported_count = _to_shares({REPORTED: [count_of(result, REPORTED) for result in results]})
+    by_divisor = _to_shares({DIVISOR: [count_of(result, DIVISOR) for result in results]})
+    by_batch = known_shares([result.microbatch for result in results])
+    return by_reported_count | by_batch | by_divisor
 
 
 def count_of(result: Result, weighting: str) -> float | None:
@@ -58,28 +83,41 @@ def count_of(result: Result, weighting: str) -> float | None:
         return result.reported
     if weighting == DIVISOR:
         return None if result.terms is None else result.terms.divisor
-    return 1.0 if weighting == SUM else result.microbatch.counts.get(weighting)
+    if weighting == SUM:
+        return 1.0
+    return result.microbatch.counts.get(weighting)
 
 
 def agreed_shares(microbatches: Sequence[Microbatch], weightings: Sequence[str]) -> list[float] | None:
     """Return the shares on which all of ``weightings`` agree, or None if they do not."""
-    known = known_shares(microbatches)
-    if not weightings or any(name not in known for name in weightings):
+    shares = known_shares(microbatches)
+    if not weightings or any(weighting not in shares for weighting in weightings):
         return None
-    shares = numpy.array([known[name] for name in weightings])
-    return known[weightings[0]] if numpy.ptp(shares, axis=0).max() < 1e-9 else None
+    largest_difference = numpy.ptp(numpy.array([shares[weighting] for weighting in weightings]), axis=0).max()
+    return shares[weightings[0]] if largest_difference < _SAME_SHARE else None
 
 
 def weighted(loss: Tensor, factor: float | Tensor) -> Tensor:
     """Multiply a loss in at least 32 bits, since a loss scale does not fit in 16."""
-    return (loss if loss.element_size() > 2 else loss.float()) * factor
+    if loss.element_size() <= 2:
+        loss = loss.float()
+    return loss * factor
 
 
 def total_of(counts: Sequence[float | None]) -> float | None:
     """Return the sum of the microbatches' counts, or None if one is unknown."""
-    return None if None in counts else sum(each or 0.0 for each in counts)
+    if None in counts:
+        return None
+    return sum(count or 0.0 for count in counts)
 
 
-def _normalized(counts: Mapping[str, list[Any]]) -> dict[str, list[float]]:
-    totals = {name: sum(each) for name, each in counts.items() if None not in each}
-    return {name: [each / total for each in counts[name]] for name, total in totals.items() if 0 < total < numpy.inf}
+def _to_shares(counts_by_weighting: Mapping[str, list[Any]]) -> dict[str, list[float]]:
+    """Divide the counts by their total. A weighting is left out if a count is unknown or the total is unusable."""
+    shares = {}
+    for weighting, counts in counts_by_weighting.items():
+        if None in counts:
+            continue
+        total = sum(counts)
+        if 0 < total < numpy.inf:
+            shares[weighting] = [count / total for count in counts]
+    return shares
