@@ -32,40 +32,48 @@ class Accumulated:
 
     def relative(self, weight: float | None) -> float:
         """Return how much a batch of this weight counts, in units; None counts like the first."""
-        return 1.0 if weight is None else weight / (self.unit or weight or 1.0)
+        if weight is None:
+            return 1.0
+        unit = self.unit or weight or 1.0  # the first batch that has any weight sets the unit
+        return weight / unit
 
     def share(self, weight: float | None = 0.0) -> Share:
         """Return how much all batches count, together with one more of this weight."""
-        return Share(self.size + self.relative(weight), self.unit or weight or 1.0)
+        unit = self.unit or weight or 1.0
+        return Share(self.size + self.relative(weight), unit)
 
     def add(self, weight: float | None) -> None:
         """Count a batch."""
-        self.count, self.size, self.unit = self.count + 1, self.size + self.relative(weight), self.unit or weight or 0.0
+        self.size = self.size + self.relative(weight)
+        self.count += 1
+        if not self.unit:
+            self.unit = weight or 0.0
 
     def pattern(self, parameters: Sequence[nn.Parameter]) -> list[bool]:
         """Return which parameters the update may have gradients for."""
-        return [each.requires_grad or id(each) in self.trained for each in parameters]
+        return [parameter.requires_grad or id(parameter) in self.trained for parameter in parameters]
 
     def give(self, parameters: Sequence[nn.Parameter]) -> None:
         """Move the sum into ``.grad``."""
-        for each in parameters:
-            each.grad = self.gradients.pop(id(each), None)
+        for parameter in parameters:
+            parameter.grad = self.gradients.pop(id(parameter), None)
 
     def take(self, parameters: Sequence[nn.Parameter]) -> None:
         """Move the sum out of ``.grad``; without any batches, clear it."""
         if self.count:
-            self.gradients = {id(each): each.grad for each in parameters}
-            self.trained.update(id(each) for each in parameters if each.requires_grad)
-        for each in parameters:
-            each.grad = None
+            self.gradients = {id(parameter): parameter.grad for parameter in parameters}
+            self.trained.update(id(parameter) for parameter in parameters if parameter.requires_grad)
+        for parameter in parameters:
+            parameter.grad = None
 
     def state_dict(self, parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
         """Return the entries of the engine's state, in the form that all rules share."""
-        total = [None if (found := self.gradients.get(id(each))) is None else local(found) for each in parameters]
+        gradients = [self.gradients.get(id(parameter)) for parameter in parameters]
+        total = [None if gradient is None else local(gradient) for gradient in gradients]
         return {
             "position": self.count,
             "unit": self.unit,
-            "trained": [id(each) in self.trained for each in parameters],
+            "trained": [id(parameter) in self.trained for parameter in parameters],
             "kept": {"gradients": [], "num_folded": [self.count], "total": total, "share": list(self.share())},
         }
 
@@ -76,8 +84,13 @@ class Accumulated:
             return cls()
         kept = state["kept"]
         gradients = {
-            id(each): None if saved is None else spread(saved, each)
-            for each, saved in zip(parameters, kept["total"], strict=True)
+            id(parameter): None if saved is None else spread(saved, parameter)
+            for parameter, saved in zip(parameters, kept["total"], strict=True)
         }
-        trained = {id(each) for each, was in zip(parameters, state.get("trained", ()), strict=False) if was}
-        return cls(state["position"], state["unit"], kept["share"][0], gradients, trained)
+        trained_flags = state.get("trained", ())  # a state may lack them
+        trained = {
+            id(parameter) for parameter, was_trained in zip(parameters, trained_flags, strict=False) if was_trained
+        }
+        return cls(
+            count=state["position"], unit=state["unit"], size=kept["share"][0], gradients=gradients, trained=trained
+        )

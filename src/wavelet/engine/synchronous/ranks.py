@@ -49,20 +49,33 @@ class RankSync(ExchangeRuntime):
         bounded: bool,
         corrects: bool,
     ) -> None:
-        self._exchange, self._model, self._optimizer, self._wave = exchange, model, optimizer, waves - 1
-        self._parameters, self.buffers = model.parameters, model.buffers.values()
-        self._indexes = {id(each): index for index, each in enumerate(model.parameters)}
-        self._turns, self._numbers = Turns(timeout), Numbers(read_hyper_parameters(optimizer))
+        self._exchange = exchange
+        self._model = model
+        self._optimizer = optimizer
+        self._wave = waves - 1
+        self._bounded = bounded
+        self._parameters = model.parameters
+        self._indexes = {id(parameter): index for index, parameter in enumerate(model.parameters)}
+        self._turns = Turns(timeout)
+        self._numbers = Numbers(read_hyper_parameters(optimizer))
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
-        self._gradient: BatchGradient | None = None
-        self._folded: set[int] = set()
+        self._gradient: BatchGradient | None = None  # only during the last backward
+        self._sent_indexes: set[int] = set()  # of the gradients that the exchange has taken for this update
         self._correction: Gradients | None = None
-        self.inverse_scale, self.share, self.num_batches = 1.0, Share(), 0
+
+        self.inverse_scale = 1.0
+        self.share = Share()
+        self.num_batches = 0
         self.counts: dict[str, float] = {}
         self.embeddings = embeddings_of(model.module)
+
+        # `ExchangeRuntime` documents these.
+        self.buffers = model.buffers.values()
         self.weights = [list(model.parameters) for _ in range(waves)]
-        self.num_parts, self.offers_corrections, self._bounded = accumulate, corrects, bounded
+        self.num_parts = accumulate
+        self.offers_corrections = corrects
+
         self.remember_weights()
         exchange.attach(Setting.of(self))
         exchange.watch(self._describe, self._turns.fail)
@@ -74,10 +87,13 @@ class RankSync(ExchangeRuntime):
 
     def overlapped_bytes(self) -> int:
         """Return how much the exchange can send during the last backward."""
-        sent = (
-            each for index, each in enumerate(self._parameters) if each.requires_grad and index not in self.embeddings
+        if self._listener is None:
+            return 0
+        return sum(
+            parameter.nbytes
+            for index, parameter in enumerate(self._parameters)
+            if parameter.requires_grad and index not in self.embeddings
         )
-        return 0 if self._listener is None else sum(each.nbytes for each in sent)
 
     def check(self) -> None:
         """Raise the failure of another rank."""
@@ -92,14 +108,17 @@ class RankSync(ExchangeRuntime):
         """
         if list(map(id, self._model.parameters)) != list(self._indexes):
             raise ValueError("the model's parameters have changed since the ranks met: make a new engine.")
-        groups, self.counts = read_hyper_parameters(self._optimizer), {}
+        groups = read_hyper_parameters(self._optimizer)
+        self.counts = {}
         if len(groups) != self._num_groups:
-            self._numbers, self._num_groups = Numbers(groups, self._numbers.room), len(groups)
+            self._numbers = Numbers(groups, self._numbers.room)
+            self._num_groups = len(groups)
         rate = max((float(group.get("lr") or 0.0) for group in groups), default=0.0)
-        coming = self._exchange.begins(self._wave, self.num_batches, count, self._numbers.read(groups), rate, trained)
-        if coming.must_be_known:
-            self._total(coming)
-        return coming
+        numbers = self._numbers.read(groups)
+        batch_count = self._exchange.begins(self._wave, self.num_batches, count, numbers, rate, trained)
+        if batch_count.must_be_known:
+            self._wait_for_total(batch_count)
+        return batch_count
 
     def begin_at_flush(self, count: int, trained: Sequence[bool]) -> bool:
         """Announce an update with what this rank has left; returns False if no update is left to make."""
@@ -107,7 +126,9 @@ class RankSync(ExchangeRuntime):
             if count:
                 self.begin(count, trained)
             return bool(count)
-        if self._total(self.begin(count, trained)):
+        # Even without batches of its own, this rank takes part while any other rank has some.
+        batch_count = self.begin(count, trained)
+        if self._wait_for_total(batch_count):
             return True
         self._exchange.skip(self._wave)
         return False
@@ -134,33 +155,40 @@ class RankSync(ExchangeRuntime):
 
     def correct(self, correction: Gradients) -> None:
         """Add to this rank's gradient. What belongs to parts that have been sent follows them in `finish`."""
-        add_gradients(self._parameters, [None if at in self._folded else each for at, each in enumerate(correction)])
-        if self._folded:
-            self._correction = [each if at in self._folded else None for at, each in enumerate(correction)]
+        sent = self._sent_indexes
+        unsent_part = [None if index in sent else gradient for index, gradient in enumerate(correction)]
+        add_gradients(self._parameters, unsent_part)
+        if sent:
+            self._correction = [gradient if index in sent else None for index, gradient in enumerate(correction)]
 
     def finish(self) -> float:
         """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
         total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self.share)
         give_gradients(self._parameters, total)
-        self._folded, self._correction = set(), None
+        self._sent_indexes = set()
+        self._correction = None
         return divisor
 
     @contextmanager
     def agreed_settings(self) -> Iterator[None]:
         """Give the optimizer the ranks' mean learning rate and other numbers, so that their weights stay equal."""
-        numbers, own = self._exchange.numbers(self._wave), read_hyper_parameters(self._optimizer)
-        changes = list(map(changed_entries, own, own if numbers is None else self._numbers.replaced(own, numbers)))
-        before = [
-            {name: group[name] for name in each}
-            for group, each in zip(self._optimizer.param_groups, changes, strict=True)
+        numbers = self._exchange.numbers(self._wave)
+        local_settings = read_hyper_parameters(self._optimizer)
+        agreed_settings = local_settings if numbers is None else self._numbers.replaced(local_settings, numbers)
+        changes = list(map(changed_entries, local_settings, agreed_settings))
+        originals = [
+            {name: group[name] for name in changed}
+            for group, changed in zip(self._optimizer.param_groups, changes, strict=True)
         ]
-        for group, each in zip(self._optimizer.param_groups, changes, strict=True):
-            group.update(each)
+        self._update_groups(changes)
         try:
             yield
         finally:
-            for group, each in zip(self._optimizer.param_groups, before, strict=True):
-                group.update(each)
+            self._update_groups(originals)  # a scheduler may compute the next rate from this rank's own
+
+    def _update_groups(self, entries_by_group: Sequence[Mapping[str, Any]]) -> None:
+        for group, entries in zip(self._optimizer.param_groups, entries_by_group, strict=True):
+            group.update(entries)
 
     def updated(self) -> None:
         """Tell the exchange that the update has been made."""
@@ -175,17 +203,19 @@ class RankSync(ExchangeRuntime):
 
     def remember_weights(self, *, closely: bool = False) -> None:
         """Note the weights as they are; ``closely`` also their values, since writing to ``.data`` leaves no trace."""
-        self._versions = [version_of(each) for each in self._parameters]
-        self._prints = fingerprints(self._parameters) if closely and not self._exchange.alike else None
+        self._versions = [version_of(parameter) for parameter in self._parameters]
+        needs_values = closely and not self._exchange.alike
+        self._fingerprints = fingerprints(self._parameters) if needs_values else None
 
     def report_writes(self) -> None:
         """Tell the exchange which weights the user has written to since, as it may keep copies of them."""
-        versions, prints = self._versions, self._prints
-        self.remember_weights(closely=prints is not None)
-        for index, (now, before) in enumerate(zip(self._prints or self._versions, prints or versions, strict=True)):
-            if now != before:
+        before = self._fingerprints or self._versions
+        self.remember_weights(closely=self._fingerprints is not None)
+        now = self._fingerprints or self._versions
+        for index, (new_mark, old_mark) in enumerate(zip(now, before, strict=True)):
+            if new_mark != old_mark:
                 self._exchange.rewritten(index)
-        self._prints = None
+        self._fingerprints = None
 
     # The exchange calls the following methods; `ExchangeRuntime` documents them.
 
@@ -200,7 +230,7 @@ class RankSync(ExchangeRuntime):
         assert self._gradient is not None
         parameters = [self._parameters[index] for index in indexes]
         self._gradient.complete(parameters)
-        self._folded.update(indexes)
+        self._sent_indexes.update(indexes)
         return take_gradients(parameters)
 
     def release_sum(self, wave: int) -> None:
@@ -236,9 +266,10 @@ class RankSync(ExchangeRuntime):
     def pending_correction(self) -> Gradients | None:
         return self._correction if self.offers_corrections else None
 
-    def _total(self, coming: Count) -> int:
-        self.wait_until(self.num_batches, lambda: coming.known)
-        return coming.total
+    def _wait_for_total(self, batch_count: Count) -> int:
+        """Wait until it is known how many batches all ranks give to an update, and return that."""
+        self.wait_until(self.num_batches, lambda: batch_count.known)
+        return batch_count.total
 
     def _describe(self) -> dict[str, Any]:
         return {"batches": self.num_batches, "doing": f"after submitting {self.num_batches} batches"}
@@ -247,5 +278,8 @@ class RankSync(ExchangeRuntime):
         return "this rank waits for the others"
 
     def _completed(self, parameter: Tensor) -> None:
-        if self._listener is not None and id(parameter) in self._indexes and parameter.grad is not None:
+        """Tell the exchange that a gradient is complete, unless it belongs to a tensor outside the model."""
+        if self._listener is None:
+            return
+        if id(parameter) in self._indexes and parameter.grad is not None:
             self._listener(self._indexes[id(parameter)])

@@ -19,24 +19,30 @@ def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[st
     """Return the tensors themselves; of a sharded model, this rank's shards."""
     if scale is not None:
         scale.adopt()
-    saved = optimizer.state_dict()
+    optimizer_state = optimizer.state_dict()
+    weights = [local(parameter).detach() for parameter in model.parameters]
+    if _has_shards(model):
+        optimizer_state = map_state(optimizer_state, local)
+    # The format has a list of replicas, of which this runtime has one.
     return {
-        "weights": [[local(each).detach() for each in model.parameters]],
+        "weights": [weights],
         "optimizer": kind(optimizer),
-        "optimizers": [map_state(saved, local) if model.is_sharded or model.is_tensor_parallel else saved],
+        "optimizers": [optimizer_state],
         "loss_scale": None if scale is None else scale.state_dict(),
     }
 
 
 def check(state: dict[str, Any], model: Model, optimizer: Optimizer, scale: LossScale | None) -> None:
     """Raise a ValueError if the state belongs to another model or optimizer, before anything is changed."""
-    if [each.shape for each in state["weights"][0]] != [local(each).shape for each in model.parameters]:
+    saved_shapes = [weight.shape for weight in state["weights"][0]]
+    if saved_shapes != [local(parameter).shape for parameter in model.parameters]:
         raise ValueError("the state belongs to a model with other parameters.")
     if len(state["buffers"]) != len(model.buffers):
         raise ValueError(f"the state has {len(state['buffers'])} buffers, and the model has {len(model.buffers)}.")
     check_optimizer_state(optimizer, state["optimizers"][0], state.get("optimizer"))
-    if (state["loss_scale"] is None) != (scale is None):
-        raise ValueError(f"the state was saved {'without' if state['loss_scale'] is None else 'with'} a loss_scale.")
+    was_scaled = state["loss_scale"] is not None
+    if was_scaled != (scale is not None):
+        raise ValueError(f"the state was saved {'with' if was_scaled else 'without'} a loss_scale.")
 
 
 @torch.no_grad()
@@ -45,13 +51,25 @@ def load(state: dict[str, Any], model: Model, optimizer: Optimizer, scale: LossS
     for parameter, saved in zip(model.parameters, state["weights"][0], strict=True):
         local(parameter).copy_(saved)
     load_optimizer_state(optimizer, state["optimizers"][0])
-    for member in members(optimizer) if model.is_sharded or model.is_tensor_parallel else ():
-        member.state.update({key: spread_as(key, entries) for key, entries in member.state.items()})
+    if _has_shards(model):
+        for member in members(optimizer):
+            spread_state = {parameter: spread_as(parameter, entries) for parameter, entries in member.state.items()}
+            member.state.update(spread_state)
     if scale is not None:
         scale.load_state_dict(state["loss_scale"])
         scale.publish()
-    if "wanted" in state:  # a release saved a copy of the optimizer that lagged behind, and unscaled gradients
-        for group, applied, wanted in zip(optimizer.param_groups, state["applied"][0], state["wanted"], strict=True):
-            group.update(changed_entries(applied, wanted))
-        if scale is not None:
-            multiply_(state["kept"]["total"], scale.value(0))
+    if "wanted" in state:
+        _upgrade_earlier_release(state, optimizer, scale)
+
+
+def _upgrade_earlier_release(state: dict[str, Any], optimizer: Optimizer, scale: LossScale | None) -> None:
+    """Finish loading from a release that saved a copy of the optimizer which lagged behind, and unscaled gradients."""
+    for group, applied, wanted in zip(optimizer.param_groups, state["applied"][0], state["wanted"], strict=True):
+        group.update(changed_entries(applied, wanted))
+    if scale is not None:
+        multiply_(state["kept"]["total"], scale.value(0))
+
+
+def _has_shards(model: Model) -> bool:
+    """Whether the optimizer's state may hold DTensors, of which each rank saves its own shard."""
+    return model.is_sharded or model.is_tensor_parallel

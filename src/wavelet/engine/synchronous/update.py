@@ -15,40 +15,50 @@ from wavelet.engine.updates import members
 
 FUSED = (torch.optim.Adam, torch.optim.AdamW)
 """Subclasses may compute something else, and SGD's fused kernel fails if only some parameters have momentum yet."""
+_CLIP_EPSILON = 1e-6
+"""What ``clip_grad_norm_`` adds to the norm before it divides by it."""
 
 
 def clip(optimizer: Optimizer, max_norm: float | None) -> Tensor | None:
     """Clip the gradients of the optimizer's parameters as ``clip_grad_norm_`` does, and return their norm."""
     if max_norm is None:
         return None
-    parameters = [each for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
-    by_mesh: dict[Any, list[Tensor]] = {}
-    for parameter in parameters:
-        by_mesh.setdefault(getattr(parameter, "device_mesh", None), []).append(parameter)
-    if len(by_mesh) > 1:
-        return _clip_across_meshes(list(by_mesh.values()), max_norm)
-    norm: Any = nn.utils.get_total_norm([each.grad for each in parameters])
-    is_spread = hasattr(norm, "full_tensor")
+    # Tensor parallelism has DTensors beside plain tensors, and torch takes only one kind at a time.
+    by_mesh: dict[Any, list[Any]] = {}
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                by_mesh.setdefault(getattr(parameter, "device_mesh", None), []).append(parameter)
+    parameter_lists = list(by_mesh.values()) or [[]]  # without any gradients the norm is zero
+
+    norms: list[Any] = []
+    for parameters in parameter_lists:
+        norms.append(nn.utils.get_total_norm([parameter.grad for parameter in parameters]))
+    has_one_mesh = len(norms) == 1
+    norm: Any = norms[0] if has_one_mesh else nn.utils.get_total_norm(list(map(_gathered, norms)))
+    is_dtensor = hasattr(norm, "full_tensor")
+
+    needs_scaling = max_norm != math.inf
     # Multiplying by one is a pass over all gradients. Only on a CPU can the norm be read without waiting.
-    if max_norm != math.inf and (is_spread or not norm.is_cpu or not max_norm / (norm + 1e-6) >= 1):
-        nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
-    whole: Tensor = norm.full_tensor() if is_spread else norm
-    return whole
+    if needs_scaling and has_one_mesh and not is_dtensor and norm.is_cpu:
+        is_within_limit = max_norm / (norm + _CLIP_EPSILON) >= 1  # false for NaN, which torch spreads to all gradients
+        needs_scaling = not is_within_limit
+    if needs_scaling:
+        for parameters in parameter_lists:
+            nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
+    total_norm: Tensor = norm.full_tensor() if is_dtensor else norm
+    return total_norm
 
 
-def _clip_across_meshes(groups: list[list[Any]], max_norm: float) -> Tensor:
-    """Clip DTensors beside plain tensors, as tensor parallelism has them. Torch takes only one kind at a time."""
-    norms: list[Any] = [nn.utils.get_total_norm([parameter.grad for parameter in group]) for group in groups]
-    total = nn.utils.get_total_norm([norm.full_tensor() if hasattr(norm, "full_tensor") else norm for norm in norms])
-    for group in groups if max_norm != math.inf else ():
-        nn.utils.clip_grads_with_norm_(group, max_norm, total)
-    return total
+def _gathered(norm: Any) -> Any:
+    """Return a norm as a plain tensor. For a DTensor this is a collective."""
+    return norm.full_tensor() if hasattr(norm, "full_tensor") else norm
 
 
 def step(optimizer: Optimizer, *, fused: bool) -> None:
     """Step each optimizer. Its groups say ``fused`` only meanwhile, so what it saves loads into the plain loop."""
     for member in members(optimizer):
-        groups = [each for each in member.param_groups if is_fused(member, each)] if fused else []
+        groups = [group for group in member.param_groups if is_fused(member, group)] if fused else []
         for group in groups:
             group["fused"] = True
         try:
@@ -65,47 +75,57 @@ def counters_on_host(optimizer: Optimizer) -> Iterator[None]:
     The fused kernel needs them on the GPU, where a plain loop that goes on would wait twice for each in every step.
     """
 
-    def on_host(_: Optimizer, saved: dict[str, Any]) -> None:
+    def move_saved_counters(_: Optimizer, saved: dict[str, Any]) -> None:
         _move_counters(saved["state"], saved["param_groups"])
 
+    def move_live_counters(member: Optimizer) -> None:
+        _move_counters(member.state, member.param_groups)
+
     with ExitStack() as stack:
-        for each in members(optimizer):
-            if type(each) in FUSED:
-                stack.enter_context(each.register_state_dict_post_hook(on_host))
-                stack.callback(lambda each: _move_counters(each.state, each.param_groups), each)
+        for member in members(optimizer):
+            if type(member) in FUSED:
+                stack.enter_context(member.register_state_dict_post_hook(move_saved_counters))
+                stack.callback(move_live_counters, member)
         yield
 
 
 def _move_counters(states: dict[Any, Any], groups: list[dict[str, Any]]) -> None:
+    """Move the step counters to the host, except in groups whose own options need them on the device."""
     for group in groups:
-        for key in () if group["fused"] or group["capturable"] else group["params"]:
+        if group["fused"] or group["capturable"]:
+            continue
+        for key in group["params"]:
             if "step" in states.get(key, ()):
+                # A new dict, since a state dict shares the old one with the optimizer.
                 states[key] = {**states[key], "step": states[key]["step"].cpu()}
 
 
 def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Whether `step` can use the fused kernel for a group."""
+    """Whether `step` can use the fused kernel for a group. It also moves step counters to the GPU for that kernel."""
     if type(optimizer) not in FUSED:
         return False
-    if group["fused"] is not None or group["foreach"] is not None or group["differentiable"] or group["capturable"]:
+    user_chose_kernel = group["fused"] is not None or group["foreach"] is not None
+    if user_chose_kernel or group["differentiable"] or group["capturable"]:
         return False
-    if any(isinstance(each, Tensor) for each in (group["lr"], *group["betas"])):
+    if any(isinstance(setting, Tensor) for setting in (group["lr"], *group["betas"])):
         return False
     for parameter in group["params"]:
-        if (gradient := parameter.grad) is None:
+        gradient = parameter.grad
+        if gradient is None:
             continue
-        if (
-            type(parameter) is not nn.Parameter
-            or not parameter.is_floating_point()
-            or parameter.device.type not in ("cpu", "cuda")
-        ):
+        if type(parameter) is not nn.Parameter or not parameter.is_floating_point():
+            return False
+        if parameter.device.type not in ("cpu", "cuda"):
             return False
         # The kernel walks through all tensors in the order in which they lie in memory.
-        strides, state = parameter.stride(), optimizer.state.get(parameter)
+        strides = parameter.stride()
         if gradient.is_sparse or gradient.stride() != strides or gradient.dtype != parameter.dtype:
             return False
-        if state and not state["exp_avg"].stride() == state["exp_avg_sq"].stride() == strides:
+        state = optimizer.state.get(parameter)
+        if not state:
+            continue
+        if not state["exp_avg"].stride() == state["exp_avg_sq"].stride() == strides:
             return False
-        if state and parameter.is_cuda:  # loading a state leaves the counter on the host
+        if parameter.is_cuda:  # loading a state leaves the counter on the host
             state["step"] = state["step"].to(parameter.device)
     return True

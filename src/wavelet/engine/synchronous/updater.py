@@ -28,19 +28,33 @@ class Updater:
     def __init__(
         self, model: Model, optimizer: Optimizer, options: Options, exchange: Exchange, ranks: RankSync | None
     ) -> None:
-        self._model, self._optimizer, self._options = model, optimizer, options
-        self._exchange, self._ranks = exchange, ranks
+        self._model = model
+        self._optimizer = optimizer
+        self._options = options
+        self._exchange = exchange
+        self._ranks = ranks
         self.scale = LossScale.of(options.grad_scaler, 1)
 
     def update(self, size: float, *, fused: bool) -> Tensor | None:
         """Update with the sum in ``.grad``, which weighs ``size``, and return the gradient norm if it was computed."""
-        ranks, scale, parameters, norm = self._ranks, self.scale, self._model.parameters, None
-        if ranks is None and scale is not None:
-            scale.unscale_([each.grad for each in parameters], 0)
-        self.divide(size if ranks is None else ranks.finish())
-        if is_finite := scale is None or all_finite([each.grad for each in parameters]):
+        ranks = self._ranks
+        scale = self.scale
+        parameters = self._model.parameters
+        if ranks is None:
+            if scale is not None:
+                scale.unscale_([parameter.grad for parameter in parameters], 0)
+            divisor = size
+        else:
+            divisor = ranks.finish()  # the exchange unscales what it sums
+        self.divide(divisor)
+
+        # As with a GradScaler, an overflow skips the step. Without one, the plain loop steps whatever the gradient is.
+        is_finite = scale is None or all_finite([parameter.grad for parameter in parameters])
+        norm = None
+        if is_finite:
             with nullcontext() if ranks is None else ranks.agreed_settings():
-                norm = update.clip(self._optimizer, self.max_norm(self._options.settings.clip_grad_norm))
+                max_norm = self.max_norm(self._options.settings.clip_grad_norm)
+                norm = update.clip(self._optimizer, max_norm)
                 update.step(self._optimizer, fused=fused)
             self.after_update()
         if scale is not None:
@@ -67,9 +81,11 @@ class Updater:
         return self._exchange.max_step_norm / rate if rate > 0 else None
 
     def divide(self, divisor: float) -> None:
-        """Divide all gradients."""
-        if divisor not in (0, 1):
-            divide_([None if each.grad is None else local(each.grad) for each in self._model.parameters], divisor)
+        """Divide all gradients. A divisor of zero means that no batch had any weight, and leaves them as they are."""
+        if divisor in (0, 1):
+            return
+        parameters = self._model.parameters
+        divide_([None if parameter.grad is None else local(parameter.grad) for parameter in parameters], divisor)
 
     def after_update(self) -> None:
         """Call the user's ``after_update``."""
