@@ -3,11 +3,13 @@
 import io
 import os
 import pickle
+import sys
 
 import pytest
 import torch
 
 from wavelet.checkpoints.legacy import is_legacy, load_legacy
+from wavelet.checkpoints.ranks import CheckpointError
 
 
 def saved(value, *, as_zip=False):
@@ -37,3 +39,40 @@ def test_it_runs_no_code_of_the_file(tmp_path):
 def test_elements_that_are_cut_off_are_not_made_up():
     with pytest.raises(RuntimeError, match="out of bounds"):
         load_legacy(saved(torch.ones(4))[:-4], torch.float32)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "bfloat16",
+        "bool",
+        "uint8",
+        "int8",
+        "complex128",
+        "complex64",
+        "float64",
+        "float32",
+        "float16",
+        "int32",
+        "int64",
+        "int16",
+    ],
+)
+def test_it_knows_every_dtype_of_the_format(name):
+    tensor = torch.ones(3, dtype=getattr(torch, name))
+    assert torch.equal(load_legacy(saved(tensor), tensor.dtype), tensor)
+
+
+def test_the_index_must_give_the_dtype_that_the_file_states():
+    """Both have four bytes, so nothing else would notice."""
+    with pytest.raises(CheckpointError, match=r"saved as torch\.int32, but the index lists it as torch\.float32"):
+        load_legacy(saved(torch.ones(4, dtype=torch.int32)), torch.float32)
+
+
+def test_another_byte_order_is_refused(monkeypatch):
+    other = "big" if sys.byteorder == "little" else "little"
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "byteorder", other)
+        data = saved(torch.ones(4))
+    with pytest.raises(CheckpointError, match=f"saved as {other}-endian"):
+        load_legacy(data, torch.float32)
