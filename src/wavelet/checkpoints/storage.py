@@ -140,7 +140,12 @@ def _dense(tensor: Tensor) -> Tensor:
 
 
 def _saved(tensor: Tensor) -> tuple[bytes, memoryview]:
-    """What `torch.load` reads as this dense tensor, in two pieces; the larger one is not copied."""
+    """Return what `torch.load` reads as this dense tensor, in two pieces.
+
+    In the legacy format they are a header and the tensor's own memory, which is not copied. Where torch cannot load
+    that format, as with newer dtypes and with every tensor on torch 2.16, the first piece is empty and the second is
+    a zip file that holds a copy of the elements.
+    """
     if needs_zip_format(tensor.dtype) or not torch_loads_legacy():
         stream = io.BytesIO()
         torch.save(tensor, stream)
