@@ -5,6 +5,7 @@ from ..mutant import Mutant
 MODE = "waves/skipping/mode.py"
 DEFERRED = "waves/skipping/deferred.py"
 OPERATORS = "waves/skipping/operators.py"
+ARGUMENTS = "waves/skipping/arguments.py"
 PREFIXES = "waves/skipping/prefixes.py"
 LAYOUTS = "waves/skipping/layouts.py"
 FUSED = "waves/skipping/fused.py"
@@ -84,8 +85,8 @@ MUTANTS = [
     Mutant(
         "mode-custom-function-on-prefix",
         MODE,
-        "(layout.unshared or layout)",
-        "layout",
+        "layout = layout.unshared  #",
+        "pass  #",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[custom function]",
     ),
     Mutant(
@@ -133,14 +134,14 @@ MUTANTS = [
     Mutant(
         "deferred-thawed-weight",
         DEFERRED,
-        " or each.requires_grad != requires_grad",
+        " or tensor.requires_grad != requires_grad",
         "",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[thawed weight]",
     ),
     Mutant(
         "deferred-written-packed-matrix",
         DEFERRED,
-        "self._moment.reads([values])",
+        "self._context.watch([values])",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_write_to_unpadded_tokens_does_not_reach_an_operator_from_before_it",
     ),
@@ -189,7 +190,7 @@ MUTANTS = [
     Mutant(
         "operators-written-selection",
         OPERATORS,
-        " or version_of(each) for storage",
+        " or version_of(selection) for storage",
         " for storage",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written selection]",
     ),
@@ -203,7 +204,7 @@ MUTANTS = [
     Mutant(
         "operators-square-batch",
         OPERATORS,
-        "_may_move_samples(func, args):",
+        "may_move_samples(func, args):",
         "False:",
         f"{SKIPPING_TOGETHER_TESTS}::test_a_square_batch[True]",
     ),
@@ -224,8 +225,8 @@ MUTANTS = [
     Mutant(
         "operators-stale-packed-rows",
         OPERATORS,
-        "return version_of(value), value",
-        "return value",
+        "return version_of(tensor), tensor",
+        "return tensor",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[write between two layers]",
     ),
     Mutant(
@@ -238,49 +239,49 @@ MUTANTS = [
     Mutant(
         "operators-bias-for-each-token",
         OPERATORS,
-        "(place and args[0].dim() > 1)",
+        "is_addmm and args[0].dim() > 1",
         "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[bias for each token]",
     ),
     Mutant(
         "operators-activation-in-place",
         OPERATORS,
-        "any(each is True for each in others)",
+        "any(option is True for option in options)",
         "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[activation in place]",
     ),
     Mutant(
         "operators-operand-for-each-token",
         OPERATORS,
-        "each.dim() > 1 for each in others",
-        "False for each in others",
+        "option.dim() > 1 for option in options",
+        "False for option in options",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[exponent for each token]",
     ),
     Mutant(
         "operators-norm-over-tokens",
         OPERATORS,
-        "func in _NORMS and len(others[0]) != 1",
+        "func in _NORMS and len(options[0]) != 1",
         "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[norm over a text]",
     ),
     Mutant(
         "operators-named-operand",
         OPERATORS,
-        "any(isinstance(each, Tensor) for each in kwargs.values())",
+        "any(isinstance(option, Tensor) for option in kwargs.values())",
         "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[named operand]",
     ),
     Mutant(
         "operators-broadcast-operand",
         OPERATORS,
-        "args[index].shape[:-1] != tokens or",
+        "operand.shape[:-1] != tokens or",
         "",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[broadcast residual]",
     ),
     Mutant(
         "operators-different-layouts",
         OPERATORS,
-        "self._layout(each) is not layout for",
+        "self._layout(operand) is not layout for",
         "False for",
         f"{OPERATOR_GUARDS}::test_two_encodings_with_different_padding_are_not_added_row_by_row",
     ),
@@ -294,35 +295,35 @@ MUTANTS = [
     Mutant(
         "operators-regrouped-features",
         OPERATORS,
-        "not first.source.layout.fits(shape) or",
-        "",
+        "not values.source.layout.fits(shape)",
+        "False",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[features that are regrouped]",
     ),
     Mutant(
         "operators-view-without-gradients",
         OPERATORS,
-        "(first.requires_grad and not torch.is_grad_enabled())",
-        "False",
+        "if values.requires_grad and not torch.is_grad_enabled():",
+        "if False:",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[view without gradients]",
     ),
     Mutant(
         "operators-slice-without-gradients",
         OPERATORS,
-        "(torch.is_grad_enabled() or not values.requires_grad)",
-        "True",
+        " and not stops_gradient",
+        "",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[slice without gradients]",
     ),
     Mutant(
         "operators-selected-feature",
-        OPERATORS,
-        "if not is_all[-1]:",
+        ARGUMENTS,
+        "if not are_full[-1]:",
         "if False:",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[one feature]",
     ),
     Mutant(
         "operators-ellipsis",
-        OPERATORS,
-        "each is Ellipsis or",
+        ARGUMENTS,
+        "item is Ellipsis or",
         "",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[ellipsis]",
     ),
@@ -343,14 +344,14 @@ MUTANTS = [
     Mutant(
         "operators-selection-by-activations",
         OPERATORS,
-        "self._require_no_filler(each)",
+        "self._require_no_filler(item)",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[selection by activations]",
     ),
     Mutant(
         "operators-ranking",
         OPERATORS,
-        "self._require_no_filler(first)",
+        "self._require_no_filler(values)",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[ranking]",
     ),
@@ -364,15 +365,15 @@ MUTANTS = [
     Mutant(
         "prefixes-some-samples",
         PREFIXES,
-        "return keeps_samples and",
-        "return",
+        "if not keeps_samples:",
+        "if False:",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[some of the samples]",
     ),
     Mutant(
         "prefixes-unshared-operand",
         PREFIXES,
-        "if own is layout.unshared:\n        return False",
-        "if own is layout.unshared:\n        return True",
+        "told its samples apart\n        return False",
+        "told its samples apart\n        return True",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[unshared operand]",
     ),
     Mutant(
@@ -385,8 +386,8 @@ MUTANTS = [
     Mutant(
         "prefixes-trained-operand",
         PREFIXES,
-        "return operand.stride(0) == 0",
-        "return True",
+        "operand.stride(0) == 0",
+        "True",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[trained operand for each sample]",
     ),
     Mutant(
@@ -427,7 +428,7 @@ MUTANTS = [
     Mutant(
         "fused-changed-operand",
         FUSED,
-        "self._moment.verify()",
+        "self._context.verify()",
         "pass",
         f"{OPERATOR_GUARDS}::test_a_fused_head_does_not_read_labels_that_were_written_after_its_call",
     ),
@@ -448,8 +449,8 @@ MUTANTS = [
     Mutant(
         "heads-operators-after-head",
         HEADS,
-        "len(steps) == 1 and",
-        "",
+        "if len(steps) > 1:",
+        "if False:",
         f"{OPERATOR_GUARDS}::test_chunks_of_a_frozen_head_leave_out_nothing_of_the_loss[capped scores]",
     ),
     Mutant(

@@ -1,4 +1,18 @@
-"""Tensors that are computed only when they are used, and only for the tokens that are used."""
+"""Tensors that are computed only when they are used, and only for the tokens that are used.
+
+The forward holds a `Deferred` tensor, which has a shape but no values. It shares a `Storage` with its views. The
+storage holds `TokenRows`, a recipe for the rows of the packed matrix, which has a row for each real token.
+
+1. A recipe runs later than its operator was called. So it runs under the grad mode and autocast of that call, and the
+   attempt fails if a tensor that it reads has changed since. `CallContext` does both.
+2. A recipe never changes. Writes go to the dense tensor of a storage, which is packed again when it is next read.
+3. In a dense tensor the padding holds made-up values. The attempt fails if a gradient reaches them.
+
+For example, two texts of 3 and 5 tokens are padded to ids of shape (2, 5). A linear layer with 16 outputs returns a
+`Deferred` of shape (2, 5, 16), whose packed matrix is (8, 16). If the loss reads only the last token of each text,
+`TokenRows.get` computes (2, 16). If attention reads the tensor, `Storage.dense` computes (8, 16), and unpacks that to
+(2, 5, 16).
+"""
 
 from __future__ import annotations
 
@@ -26,7 +40,11 @@ from wavelet.waves.skipping.layouts import Layout
 from wavelet.waves.skipping.ledger import PREFIXES, Ledger, NotRewritten
 
 _MAX_DEPTH = 48
-"""Operators that may wait behind each other. Computing them takes a few Python frames each."""
+"""How many operators may wait behind each other. Each takes a few Python frames, and Python limits recursion."""
+_PREFIX_TOLERANCE = 1e-6
+"""The relative difference up to which two copies of a prefix count as equal. Kernels may round rows differently."""
+_OUTLIER_FACTOR = 3
+"""A real value plus this many times the largest magnitude lies outside of all real values. Any factor above 2 does."""
 METADATA = {
     *(Tensor.size, Tensor.dim, Tensor.numel, Tensor.is_floating_point, Tensor.is_complex, Tensor.__len__),
     *(getattr(Tensor, name).__get__ for name in ("shape", "dtype", "device", "ndim", "layout", "requires_grad")),
@@ -35,28 +53,33 @@ METADATA = {
 """What a deferred tensor can tell without being computed."""
 
 
-class Moment:
+class CallContext:
     """The grad mode and autocast under which an operator was called, and the tensors that it has yet to read."""
 
     def __init__(self, ledger: Ledger, reads: Sequence[Tensor], device: str = "cpu") -> None:
-        self._ledger, self._device, self._modes = ledger, device, _modes(device)
-        self.reads(reads)
+        self._ledger = ledger
+        self._device = device
+        self._modes = _current_modes(device)
+        self.watch(reads)
 
-    def reads(self, tensors: Sequence[Tensor]) -> None:
-        """Say which tensors must not change from now on."""
-        self._reads = [(each, version_of(each), each.requires_grad) for each in tensors]
+    def watch(self, tensors: Sequence[Tensor]) -> None:
+        """Say which tensors must not change from now on. They replace those that were watched so far."""
+        self._watched = [(tensor, version_of(tensor), tensor.requires_grad) for tensor in tensors]
 
     def verify(self) -> None:
-        """Fail if one of them has changed, or was freed as a sharded weight is."""
-        for each, version, requires_grad in self._reads:
-            if type(each) is nn.Parameter and each.numel() and not each.untyped_storage().nbytes():
+        """Fail if a watched tensor was written, frozen or unfrozen, or was freed as a sharded weight is."""
+        for tensor, version, requires_grad in self._watched:
+            if type(tensor) is nn.Parameter and tensor.numel() and not tensor.untyped_storage().nbytes():
+                # Even a forward that must run to its end cannot go on, since it would read freed memory.
                 raise NotRewritten("the forward frees a weight that a skipping layer has yet to read")
-            if version_of(each) != version or each.requires_grad != requires_grad:
+            if version_of(tensor) != version or tensor.requires_grad != requires_grad:
                 self._ledger.stop("the forward changes a tensor that a skipping layer has yet to read")
 
     def modes(self) -> AbstractContextManager[None]:
-        """Return a context with the modes of that moment."""
-        return nullcontext() if _modes(self._device) == self._modes else self._restored()
+        """Return a context with the grad mode and autocast of the call."""
+        if _current_modes(self._device) == self._modes:
+            return nullcontext()
+        return self._restored()
 
     @contextmanager
     def _restored(self) -> Iterator[None]:
@@ -65,7 +88,7 @@ class Moment:
             yield
 
 
-def _modes(device: str) -> tuple[bool, bool, torch.dtype]:
+def _current_modes(device: str) -> tuple[bool, bool, torch.dtype]:
     return torch.is_grad_enabled(), torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
 
 
@@ -73,14 +96,17 @@ class TokenRows:
     """A matrix with a row for each token, as the result of an operator on other such matrices. It never changes.
 
     Args:
+        ledger: of the attempt.
+        layout: says which tokens have a row.
         compute: takes the wanted rows of the packed matrix, or None for all, and then those rows of each operand.
         operands: other `TokenRows`.
         reads: the tensors that ``compute`` uses, which must not be written before it runs.
         like: the result for no token at all, which shows its dtype and features.
-
-    Attributes:
         work: the multiplications for each row, if the operator is a linear layer.
         frozen_weight: that layer's, with a row for each output, if nothing in the layer is trained.
+
+    Attributes:
+        depth: the length of the longest chain of operators that must run to compute it.
     """
 
     def __init__(
@@ -91,113 +117,157 @@ class TokenRows:
         operands: Sequence[TokenRows],
         reads: Sequence[Tensor],
         like: Tensor,
+        *,
+        work: int = 0,
+        frozen_weight: Tensor | None = None,
     ) -> None:
-        self.ledger, self.layout, self.like = ledger, layout, like.detach().requires_grad_(like.requires_grad)
-        self._compute: Callable[..., Tensor] | None = compute
-        self.operands, self._moment = operands, Moment(ledger, reads, layout.device.type)
-        self.work = self._selected = 0
-        self.frozen_weight: Tensor | None = None
-        self._known: tuple[Tensor | None, Tensor] | None = None
-        self.depth: int = 1 + max((each.depth for each in operands), default=0)
+        self.ledger = ledger
+        self.layout = layout
+        self.like = like.detach().requires_grad_(like.requires_grad)
+        self.operands = operands
+        self.work = work
+        self.frozen_weight = frozen_weight
+        self.depth: int = 1 + max((operand.depth for operand in operands), default=0)
+        self._compute: Callable[..., Tensor] | None = compute  # None once all rows are computed
+        self._context = CallContext(ledger, reads, layout.device.type)
+        self._num_selected = 0  # the rows that were computed for selections, which is wasted if all are needed later
+        self._cached: tuple[Tensor | None, Tensor] | None = None  # the rows that were last wanted, and their values
 
     @classmethod
     def of(cls, ledger: Ledger, layout: Layout, dense: Tensor) -> TokenRows:
         """Take the rows of a tensor that exists."""
         flat = dense.reshape(layout.size, dense.size(-1))
-        if len(layout.shared) and not _is_same(flat.detach(), layout.shared, layout.sources):
+        if len(layout.shared) and not _are_rows_close(flat.detach(), layout.shared, layout.sources):
             ledger.stop("samples with the same prefix have different activations for it", PREFIXES)
 
         def gather(wanted: Tensor | None) -> Tensor:
-            if wanted is None:
-                return flat if layout.is_full else flat.index_select(0, layout.on_device.live)
-            return flat.index_select(0, layout.on_device.live[wanted])
+            if wanted is not None:
+                return flat.index_select(0, layout.on_device.live[wanted])
+            if layout.is_full:
+                return flat
+            return flat.index_select(0, layout.on_device.live)
 
         return cls(ledger, layout, gather, (), [flat], flat[:0].clone())
 
     def get(self, wanted: Tensor | None) -> Tensor:
-        """Return some rows of the packed matrix; all for None."""
-        if self._known is not None and (self._known[0] is wanted or self._compute is None):
-            self._moment.verify()
-            with self._moment.modes():
-                known, values = self._known
-                return values if known is wanted or wanted is None else values.index_select(0, wanted)
-        values = self.run(wanted, *(each.get(wanted) for each in self.operands))
-        self._known = wanted, values
-        if wanted is None:  # without padding the dense tensor is this memory, and may be written
-            self._compute, self.operands, self.depth = None, (), 0
-            self._moment.reads([values])
-            self.ledger.repeated += self.work * self._selected
+        """Return some rows of the packed matrix; all for None.
+
+        The last result is cached by the identity of ``wanted``, so that an operand of several operators runs once.
+        """
+        is_complete = self._compute is None
+        if self._cached is not None and (is_complete or self._cached[0] is wanted):
+            self._context.verify()
+            with self._context.modes():
+                cached_rows, values = self._cached
+                if cached_rows is wanted or wanted is None:
+                    return values
+                return values.index_select(0, wanted)
+        values = self.run(wanted, *(operand.get(wanted) for operand in self.operands))
+        self._cached = wanted, values
+        if wanted is None:
+            self._drop_recipe(values)
         return values
 
     def run(self, wanted: Tensor | None, *operands: Tensor) -> Tensor:
         """Apply the operator to some rows of its operands."""
         assert self._compute is not None
-        self._moment.verify()
-        with self._moment.modes():
+        self._context.verify()
+        with self._context.modes():
             values = self._compute(wanted, *operands)
         self.ledger.computed += self.work * len(values)
-        self._selected += 0 if wanted is None else len(values)
+        if wanted is not None:
+            self._num_selected += len(values)
         return values
 
     def down_to_linear(self) -> list[TokenRows]:
-        """Return the last linear layer and the operators on its result up to this one; none if there are others."""
+        """Return the last linear layer, followed by the operators on its result up to this one.
+
+        The list is empty if one of them has several operands, or if no linear layer is waiting to run.
+        """
         steps = [self]
-        while len(steps[0].operands) == 1 and not steps[0].work:
+        while len(steps[0].operands) == 1:
+            if steps[0].work:
+                return steps
             steps.insert(0, steps[0].operands[0])
-        return steps if len(steps[0].operands) == 1 else []
+        return []
 
     def unpacked(self) -> Tensor:
-        """Return a row for each position. Skipped ones repeat a real token, since zeros would hide ``x ** 2``."""
-        values, layout, ledger = self.get(None), self.layout, self.ledger
+        """Return a row for each position. Skipped ones repeat a real token, since zeros would hide ``x ** 2``.
+
+        That is, a loss that squares the padding would give zeros no gradient, and nothing would show that it reads it.
+        """
+        values = self.get(None)
+        layout = self.layout
+        ledger = self.ledger
         if layout.is_full:
             return values
-        with self._moment.modes():
-            dense = values.index_select(0, layout.on_device.place)
+        with self._context.modes():
+            dense = values.index_select(0, layout.on_device.packed_row)
             if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
                 dense = dense + _outliers(values.detach(), layout)
 
-        def verify(gradients: tuple[Tensor | None, ...]) -> None:
+        def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
-                is_used = _is_used(gradients[0].index_select(0, layout.on_device.skipped))
-                ledger.alarms.add(is_used, partial(ledger.note, READS_PADDING))
+                is_read = _has_nonzero(gradients[0].index_select(0, layout.on_device.skipped))
+                ledger.alarms.add(is_read, partial(ledger.note, READS_PADDING))
 
         if len(layout.skipped):
             ledger.has_padding = True
             if dense.grad_fn is not None:
-                dense.grad_fn.register_prehook(verify)
+                dense.grad_fn.register_prehook(verify_padding_is_unread)
         if len(layout.shared):
             ledger.used.add(PREFIXES)
-        with self._moment.modes():
+        with self._context.modes():
             return reshaped_in_place(dense, (*layout.grid, dense.size(1)))
 
+    def _drop_recipe(self, values: Tensor) -> None:
+        """Let go of the operands, now that ``values`` holds all rows."""
+        self._compute = None
+        self.operands = ()
+        self.depth = 0
+        # Without padding the dense tensor is this very memory. A write to it must not reach the operators that were
+        # called before that write and still wait for these rows.
+        self._context.watch([values])
+        self.ledger.repeated += self.work * self._num_selected
 
-def _is_used(gradient: Tensor) -> Tensor:
-    is_slow = gradient.is_cpu and gradient.numel() and not gradient.is_complex()  # the CPU's any() is, for floats
-    return torch.stack(gradient.aminmax()).any() if is_slow else gradient.any()
+
+def _has_nonzero(gradient: Tensor) -> Tensor:
+    """Return the answer as a tensor, so that the host need not wait for a GPU."""
+    if gradient.is_cpu and gradient.numel() and not gradient.is_complex():
+        return torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
+    return gradient.any()
 
 
-def _is_same(flat: Tensor, rows: Tensor, others: Tensor) -> bool:
-    first, second = flat.index_select(0, rows), flat.index_select(0, others)
-    return torch.equal(first, second) or bool(((first - second).abs().amax(1) <= 1e-6 * second.abs().amax(1)).all())
+def _are_rows_close(flat: Tensor, rows: Tensor, other_rows: Tensor) -> bool:
+    """Whether two lists of rows of a matrix hold the same values up to rounding."""
+    first = flat.index_select(0, rows)
+    second = flat.index_select(0, other_rows)
+    if torch.equal(first, second):
+        return True
+    return bool(((first - second).abs().amax(1) <= _PREFIX_TOLERANCE * second.abs().amax(1)).all())
 
 
 def _outliers(values: Tensor, layout: Layout) -> Tensor:
-    """Return what takes each feature of the skipped tokens above or below all real ones."""
-    signs = torch.from_numpy(numpy.random.default_rng(0).choice([-3, 3], (layout.size, 1)))
-    return send(signs * ~layout.real[:, None], layout.device) * values.abs().amax(0)
+    """Return what, when added, takes each feature of the skipped tokens above or below all real ones."""
+    generator = numpy.random.default_rng(0)  # torch's generator must not advance
+    factors = torch.from_numpy(generator.choice([-_OUTLIER_FACTOR, _OUTLIER_FACTOR], (layout.size, 1)))
+    return send(factors * ~layout.real[:, None], layout.device) * values.abs().amax(0)
 
 
 class Storage:
     """What a deferred tensor shares with its views: its rows and, once that was needed, the tensor itself.
 
     Args:
+        rows: its values until an operator writes to it.
         scope: the checkpointed block, or the whole forward, in which it was made.
     """
 
     def __init__(self, rows: TokenRows, scope: object) -> None:
-        self._rows, self._version = rows, 0
+        self.layout = rows.layout
+        self.scope = scope
+        self._rows = rows
         self._dense: Tensor | None = None
-        self.layout, self.scope = rows.layout, scope
+        self._version = 0  # that of the dense tensor when it was computed
         if rows.depth > _MAX_DEPTH:
             rows.get(None)
 
@@ -207,7 +277,7 @@ class Storage:
         return self._dense is not None and version_of(self._dense) != self._version
 
     def rows(self) -> TokenRows:
-        """Return the current values."""
+        """Return the current values. After a write only the dense tensor has them, so that is packed again."""
         if self._dense is not None and self.is_written:
             return TokenRows.of(self._rows.ledger, self.layout, self._dense)
         return self._rows
@@ -237,6 +307,8 @@ class Lazy(Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, *_: Any, **__: Any) -> Any:  # type: ignore[override]
+        # Only a call that has bypassed `__torch_function__` gets here. That is below autograd, where values that were
+        # computed now would have no gradient.
         raise NotRewritten(f"{func} is called from code that skipping cannot see")
 
 
@@ -258,12 +330,15 @@ class Deferred(Lazy):
         return dense if dense.shape == self.shape else dense.view(self.shape)
 
 
-def computed(value: Any, compute: Callable[[Any], Tensor] = lambda each: each.value()) -> Any:
+def computed(value: Any, compute: Callable[[Any], Tensor] = lambda lazy: lazy.value()) -> Any:
     """Return ``value`` with ordinary tensors in the place of lazy ones."""
     if isinstance(value, Tensor):
         return compute(value) if isinstance(value, Lazy) else value
+    # This runs for most operators, so the usual containers are walked here and not by torch's slower pytrees.
     if type(value) in (tuple, list):
-        return type(value)(computed(each, compute) for each in value)
+        return type(value)(computed(item, compute) for item in value)
     if type(value) is dict:
-        return {key: computed(each, compute) for key, each in value.items()}
-    return tree_map_only(Lazy, compute, value) if isinstance(value, (tuple, dict)) else value
+        return {key: computed(item, compute) for key, item in value.items()}
+    if isinstance(value, (tuple, dict)):  # a subclass, such as a named tuple or a model's output
+        return tree_map_only(Lazy, compute, value)
+    return value

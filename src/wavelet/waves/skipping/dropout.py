@@ -15,8 +15,12 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import safe_softmax
 
-_CLOSE = 1e-3
-"""The relative error in the rate up to which 16 bits for each element are enough."""
+_MAX_RATE_ERROR = 1e-3
+"""The relative error in the rate up to which 16 bits for each element are enough. 32 bits take twice the drawing."""
+_NUM_SEEDS = 2**62
+"""Seeds are below this, which fits torch's signed 64-bit integers."""
+_WORD_BYTES = 8
+"""The size of the raw numbers that NumPy's generator draws."""
 
 
 class Mask(NamedTuple):
@@ -28,17 +32,27 @@ class Mask(NamedTuple):
     @classmethod
     def draw(cls, rate: float) -> Mask:
         """Advance torch's generator by one number."""
-        return cls(rate, int(torch.randint(2**62, (), device="cpu")))
+        return cls(rate, int(torch.randint(_NUM_SEEDS, (), device="cpu")))
 
     def apply(self, values: Tensor, size: int | None = None, rows: Tensor | None = None) -> Tensor:
         """Drop elements. If ``values`` are only some ``rows`` of a tensor, ``size`` is the length of that."""
         shape = values.shape if size is None else (size, *values.shape[1:])
-        is_close = abs(round(self.rate * 2**16) / 2**16 - self.rate) <= _CLOSE * min(self.rate, 1 - self.rate)
-        kind, count = numpy.dtype(numpy.uint16 if is_close else numpy.uint32), math.prod(shape)
-        levels, words = 256**kind.itemsize, numpy.random.SFC64(self.seed).random_raw(count * kind.itemsize // 8 + 1)
-        dropped = min(levels - 1, round(self.rate * levels))
-        kept = torch.from_numpy(words.view(kind)[:count] >= dropped).view(torch.uint8).view(shape)
-        return (values * (kept if rows is None else kept[rows])).mul_(levels / (levels - dropped))
+        count = math.prod(shape)
+        # Each element gets a random integer below `num_levels`, and is dropped if that is among the lowest ones.
+        dtype = self._integer_dtype()
+        num_levels = 256**dtype.itemsize
+        num_dropped = min(num_levels - 1, round(self.rate * num_levels))
+        words = numpy.random.SFC64(self.seed).random_raw(count * dtype.itemsize // _WORD_BYTES + 1)
+        kept = torch.from_numpy(words.view(dtype)[:count] >= num_dropped).view(torch.uint8).view(shape)
+        masked = values * (kept if rows is None else kept[rows])
+        # The scale is that of the rounded rate, so that the mean stays the same.
+        return masked.mul_(num_levels / (num_levels - num_dropped))
+
+    def _integer_dtype(self) -> numpy.dtype[Any]:
+        """Return the smallest integers that express both the rate and its complement closely enough."""
+        error_in_16_bits = abs(round(self.rate * 2**16) / 2**16 - self.rate)
+        is_close = error_in_16_bits <= _MAX_RATE_ERROR * min(self.rate, 1 - self.rate)
+        return numpy.dtype(numpy.uint16 if is_close else numpy.uint32)
 
 
 def attention(
@@ -55,15 +69,27 @@ def attention(
 ) -> Tensor | None:
     """Compute ``scaled_dot_product_attention`` with a mask from ``draw``; None where torch's own must serve."""
     is_plain = query.dtype in (torch.float32, torch.float64) and query.is_cpu and not query.is_nested
-    if not is_plain or not 0 < dropout_p < 1 or any(others.values()) or torch.is_autocast_enabled("cpu"):
+    if not is_plain or torch.is_autocast_enabled("cpu"):
+        return None
+    if not 0 < dropout_p < 1:
+        return None
+    if any(others.values()):  # an option that is not implemented here, such as grouped queries
         return None
     if attn_mask is not None and (is_causal or type(attn_mask) is not Tensor):
         return None
-    scores = (query * (query.size(-1) ** -0.5 if scale is None else scale)) @ key.transpose(-1, -2)
+
+    if scale is None:
+        scale = query.size(-1) ** -0.5
+    scores = (query * scale) @ key.transpose(-1, -2)
     if is_causal:
         attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device="cpu").tril()
-    if attn_mask is not None and attn_mask.dtype == torch.bool:
-        attn_mask = torch.zeros_like(attn_mask, dtype=scores.dtype).masked_fill_(~attn_mask, -math.inf)
-    has_empty_rows = attn_mask is not None and bool(attn_mask.detach().amax(-1).isneginf().any())
-    scores = scores if attn_mask is None else scores + attn_mask
-    return draw(dropout_p).apply(safe_softmax(scores) if has_empty_rows else scores.softmax(-1)) @ value
+    has_empty_rows = False
+    if attn_mask is not None:
+        if attn_mask.dtype == torch.bool:
+            attn_mask = torch.zeros_like(attn_mask, dtype=scores.dtype).masked_fill_(~attn_mask, -math.inf)
+        has_empty_rows = bool(attn_mask.detach().amax(-1).isneginf().any())
+        scores = scores + attn_mask
+    mask = draw(dropout_p)
+    if has_empty_rows:  # a query that may attend to nothing gets zeros from torch, and NaN from a plain softmax
+        return mask.apply(safe_softmax(scores)) @ value
+    return mask.apply(scores.softmax(-1)) @ value

@@ -1,7 +1,12 @@
 """Fused heads: custom autograd functions that turn each token's features and label into a few numbers, as TRL's does.
 
-Their results are computed when they are used. If that use is a ``masked_fill``, only the tokens that it keeps are.
-That such a function treats each token by itself is a guess, until the sampled check has confirmed it.
+1. A call that looks like one is postponed, and its outputs are `PerToken` tensors.
+2. They stay lazy through ``view`` and ``reshape``. A ``masked_fill`` computes only the tokens that it keeps, and any
+   other use computes all.
+3. That such a function treats each token by itself is a guess, until the sampled check has confirmed it.
+
+For example, a function takes features of shape (10, 16), a weight (1000, 16) and labels (10,), and returns (10,)
+log-probabilities. The loss views them as (2, 5) and fills all but 3 with zeros. The function then runs on (3, 16).
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.waves.faults import is_own_fault
-from wavelet.waves.skipping.deferred import METADATA, Lazy, Moment
+from wavelet.waves.skipping.deferred import METADATA, CallContext, Lazy
 from wavelet.waves.skipping.ledger import FUSED_HEADS, Ledger, NotRewritten
 
 
@@ -22,65 +27,95 @@ class FusedCall:
     """One postponed call. Its first argument is a matrix with a row for each token."""
 
     def __init__(self, ledger: Ledger, call: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        self._ledger, self._call, self._args, self._size = ledger, call, args, len(args[0])
-        self._moment = Moment(ledger, [each for each in args if isinstance(each, Tensor)])
-        self._results: dict[bytes | None, tuple[Any, ...]] = {}
+        self._ledger = ledger
+        self._call = call
+        self._args = args
+        self._num_tokens = len(args[0])
+        self._context = CallContext(ledger, [arg for arg in args if isinstance(arg, Tensor)])
+        self._results: dict[bytes | None, tuple[Any, ...]] = {}  # by the mask of the computed tokens; None for all
 
     @staticmethod
     def suits(args: tuple[Any, ...]) -> bool:
         """Whether these are the features of some tokens, a weight for them, and a label for each."""
-        first, others = args[0], [each for each in args[1:] if isinstance(each, Tensor)]
-        if type(first) is not Tensor or first.dim() != 2:
+        features = args[0]
+        if type(features) is not Tensor or features.dim() != 2:
             return False
-        has_weight = any(type(each) is nn.Parameter and each.shape[1:] == first.shape[1:] for each in others)
-        return has_weight and any(each.shape == first.shape[:1] and each.dtype == torch.int64 for each in others)
+        tensors = [arg for arg in args[1:] if isinstance(arg, Tensor)]
+        has_weight = any(type(tensor) is nn.Parameter and tensor.shape[1:] == features.shape[1:] for tensor in tensors)
+        if not has_weight:
+            return False
+        return any(tensor.shape == features.shape[:1] and tensor.dtype == torch.int64 for tensor in tensors)
 
     def outputs(self) -> Any:
         """Return what stands for the results; None unless a call without tokens shows that each token has its own."""
         try:
-            found = self._run(torch.zeros(0, dtype=torch.long, device="cpu"))
+            empty_result = self._run(torch.zeros(0, dtype=torch.long, device="cpu"))
         except Exception as error:
             if is_own_fault(error):
                 raise
+            return None  # the function need not support an empty input
+        likes = _as_tuple(empty_result)
+        if not all(like is None or _has_no_rows(like) for like in likes):
             return None
-        likes = found if type(found) is tuple else (found,)
-        if not all(each is None or (isinstance(each, Tensor) and each.shape[:1] == (0,)) for each in likes):
-            return None
-        self._ledger.work += self._size * self._work()
-        lazy = tuple(
-            None if like is None else PerToken.of(self, index, (self._size, *like.shape[1:]), like)
+        self._ledger.work += self._num_tokens * self._work_per_token()
+        outputs = tuple(
+            None if like is None else PerToken.of(self, index, (self._num_tokens, *like.shape[1:]), like)
             for index, like in enumerate(likes)
         )
-        return lazy if type(found) is tuple else lazy[0]
+        return outputs if type(empty_result) is tuple else outputs[0]
 
     def result(self, index: int, needed: Tensor | None = None) -> Tensor:
-        """Return an output. Given which tokens are ``needed``, the others hold zeros."""
-        key = None if needed is None or None in self._results else needed.numpy().tobytes()
-        rows = None if needed is None or key is None else needed.nonzero()[:, 0]
+        """Return an output. Given which tokens are ``needed``, the others may hold zeros."""
+        has_computed_all = None in self._results
+        if needed is None or has_computed_all:
+            key = None
+            rows = None
+        else:
+            key = needed.numpy().tobytes()
+            rows = needed.nonzero()[:, 0]
         if key not in self._results:
-            found = self._run(rows)
-            self._results[key] = found if type(found) is tuple else (found,)
-            self._ledger.computed += (self._size if rows is None else len(rows)) * self._work()
+            self._results[key] = _as_tuple(self._run(rows))
+            num_computed = self._num_tokens if rows is None else len(rows)
+            self._ledger.computed += num_computed * self._work_per_token()
         values: Tensor = self._results[key][index]
         if rows is None:
             return values
         self._ledger.used.add(FUSED_HEADS)
-        return values.new_zeros(self._size, *values.shape[1:]).index_copy(0, rows, values)
+        return values.new_zeros(self._num_tokens, *values.shape[1:]).index_copy(0, rows, values)
 
-    def _work(self) -> int:
-        return max(each.numel() for each in self._args if isinstance(each, nn.Parameter))
+    def _work_per_token(self) -> int:
+        """Estimate the multiplications, taking the largest parameter for the head's weight."""
+        return max(arg.numel() for arg in self._args if isinstance(arg, nn.Parameter))
 
     def _run(self, rows: Tensor | None) -> Any:
-        def selected(each: Any) -> Any:
-            return each[rows] if rows is not None and type(each) is Tensor and each.shape[:1] == (self._size,) else each
+        """Call the function for some tokens; for all if ``rows`` is None."""
 
-        self._moment.verify()
-        with self._moment.modes():
+        def selected(arg: Any) -> Any:
+            if rows is None:
+                return arg
+            has_tokens = type(arg) is Tensor and arg.shape[:1] == (self._num_tokens,)
+            return arg[rows] if has_tokens else arg
+
+        self._context.verify()
+        with self._context.modes():
             return self._call(*map(selected, self._args))
 
 
+def _as_tuple(result: Any) -> tuple[Any, ...]:
+    return result if type(result) is tuple else (result,)
+
+
+def _has_no_rows(output: Any) -> bool:
+    return isinstance(output, Tensor) and output.shape[:1] == (0,)
+
+
 class PerToken(Lazy):
-    """Stands for one output of a `FusedCall`, in any shape."""
+    """Stands for one output of a `FusedCall`, in any shape.
+
+    Attributes:
+        call, position: the call, and which of its outputs this is.
+        features: how many numbers it has for each token.
+    """
 
     call: FusedCall
     position: int
@@ -90,7 +125,9 @@ class PerToken(Lazy):
     def of(call: FusedCall, position: int, shape: tuple[int, ...], like: Tensor) -> PerToken:
         """Make one; ``like`` is the output for no token."""
         lazy: PerToken = wrapper_of(PerToken, shape, like)
-        lazy.call, lazy.position, lazy.features = call, position, like.shape[1:].numel()
+        lazy.call = call
+        lazy.position = position
+        lazy.features = like.shape[1:].numel()
         return lazy
 
     def value(self) -> Tensor:
@@ -98,16 +135,27 @@ class PerToken(Lazy):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func in (Tensor.register_hook, Tensor.retain_grad):
+        if func in (Tensor.register_hook, Tensor.retain_grad):  # they would get a view that nothing else uses
             raise NotRewritten("a hook sees the gradient of a fused head", FUSED_HEADS)
-        first = args[0] if args and func not in METADATA else None
-        if type(first) is PerToken and not kwargs and torch.is_grad_enabled() >= first.requires_grad:
-            if func in (Tensor.view, Tensor.reshape) and not isinstance(args[1], torch.dtype):
-                shape = func(torch.empty(first.shape, device="meta"), *args[1:]).shape
-                like = torch.empty(0, first.features, dtype=first.dtype, requires_grad=first.requires_grad)
-                return PerToken.of(first.call, first.position, shape, like)
-            if func is Tensor.masked_fill and type(args[1]) is Tensor and not isinstance(args[2], Lazy):
-                needed = ~args[1].expand(first.shape).reshape(-1, first.features).all(1)
-                if needed.any():
-                    return func(first.call.result(first.position, needed).view(first.shape), *args[1:])
+        if args and not kwargs and func not in METADATA and type(args[0]) is PerToken:
+            result = _without_computing_all(func, args)
+            if result is not None:
+                return result
         return super().__torch_function__(func, types, args, kwargs)
+
+
+def _without_computing_all(func: Any, args: Any) -> Any:
+    """Apply an operator whose first argument is a `PerToken`; None if it needs all tokens."""
+    output = args[0]
+    if output.requires_grad and not torch.is_grad_enabled():  # the result must not pass gradients on
+        return None
+    if func in (Tensor.view, Tensor.reshape) and not isinstance(args[1], torch.dtype):
+        shape = func(torch.empty(output.shape, device="meta"), *args[1:]).shape
+        like = torch.empty(0, output.features, dtype=output.dtype, requires_grad=output.requires_grad)
+        return PerToken.of(output.call, output.position, shape, like)
+    if func is Tensor.masked_fill and type(args[1]) is Tensor and not isinstance(args[2], Lazy):
+        mask = args[1]
+        needed = ~mask.expand(output.shape).reshape(-1, output.features).all(1)  # a token with any unfilled number
+        if needed.any():
+            return func(output.call.result(output.position, needed).view(output.shape), *args[1:])
+    return None

@@ -25,6 +25,8 @@ STALL = 2e-3
 """The seconds for which the GPU is assumed to idle because the host waits for it twice in a step."""
 LEAST_COMPUTED = 0.25
 """The share of the work that is taken for the best case, before a batch's padding has been looked at."""
+_BACKWARD_COST = 2
+"""A backward counts as so many forwards, since each product has a gradient for its input and one for its weight."""
 
 
 class GpuWorkload(NamedTuple):
@@ -53,23 +55,40 @@ class GpuWorkload(NamedTuple):
             for rates in possible_rates(gpu)
         )
 
-    def _speedup(self, rates: GpuRates, elements: int, computed: float, microbatches: int, *, is_cast: bool) -> float:
-        matmul = torch.backends.cuda.matmul  # torch 2.8 has only the older switch
-        allows_tf32 = (
-            matmul.fp32_precision == "tf32" if hasattr(torch.backends, "fp32_precision") else matmul.allow_tf32
-        )
-        rate = rates.half if self.is_half or is_cast else rates.tf32 if allows_tf32 else rates.float32
-        products = elements * self.products / (EFFICIENCY * rate)
-        # An operator reads about as much as it writes. Packing adds about what the packed operators save.
-        traffic = 2 * self._bytes(self.written, elements, is_cast=is_cast) / (EFFICIENCY * rates.bandwidth)
-        host, device = microbatches * self.launches * LAUNCH, computed * products + traffic
-        forward = max(MORE_LAUNCHES * host + microbatches * self.operators * REWRITTEN, device)
-        skipping = forward + 2 * max(MORE_LAUNCHES * host, device) + STALL
-        return 3 * max(host, products + traffic) / skipping
-
     def activation_bytes(self, elements: int, *, is_cast: bool) -> float:
         """Estimate what the plain loop keeps for the backward."""
         return self._bytes(self.saved, elements, is_cast=is_cast)
 
+    def _speedup(self, rates: GpuRates, elements: int, computed: float, microbatches: int, *, is_cast: bool) -> float:
+        """Return the plain loop's seconds over those with skipping. A pass takes the longer of host and GPU."""
+        product_seconds = elements * self.products / (EFFICIENCY * self._product_rate(rates, is_cast=is_cast))
+        # An operator reads about as much as it writes. Packing adds about what the packed operators save.
+        moved_bytes = 2 * self._bytes(self.written, elements, is_cast=is_cast)
+        traffic_seconds = moved_bytes / (EFFICIENCY * rates.bandwidth)
+        launch_seconds = microbatches * self.launches * LAUNCH
+        plain = (1 + _BACKWARD_COST) * max(launch_seconds, product_seconds + traffic_seconds)
+
+        gpu_seconds = computed * product_seconds + traffic_seconds
+        host_seconds = MORE_LAUNCHES * launch_seconds
+        rewriting_seconds = microbatches * self.operators * REWRITTEN  # only the forward runs under the mode
+        forward = max(host_seconds + rewriting_seconds, gpu_seconds)
+        backward = _BACKWARD_COST * max(host_seconds, gpu_seconds)
+        return plain / (forward + backward + STALL)
+
+    def _product_rate(self, rates: GpuRates, *, is_cast: bool) -> float:
+        """Return the GPU's peak rate for matrix products in the precision that the forward uses."""
+        if self.is_half or is_cast:
+            return rates.half
+        return rates.tf32 if _allows_tf32() else rates.float32
+
     def _bytes(self, per_element: float, elements: int, *, is_cast: bool) -> float:
-        return per_element * elements / (2 if is_cast and not self.is_half else 1)
+        """Scale bytes that the check has counted to a batch. Autocast halves them, unless they were 16-bit already."""
+        is_halved = is_cast and not self.is_half
+        return per_element * elements / (2 if is_halved else 1)
+
+
+def _allows_tf32() -> bool:
+    matmul = torch.backends.cuda.matmul
+    if hasattr(torch.backends, "fp32_precision"):
+        return bool(matmul.fp32_precision == "tf32")
+    return bool(matmul.allow_tf32)  # torch 2.8 has only the older switch

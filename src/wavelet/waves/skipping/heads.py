@@ -1,11 +1,17 @@
 """The head and its cross-entropy in chunks of tokens, so that the logits never exist together.
 
-Only torch's own operators are used. A custom autograd function would keep the backward on one wave, and would hide the
-loss's divisor from the verification.
+1. Only torch's own operators are used. A custom autograd function would keep the backward on one wave, and would hide
+   the loss's divisor from the verification.
+2. A chunk yields only the log-probability of each label. One ``nll_loss`` over all chunks applies the reduction.
+3. Under a frozen head, a chunk keeps nothing as wide as the vocabulary for the backward.
+
+For example, 1,200 labelled tokens have features of shape (1200, 64), and the head has 32,000 classes. On a CPU the
+logits are made as (512, 32000), (512, 32000) and (176, 32000), and ``nll_loss`` gets (1200, 1).
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -16,8 +22,10 @@ from wavelet.waves.skipping.deferred import TokenRows
 from wavelet.waves.skipping.ledger import CHUNKS
 from wavelet.waves.weight_gradients import continues_product
 
-MIN_CLASSES, CHUNK = 8192, 512
-"""The classes from which a head is chunked, and the tokens of a chunk. Each chunk reads the head's weights again."""
+MIN_CLASSES = 8192
+"""The classes from which a head is chunked. Smaller logits save too little memory for the further operators."""
+CHUNK = 512
+"""The tokens of a chunk. Smaller chunks take less memory, but each one reads the head's weights again."""
 CHUNK_ON_GPU = 2048
 """A GPU takes about as long to add up a chunk's weight gradient as to compute it for 500 tokens."""
 
@@ -31,40 +39,78 @@ def chunked_cross_entropy(scores: TokenRows, wanted: Tensor, targets: Tensor, op
         options: the keyword arguments of ``cross_entropy``.
         always: whether even one chunk is treated as such, so that fewer tokens never take more memory.
     """
-    ledger, steps = scores.ledger, scores.down_to_linear()
-    size = (len(wanted) + 1) // 2 if ledger.is_trial else CHUNK if wanted.is_cpu else CHUNK_ON_GPU
-    is_plain = options["weight"] is None and not options["label_smoothing"] and options["size_average"] is None
-    if not (steps and is_plain and CHUNKS in ledger.parts and scores.like.size(1) >= MIN_CLASSES):
+    ledger = scores.ledger
+    steps = scores.down_to_linear()
+    if not steps or not _needs_only_labels(options):
         return None
-    if len(wanted) <= (0 if always else size):
+    if CHUNKS not in ledger.parts or scores.like.size(1) < MIN_CLASSES:
+        return None
+    size = _chunk_size(wanted, is_trial=ledger.is_trial)
+    has_several_chunks = len(wanted) > size
+    if not len(wanted) or not (always or has_several_chunks):
         return None
     ledger.used.add(CHUNKS)
-    inputs, weight = steps[0].operands[0].get(wanted), steps[0].frozen_weight
-    is_exact = len(steps) == 1 and weight is not None and weight.dtype == scores.like.dtype == inputs.dtype
-    picked: list[Tensor] = []
+
+    head = steps[0]
+    inputs = head.operands[0].get(wanted)
+    weight = _weight_for_early_gradient(steps, inputs)
+    log_probabilities: list[Tensor] = []
     chunks = zip(wanted.split(size), inputs.split(size), targets[:, None].split(size), strict=True)
     for rows, features, labels in chunks:
-        if is_exact and weight is not None and inputs.requires_grad:
-            picked.append(_without_saving(steps[0], rows, features, labels, weight))
-            continue
-        logits = steps[0].run(rows, features)
-        if picked:
-            continues_product(logits)
-        for step in steps[1:]:
-            logits = step.run(rows, logits)
-        picked.append(logits.log_softmax(1, dtype=_wide(logits)).gather(1, labels))
-        del logits
-    return F.nll_loss(torch.cat(picked), torch.zeros_like(targets), reduction=options["reduction"])
+        if weight is not None:
+            log_probabilities.append(_with_early_gradient(head, rows, features, labels, weight))
+        else:
+            log_probabilities.append(_with_autograd(steps, rows, features, labels, is_first=not log_probabilities))
+    # Each token has one column left, which is its label's, so all targets are 0.
+    return F.nll_loss(torch.cat(log_probabilities), torch.zeros_like(targets), reduction=options["reduction"])
 
 
-def _wide(logits: Tensor) -> torch.dtype:
+def _needs_only_labels(options: Any) -> bool:
+    """Whether the loss follows from the log-probabilities of the labels and from ``reduction`` alone."""
+    return options["weight"] is None and not options["label_smoothing"] and options["size_average"] is None
+
+
+def _chunk_size(wanted: Tensor, *, is_trial: bool) -> int:
+    if is_trial:
+        return (len(wanted) + 1) // 2  # a check has few tokens, and must still see two chunks
+    return CHUNK if wanted.is_cpu else CHUNK_ON_GPU
+
+
+def _weight_for_early_gradient(steps: Sequence[TokenRows], inputs: Tensor) -> Tensor | None:
+    """Return the weight of a frozen head if `_with_early_gradient` is right for it, and otherwise None."""
+    head = steps[0]
+    weight = head.frozen_weight
+    if weight is None or not inputs.requires_grad:
+        return None
+    if len(steps) > 1:  # the formula leaves out operators between the head and the loss, such as a cap on the scores
+        return None
+    is_uncast = weight.dtype == head.like.dtype == inputs.dtype
+    return weight if is_uncast else None
+
+
+def _with_autograd(
+    steps: Sequence[TokenRows], rows: Tensor, inputs: Tensor, labels: Tensor, *, is_first: bool
+) -> Tensor:
+    """Return the labels' log-probabilities for one chunk, by running the head and the operators after it."""
+    logits = steps[0].run(rows, inputs)
+    if not is_first:
+        continues_product(logits)
+    for step in steps[1:]:
+        logits = step.run(rows, logits)
+    return logits.log_softmax(1, dtype=_softmax_dtype(logits)).gather(1, labels)
+
+
+def _softmax_dtype(logits: Tensor) -> torch.dtype:
+    """Autocast runs a cross-entropy of 16-bit logits in float32, so the chunks do too."""
     is_cast = torch.is_autocast_enabled(logits.device.type) and logits.element_size() == 2
     return torch.float32 if is_cast else logits.dtype
 
 
-def _without_saving(head: TokenRows, rows: Tensor, inputs: Tensor, labels: Tensor, weight: Tensor) -> Tensor:
+def _with_early_gradient(head: TokenRows, rows: Tensor, inputs: Tensor, labels: Tensor, weight: Tensor) -> Tensor:
     """Return the labels' log-probabilities under a frozen head. Each token's gradient is computed now, and kept."""
-    scores = head.run(rows, inputs.detach()).log_softmax(1)
-    values = scores.gather(1, labels)
-    slopes = scores.exp_().neg_().scatter_(1, labels, -values.expm1()) @ weight
-    return values + ((inputs - inputs.detach()) * slopes).sum(1, keepdim=True)
+    log_probabilities = head.run(rows, inputs.detach()).log_softmax(1)
+    of_labels = log_probabilities.gather(1, labels)
+    # The gradient by the logits is one_hot - p, built in place. expm1 keeps 1 - p accurate where p is close to 1.
+    gradients = log_probabilities.exp_().neg_().scatter_(1, labels, -of_labels.expm1()) @ weight
+    # The second term is zero, but gives the inputs those gradients in the backward.
+    return of_labels + ((inputs - inputs.detach()) * gradients).sum(1, keepdim=True)

@@ -1,8 +1,18 @@
-"""Which tokens of a batch are padding or repeat a prefix, and where the others lie in one packed matrix."""
+"""Which tokens of a batch are padding or repeat a prefix, and where the others lie in one packed matrix.
+
+1. A flat position numbers the tokens of a matrix of ids row by row.
+2. Each token is live, shared or skipped. A live one has a row of its own in the packed matrix. A shared one repeats the
+   prefix of another sample, and uses that sample's row. A skipped one is padding.
+3. Layouts are computed on the CPU, wherever the activations are.
+
+For example, the ids ``[[7, 8, 9], [7, 5, 0]]`` have the shape (2, 3), and 0 is padding. With shared prefixes the second
+text, which sorts first, stands for both: ``live`` is [1, 2, 3, 4], ``shared`` is [0] with the ``sources`` [3], and
+``skipped`` is [5]. The packed matrix has four rows, and ``packed_row`` is [2, 0, 1, 2, 3, 3].
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -24,7 +34,7 @@ class Indexes(NamedTuple):
     """The attributes of a `Layout` with these names."""
 
     live: Tensor
-    place: Tensor
+    packed_row: Tensor
     skipped: Tensor
 
 
@@ -37,38 +47,58 @@ class Layout:
         first: likewise, the flat position of the first token that has the same prefix; None to share nothing.
         packs: whether to pack the tokens even if none is left out.
         device: where the activations are. The layout itself is on the CPU.
+        ids: those that were looked up, if the host knows them.
+        priority: that of another layout, for which this one stands in.
 
     Attributes:
+        grid, size: the shape of the token ids, and their number.
         live, skipped: the flat positions of the tokens that are packed, and of the padding.
         shared, sources: those of the tokens that repeat a prefix, and of the live ones that stand for them.
-        place: for each flat position its row in the packed matrix. A skipped token has that of a neighbour.
+        packed_row: for each flat position its row in the packed matrix. A skipped token has that of a neighbour.
+        is_full: whether the packed matrix is the dense tensor itself.
         priority: where embeddings are added, the layout with the highest holds: that of the words, not the positions.
-        ids: those that were looked up.
         unshared: the same padding without the shared prefixes, if there are any.
     """
 
     def __init__(
-        self, real: Tensor, vocabulary: int, first: Tensor | None = None, *, packs: bool = False, device: Any = "cpu"
+        self,
+        real: Tensor,
+        vocabulary: int,
+        first: Tensor | None = None,
+        *,
+        packs: bool = False,
+        device: Any = "cpu",
+        ids: Tensor | None = None,
+        priority: tuple[bool, int] | None = None,
     ) -> None:
-        self.grid, self.size, self.device = tuple(real.shape), real.numel(), torch.device(device)
-        self.real = real = real.flatten()
+        self.grid = tuple(real.shape)
+        self.size = real.numel()
+        self.device = torch.device(device)
+        self.ids = ids
+        real = real.flatten()
+        self.real = real
+
         positions = torch.arange(self.size, device="cpu")
         first = positions if first is None else first.flatten()
         is_live = real & (first == positions)
-        self.live, self.skipped, self.shared = positions[is_live], positions[~real], positions[real & ~is_live]
+        self.live = positions[is_live]
+        self.skipped = positions[~real]
+        self.shared = positions[real & ~is_live]
         self.sources = first[self.shared]
-        self.place = (is_live.cumsum(0) - 1).clamp(min=0)[first]
-        self.is_full = len(self.live) == self.size and not packs
-        self.priority = len(self.live) < self.size, vocabulary
-        self.ids: Tensor | None = None
-        self.unshared = Layout(real.view(self.grid), vocabulary) if len(self.shared) else None
-        if self.unshared is not None:
-            self.unshared.priority = self.priority
+        # Counting gives each position the row of the last live token up to it. Padding at the start gets row 0.
+        self.packed_row = (is_live.cumsum(0) - 1).clamp(min=0)[first]
+
+        leaves_out_tokens = len(self.live) < self.size
+        self.is_full = not leaves_out_tokens and not packs
+        self.priority = (leaves_out_tokens, vocabulary) if priority is None else priority
+        self.unshared: Layout | None = None
+        if len(self.shared):
+            self.unshared = Layout(real.view(self.grid), vocabulary, priority=self.priority)
 
     @cached_property
     def on_device(self) -> Indexes:
         """The indexes for packing and unpacking, where the activations are."""
-        return Indexes(*(send(each, self.device) for each in (self.live, self.place, self.skipped)))
+        return Indexes(*(send(index, self.device) for index in (self.live, self.packed_row, self.skipped)))
 
     def fits(self, shape: Sequence[int]) -> bool:
         """Whether a tensor of this shape has a row of features for each token."""
@@ -76,15 +106,19 @@ class Layout:
 
     def spans(self, shape: Sequence[int]) -> bool:
         """Whether a tensor of this shape may have entries for each token, in any arrangement."""
-        pairs = set(pairwise(shape))
-        return bool(pairs & {self.grid, self.grid[::-1]}) or any(each and each % self.size == 0 for each in shape)
+        neighbours = set(pairwise(shape))
+        if self.grid in neighbours or self.grid[::-1] in neighbours:
+            return True
+        # The tokens may be flattened, also together with something else, such as each token's experts.
+        return any(length > 0 and length % self.size == 0 for length in shape)
 
 
 class Padding:
     """The padding of one batch, as its masks, labels and padding ids show it."""
 
     def __init__(self, batch: Any, padding_ids: Sequence[int]) -> None:
-        self._known: list[tuple[Tensor, Tensor]] = []
+        self._padded_fields: list[tuple[Tensor, Tensor]] = []  # each with the mask of its real tokens
+        # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.
         self._fills: dict[tuple[float, bool], bool] = {}
         self._ids: list[Tensor] = []
         for fields in _encodings(batch):
@@ -99,71 +133,108 @@ class Padding:
 
         Prefixes are shared if at least the share ``min_shared`` of the tokens repeats one.
         """
-        found = next(self._real_tokens(ids), None)
-        real = torch.ones_like(ids, dtype=torch.bool) if found is None else found
-        if min_shared is not None and _may_be_ids(ids) and (found is not None or any(map(ids.equal, self._ids))):
-            layout = Layout(real, vocabulary, _first_with_prefix(ids, real))
-            if len(layout.shared) >= min_shared * int(real.sum()):
-                return layout
-        return Layout(real, vocabulary, packs=packs, device=device)
+        real = self._real_tokens(ids)
+        has_padding = real is not None
+        if real is None:
+            real = torch.ones_like(ids, dtype=torch.bool)
+        if min_shared is not None and _may_be_ids(ids):
+            # Other ids, such as positions, may be equal in samples whose texts differ.
+            is_text = has_padding or any(map(ids.equal, self._ids))
+            if is_text:
+                layout = Layout(real, vocabulary, _first_with_prefix(ids, real), ids=ids)
+                if len(layout.shared) >= min_shared * int(real.sum()):
+                    return layout
+        return Layout(real, vocabulary, packs=packs, device=device, ids=ids)
 
     def real_share(self) -> float:
         """Return the share of the padded fields' positions that hold real tokens."""
-        masks = list({id(real): real for _, real in self._known}.values())
-        return sum(int(each.sum()) for each in masks) / sum(each.numel() for each in masks) if masks else 1.0
+        masks = {id(real): real for _, real in self._padded_fields}.values()  # the fields of one side share a mask
+        if not masks:
+            return 1.0
+        return sum(int(mask.sum()) for mask in masks) / sum(mask.numel() for mask in masks)
 
     def sharing_rows(self) -> list[int]:
         """Return the two rows with the longest common prefix, if the batch has enough to share; otherwise none."""
-        for ids in self._ids[:1]:
-            layout = self.layout_of(ids, 0, min_shared=MIN_SHARED)
-            if len(layout.shared):
-                pairs = torch.stack([layout.sources, layout.shared], 1) // ids.size(1)
-                return pairs[pairs[:, 1] == pairs[:, 1].mode().values][-1].tolist()
-        return []
+        if not self._ids:
+            return []
+        ids = self._ids[0]
+        layout = self.layout_of(ids, 0, min_shared=MIN_SHARED)
+        if not len(layout.shared):
+            return []
+        # For each shared token, this holds the row that computes it and the row that repeats it.
+        pairs = torch.stack([layout.sources, layout.shared], 1) // ids.size(1)
+        is_of_longest = pairs[:, 1] == pairs[:, 1].mode().values
+        return pairs[is_of_longest][-1].tolist()
 
     def _add(self, side: Side, fields: Mapping[str, Tensor]) -> None:
+        """Note the integer matrices that one side pads, and the ids that it pads them with."""
         real = ~side.padding(fields)
         for name, fill in side.fills.items():
-            if (field := fields[name]).dim() == 2 and not field.is_floating_point() and field.dtype != torch.bool:
-                self._known.append((field, real))
-                if isinstance(fill, (int, float)) and fill >= 0 and field.max() > 1:  # token ids, and no mask
-                    # An id that real tokens have too, such as the end of a text, does not show the padding by itself.
-                    is_padding = not (field[real] == fill).any()
-                    self._fills[fill, side.left] = self._fills.get((fill, side.left), True) and is_padding
+            field = fields[name]
+            if field.dim() != 2 or field.is_floating_point() or field.dtype == torch.bool:
+                continue
+            self._padded_fields.append((field, real))
+            # Only token ids have a padding id. Labels are padded with -100, and a mask holds only zeros and ones.
+            if isinstance(fill, (int, float)) and fill >= 0 and field.max() > 1:
+                # An id that real tokens have too, such as the end of a text, does not show the padding by itself.
+                is_only_padding = not (field[real] == fill).any()
+                key = fill, side.left
+                self._fills[key] = self._fills.get(key, True) and is_only_padding
 
-    def _real_tokens(self, ids: Tensor) -> Iterator[Tensor]:
-        yield from (real for field, real in self._known if field.shape == ids.shape and torch.equal(field, ids))
-        for (fill, left), is_padding in self._fills.items():
-            differs = ids != fill
-            real = differs.cumsum(1) > 0 if left else differs.flip(1).cumsum(1).flip(1) > 0
-            if is_padding and real.any(1).all():
-                yield real
+    def _real_tokens(self, ids: Tensor) -> Tensor | None:
+        """Return which of some ids are no padding; None if the batch does not tell."""
+        for field, real in self._padded_fields:
+            if field.shape == ids.shape and torch.equal(field, ids):
+                return real
+        # These ids are no field of the batch, but a run of a padding id at their edge still shows their padding.
+        for (fill, left), is_only_padding in self._fills.items():
+            real = _without_edge_run(ids != fill, left=left)
+            # A row of nothing but that id shows that it means something else here, and is no empty text.
+            if is_only_padding and real.any(1).all():
+                return real
+        return None
+
+
+def _without_edge_run(differs: Tensor, *, left: bool) -> Tensor:
+    """Return which tokens are real, given which differ from the padding id. Only its run at the edge is padding."""
+    if left:
+        return differs.cumsum(1) > 0
+    return differs.flip(1).cumsum(1).flip(1) > 0
 
 
 def _may_be_ids(field: Tensor) -> bool:
-    is_integer = field.dtype in (torch.int32, torch.int64)
-    return is_integer and field.dim() == 2 and field.numel() > 0 and bool(field.min() >= 0 and field.max() > 1)
+    """Whether a tensor may hold token ids, unlike labels, which have negative entries, and masks."""
+    if field.dtype not in (torch.int32, torch.int64) or field.dim() != 2 or not field.numel():
+        return False
+    return bool(field.min() >= 0 and field.max() > 1)
 
 
 def _first_with_prefix(ids: Tensor, real: Tensor) -> Tensor:
-    """Return, for each token, the flat position of one and the same among those that end the same prefix."""
+    """Return, for each token, the flat position of the token that stands for all that end the same prefix."""
     keys = torch.where(real, ids, -1).numpy()
-    order, first = numpy.lexsort(keys.T[::-1]), numpy.arange(keys.size).reshape(keys.shape)
-    common = (keys[order[1:]] == keys[order[:-1]]).cumprod(1).sum(1)
-    for before, row, length in zip(order, order[1:], common, strict=False):
-        first[row, :length] = first[before, :length]
+    # In lexicographic order, no earlier row shares a longer prefix with a row than the one right before it.
+    order = numpy.lexsort(keys.T[::-1])
+    is_equal = keys[order[1:]] == keys[order[:-1]]
+    common_lengths = is_equal.cumprod(1).sum(1)  # equal tokens after a difference are no prefix
+    first = numpy.arange(keys.size).reshape(keys.shape)
+    for previous_row, row, length in zip(order, order[1:], common_lengths, strict=False):
+        first[row, :length] = first[previous_row, :length]
     return torch.from_numpy(first)
 
 
 def _encodings(batch: Any) -> list[dict[str, Tensor]]:
-    """Group the fields by the attention mask whose name they share. Choices of one sample become rows of their own."""
-    read = {name: on_host(each) for name, each in fields_of(batch).items() if each.is_cpu or describes_samples(each)}
+    """Group the fields by the attention mask whose name they share. Choices of one sample become rows of their own.
+
+    For example, ``chosen_input_ids`` goes with ``chosen_attention_mask``.
+    """
     fields = {
-        name: each.flatten(0, 1) if each.dim() == 3 and not each.is_floating_point() else each
-        for name, each in read.items()
+        name: on_host(field) for name, field in fields_of(batch).items() if field.is_cpu or describes_samples(field)
     }
-    prefixes = sorted((name.removesuffix(_MASK) for name in fields if name.endswith(_MASK)), key=len, reverse=True)
+    prefixes = [name.removesuffix(_MASK) for name in fields if name.endswith(_MASK)]
+    prefixes.sort(key=len, reverse=True)  # the longest one that matches wins
     groups: dict[str | None, dict[str, Tensor]] = {}
     for name, field in fields.items():
-        groups.setdefault(next(filter(name.startswith, prefixes), None), {})[name] = field
+        prefix = next(filter(name.startswith, prefixes), None)
+        has_choices = field.dim() == 3 and not field.is_floating_point()
+        groups.setdefault(prefix, {})[name] = field.flatten(0, 1) if has_choices else field
     return list(groups.values())

@@ -1,13 +1,21 @@
 """The mode that sees the operators of a forward, and of each checkpointed block when that is recomputed.
 
-A recomputation must repeat its forward operator by operator. So nothing stays deferred across the edge of a
-checkpointed block, nor across that of a module whose weights FSDP frees or at which a budget counts memory.
+1. An operator goes to its handler, if it has one. Without a handler, or if that returns None, torch runs it on ordinary
+   tensors.
+2. A recomputation must repeat its forward operator by operator. So nothing stays deferred across the edge of a
+   checkpointed block, nor across that of a unit: a module whose weights FSDP frees or at which a budget counts memory.
+3. Code that may run again without this mode, such as code under other saved-tensor hooks, gets torch's own operators.
+4. Custom autograd functions get ordinary tensors.
+
+For example, a checkpointed block gets activations of shape (2, 5, 16) with 8 real tokens. They are computed before it
+starts. Its linear layers run on (8, 16), and what it returns is computed as it ends. In the backward, the block's input
+gets the same layout again, so that the same operators save tensors of the same shapes.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -34,10 +42,11 @@ from wavelet._utils.blame import delegate
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.microbatches import cost
 from wavelet.waves.skipping.channels import ChannelsLast, as_written
-from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, Storage, TokenRows, computed
+from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
 from wavelet.waves.skipping.dropout import Mask, attention
 from wavelet.waves.skipping.layouts import Layout
 from wavelet.waves.skipping.ledger import CHANNELS_LAST, DROPOUT, PREFIXES, TOKENS, Ledger
+from wavelet.waves.skipping.scope import Scope
 
 Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
 """Takes an operator and its arguments, and returns the result, or None to leave the call to torch."""
@@ -48,47 +57,12 @@ _NEED_THE_TENSOR = {
     *(getattr(Tensor.data, name) for name in ("__get__", "__set__")),
 }
 """They would get a view that nothing else uses. A write through ``.data`` is not even counted in its version."""
-_PER_MASK = 50
+_WORK_PER_MASK_ELEMENT = 50
 """A mask is ours if it has one element for each so many of `cost.MIN_WORK`. Seeding takes longer than a small one."""
-
-
-class Scope:
-    """The whole forward, or one run of a checkpointed block.
-
-    Args:
-        kept: the numbers of the storages to keep alive, since the first run of the block has computed them.
-
-    Attributes:
-        flushed: the numbers of those that `flush` has computed.
-        packed: the last tensor that was packed, what must hold to use its rows again, and those rows.
-    """
-
-    def __init__(self, kept: Collection[int] = ()) -> None:
-        self.hooks, self._kept = saved_tensor_hooks(), kept
-        self._waiting: list[tuple[int, weakref.ref[Storage]]] = []
-        self._held: list[Storage] = []
-        self._count = 0
-        self.flushed: set[int] = set()
-        self.packed: tuple[weakref.ref[Tensor], tuple[Any, ...], TokenRows] | None = None
-
-    def add(self, storage: Storage) -> None:
-        """Note a storage that was made here."""
-        self._waiting.append((self._count, weakref.ref(storage)))
-        self._held += [storage] * (self._count in self._kept)
-        self._count += 1
-
-    def clear(self) -> None:
-        """Forget all storages and rows."""
-        self._waiting, self._held, self.packed = [], [], None
-
-    def flush(self) -> None:
-        """Compute the storages that are still alive, and note their numbers."""
-        alive = [(number, storage) for number, each in self._waiting if (storage := each()) is not None]
-        self._waiting, self.packed = [], None
-        with without_modes():
-            for _, storage in alive:
-                storage.dense()
-        self.flushed.update(number for number, _ in alive)
+_NUM_CHECKPOINT_OPTIONS = 2
+"""`CheckpointFunction` takes the block and ``preserve_rng_state`` before the block's inputs."""
+_DROPOUT_P_POSITION = 4
+"""Where ``dropout_p`` is among the arguments of ``scaled_dot_product_attention``."""
 
 
 class Rewriting(TorchFunctionMode):
@@ -96,23 +70,31 @@ class Rewriting(TorchFunctionMode):
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__()
-        self.ledger, self._channels, self._scope = ledger, ChannelsLast(ledger), Scope()
-        self._root, self._has_blocks, self._is_entered = self._scope, False, False
+        self.ledger = ledger
+        self._channels = ChannelsLast(ledger)
+        self._root = Scope()
+        self._scope = self._root
+        self._has_blocks = False  # whether a checkpointed block has run, so that there are several scopes
+        self._is_entered = False
         self._sharded: Sequence[nn.Module] = ()
         self._gates: Sequence[nn.Module] = ()
-        self._hidden: dict[int, Lazy] = {}
-        self._layouts: dict[int, tuple[weakref.ref[Tensor], Layout]] = {}
+        self._hidden: dict[int, Lazy] = {}  # outputs that pass FSDP's hook unseen, by the ids of their placeholders
+        self._layouts: dict[int, tuple[weakref.ref[Tensor], Layout]] = {}  # of ordinary tensors, by their ids
         self._handlers: dict[Any, Handler] = {
-            **(self._channels.handlers() if CHANNELS_LAST in ledger.parts else {}),
             F.dropout: self._dropout,
             F.scaled_dot_product_attention: self._attention,
-            **dict.fromkeys((Tensor.backward, torch.autograd.backward), self._own_backward),
+            Tensor.backward: self._own_backward,
+            torch.autograd.backward: self._own_backward,
         }
+        if CHANNELS_LAST in ledger.parts:
+            self._handlers |= self._channels.handlers()
 
     @contextmanager
     def forward(self, sharded: Sequence[nn.Module], gates: Sequence[nn.Module]) -> Iterator[None]:
         """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits."""
-        self._sharded, self._gates = sharded, gates
+        self._sharded = sharded
+        self._gates = gates
+        # A loss that restores the random state expects torch's own masks again, which the fast dropout does not draw.
         with self._entered(), noticing_replays(partial(self.ledger.forgo, REPLAYS, DROPOUT)):
             yield
         self._finish()
@@ -127,32 +109,45 @@ class Rewriting(TorchFunctionMode):
             if func in METADATA:
                 return delegate(func, *args, **kwargs)
             if func in _NEED_THE_TENSOR:
-                self._refuse(func, args, kwargs)
+                self._refuse_direct_access(func, args, kwargs)
             has_deferred = Deferred in types
             if has_deferred and saved_tensor_hooks() != self._scope.hooks:
+                # Computing the tensor here would hand these hooks what operators outside of them have saved.
                 self.ledger.stop("the backward recomputes or unpacks activations in a way of its own")
-            handler = self._handlers.get(func) if args and "out" not in kwargs else None
+            # Handlers look for their input in the first position, and cannot write to an ``out``.
+            has_usual_form = args and "out" not in kwargs
+            handler = self._handlers.get(func) if has_usual_form else None
             if handler is not None and self._is_in_reach():
                 if has_deferred and self._has_blocks:
-                    args, kwargs = computed((args, kwargs), self._in_scope)
-                if (result := self._handle(handler, func, args, kwargs)) is not None:
+                    args, kwargs = computed((args, kwargs), self._computed_unless_in_scope)
+                result = self._handle(handler, func, args, kwargs)
+                if result is not None:
                     return result
             return self._dense(func, args, kwargs, has_deferred=has_deferred)
 
     def checkpoint(self, start: Callable[..., Any], function: Any, args: Any, kwargs: Any) -> Iterator[None]:
-        """Surround a block that is checkpointed with ``use_reentrant=False``."""
-        is_ours, kept = torch.is_grad_enabled() and self._is_in_reach(), set[int]()
-        if not is_ours:
+        """Surround a block that is checkpointed with ``use_reentrant=False``.
+
+        Args:
+            start: enters torch's checkpointing, given the function that recomputes the block and its arguments.
+            function, args, kwargs: the block, and its arguments.
+        """
+        is_rewritten = torch.is_grad_enabled() and self._is_in_reach()
+        if not is_rewritten:
             with start(function, *self._plain(args), **self._plain(kwargs)):
                 yield
             return
         self._scope.flush()
-        layouts, ledger = list(map(self._layout, args)), self.ledger
+        ledger = self.ledger
+        layouts = list(map(self._layout, args))
+        kept: set[int] = set()  # the first run fills it, and the recomputation reads it
 
         def recompute(*inputs: Any, **named: Any) -> None:
+            # The first run has already counted this block's work.
             counts = ledger.work, ledger.computed, ledger.repeated, ledger.at_padding
+            input_layouts = layouts[len(layouts) - len(inputs) :]
             try:
-                with self._block(inputs, layouts[len(layouts) - len(inputs) :], kept):
+                with self._block(inputs, input_layouts, kept):
                     try:
                         delegate(function, *inputs, **named)
                     except StopRecomputationError:  # in the context managers it would hold the graph in a cycle
@@ -170,17 +165,19 @@ class Rewriting(TorchFunctionMode):
             self._scope.flush()
             block = args[0]
 
-            def run(*inputs: Any) -> Any:
-                with within_reach(), self._block(inputs, layouts[2:], set()):
+            def run_block(*inputs: Any) -> Any:
+                with within_reach(), self._block(inputs, layouts[_NUM_CHECKPOINT_OPTIONS:], set()):
                     return self._plain(delegate(block, *inputs))
 
-            args = (run, *args[1:])
+            args = (run_block, *args[1:])
         args, kwargs = self._plain((args, kwargs))
-        if CHANNELS_LAST in self.ledger.used:
+        if CHANNELS_LAST in self.ledger.used:  # a custom kernel may assume the strides that it gets in the plain loop
             with without_modes():
                 args = tuple(map(as_written, args))
-        layout = next(filter(None, layouts), None)  # its backward may treat each sample in a way of its own
-        return self._mark(call(*args, **kwargs), layout and (layout.unshared or layout))
+        layout = next(filter(None, layouts), None)
+        if layout is not None and layout.unshared is not None:
+            layout = layout.unshared  # the function's backward may treat each sample in a way of its own
+        return self._mark(call(*args, **kwargs), layout)
 
     def hand_over(self, arguments: Any) -> tuple[Any, Callable[[Any], Layout | None]]:
         """Return a call's arguments as ordinary tensors, for code that runs without this mode, and their layouts."""
@@ -192,17 +189,18 @@ class Rewriting(TorchFunctionMode):
         self._mark(tensor, layout)
 
     def _handle(self, handler: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+        """Call a handler. If it fails on arguments that torch rejects too, the user gets torch's own error."""
         try:
             return handler(func, args, kwargs)
         except StopRecomputationError:  # torch's way to end a recomputation that has saved all it needs
             raise
         except Exception as error:
-            if is_own_fault(error):  # unless torch rejects these arguments too, such as an index that is out of range
-                self._dense(func, args, kwargs)
+            if is_own_fault(error):
+                self._dense(func, args, kwargs)  # this raises for an index that is out of range, for example
             raise
 
     def _finish(self) -> None:
-        """What hooks have kept is computed now, before the weights change."""
+        """End the forward. Deferred tensors that hooks have kept are computed now, before the weights change."""
         counts = self.ledger.computed, self.ledger.repeated
         self._channels.finish()
         self._scope.flush()
@@ -210,9 +208,12 @@ class Rewriting(TorchFunctionMode):
 
     @contextmanager
     def _block(self, inputs: Sequence[Any], layouts: Sequence[Layout | None], kept: set[int]) -> Iterator[None]:
-        outer, self._scope, self._has_blocks = self._scope, Scope(kept), True
-        for each, layout in zip(inputs, layouts, strict=True):
-            self._mark(each, layout)
+        """Surround one run of a checkpointed block with a scope of its own, and add what it flushes to ``kept``."""
+        outer = self._scope
+        self._scope = Scope(kept)
+        self._has_blocks = True
+        for block_input, layout in zip(inputs, layouts, strict=True):
+            self._mark(block_input, layout)  # a recomputation may get other tensor objects than the first run
         try:
             with self._entered():
                 yield
@@ -224,31 +225,44 @@ class Rewriting(TorchFunctionMode):
 
     @contextmanager
     def _entered(self) -> Iterator[None]:
+        """Turn the mode on, for the forward or for a block. Only the outermost use installs the hooks."""
         with ExitStack() as stack:
-            for each in () if self._is_entered else (*self._sharded, *self._gates):
-                stack.enter_context(each.register_forward_pre_hook(self._enter_unit, prepend=True, with_kwargs=True))
-            for each in () if self._is_entered else self._sharded:
-                stack.enter_context(each.register_forward_hook(self._leave_unit, prepend=True))
-                stack.enter_context(each.register_forward_hook(self._after_unit))
-            if not self._is_entered:  # the compiler would trace this mode, and a recomputation must match its forward
+            was_entered = self._is_entered
+            if not was_entered:
+                self._hook_units(stack)
+                # The compiler would trace this mode, and a recomputation must match its forward.
                 stack.enter_context(noticing_compiled_calls(self.ledger.note_compiled_call))
-            stack.callback(setattr, self, "_is_entered", self._is_entered)
+            stack.callback(setattr, self, "_is_entered", was_entered)
             self._is_entered = True
             stack.enter_context(intercepting(self))
             yield
+
+    def _hook_units(self, stack: ExitStack) -> None:
+        """Hook the edges of the units. The two forward hooks of a sharded module surround FSDP's own."""
+        for module in (*self._sharded, *self._gates):
+            stack.enter_context(module.register_forward_pre_hook(self._enter_unit, prepend=True, with_kwargs=True))
+        for module in self._sharded:
+            stack.enter_context(module.register_forward_hook(self._leave_unit, prepend=True))
+            stack.enter_context(module.register_forward_hook(self._after_unit))
 
     def _enter_unit(self, _module: nn.Module, args: Any, kwargs: Any) -> Any:
         self._scope.flush()
         return self._plain((args, kwargs))
 
     def _leave_unit(self, module: nn.Module, _args: Any, output: Any) -> Any:
-        """The root's logits pass FSDP's hook unseen, which would compute them although the loss may not need them."""
-        if not (self._scope is self._root and may_return_lazily(module, own_hooks=2)):
+        """Compute what is deferred before FSDP frees the weights of a module.
+
+        The root's logits stay deferred, since the loss may not need them all. FSDP's hook would compute them, so it
+        gets placeholders, which `_after_unit` swaps back.
+        """
+        may_stay_deferred = self._scope is self._root and may_return_lazily(module, own_hooks=2)
+        if not may_stay_deferred:
             self._scope.flush()
             return self._plain(output)
 
         def hide(lazy: Lazy) -> Tensor:
-            self._hidden[id(placeholder := torch.empty(0, device="cpu"))] = lazy
+            placeholder = torch.empty(0, device="cpu")
+            self._hidden[id(placeholder)] = lazy
             self.ledger.lazy_root = module
             return placeholder
 
@@ -256,28 +270,40 @@ class Rewriting(TorchFunctionMode):
             return computed(output, hide)
 
     def _after_unit(self, _module: nn.Module, _args: Any, output: Any) -> Any:
-        hidden, self._hidden = self._hidden, {}
+        """Put back the outputs that `_leave_unit` has hidden."""
+        hidden = self._hidden
+        self._hidden = {}
+        if not hidden:
+            return None
         with without_modes():
-            return tree_map_only(Tensor, lambda each: hidden.get(id(each), each), output) if hidden else None
+            return tree_map_only(Tensor, lambda tensor: hidden.get(id(tensor), tensor), output)
 
     def _is_in_reach(self) -> bool:
-        """Code that may be run again without this mode must get torch's own operators now."""
+        """Whether operators may be rewritten here. Code that may be run again without this mode needs torch's own."""
         return not is_out_of_reach() and saved_tensor_hooks() == self._scope.hooks
 
     def _plain(self, value: Any) -> Any:
+        """Return ``value`` with ordinary tensors in the place of lazy ones. They keep their layouts."""
         with without_modes():
-            return computed(value, lambda each: self._mark(each.value(), self._layout(each)))
+            return computed(value, lambda lazy: self._mark(lazy.value(), self._layout(lazy)))
 
-    def _in_scope(self, lazy: Lazy) -> Any:
-        return lazy if isinstance(lazy, Deferred) and lazy.source.scope is self._scope else self._plain(lazy)
+    def _computed_unless_in_scope(self, lazy: Lazy) -> Any:
+        """Compute a tensor from another scope, so that no chain of deferred operators crosses the edge of a block."""
+        if isinstance(lazy, Deferred) and lazy.source.scope is self._scope:
+            return lazy
+        return self._plain(lazy)
 
     def _dense(self, func: Any, args: Any, kwargs: Any, *, has_deferred: bool = True) -> Any:
         """Call torch, and give the result the layout of its arguments."""
-        # Python functions announce only some of their tensors.
-        is_lazy = has_deferred or Deferred in map(type, (*args, *kwargs.values()))
-        plain, named = computed((args, kwargs)) if is_lazy else (args, kwargs)
-        result = self._call(func, plain, named)
-        return self._pass_on(func, args, kwargs, result) if self._layouts else result
+        # Python functions announce only some of their tensors, so the others are looked at here.
+        if has_deferred or Deferred in map(type, (*args, *kwargs.values())):
+            plain_args, plain_kwargs = computed((args, kwargs))
+            result = self._call(func, plain_args, plain_kwargs)
+        else:
+            result = self._call(func, args, kwargs)
+        if not self._layouts:
+            return result
+        return self._pass_on(func, args, kwargs, result)
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Call torch with ordinary tensors."""
@@ -288,69 +314,96 @@ class Rewriting(TorchFunctionMode):
         return result
 
     def _layout(self, value: Any) -> Layout | None:
+        """Return the layout of a tensor, or of the first tensor of a list such as that of ``torch.cat``."""
         if type(value) is Deferred:
             return value.source.layout
         if type(value) in (list, tuple) and value:
             return self._layout(value[0])
-        known = self._layouts.get(id(value))
-        return known[1] if known is not None and known[0]() is value else None
+        entry = self._layouts.get(id(value))
+        if entry is None:
+            return None
+        reference, layout = entry
+        return layout if reference() is value else None  # a new object may have the id of a freed tensor
 
     def _mark(self, result: Any, layout: Layout | None) -> Any:
-        for each in result if type(result) in (list, tuple) else (result,):
-            if type(each) is Tensor and layout is not None:
-                self._layouts[id(each)] = weakref.ref(each), layout
+        """Record the layout of the ordinary tensors in an operator's result, and return that result."""
+        if layout is None:
+            return result
+        outputs = result if type(result) in (list, tuple) else (result,)
+        for output in outputs:
+            if type(output) is Tensor:
+                self._layouts[id(output)] = weakref.ref(output), layout
         return result
 
-    def _refuse(self, func: Any, args: Any, kwargs: Any) -> None:
+    def _refuse_direct_access(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Fail if an operator of `_NEED_THE_TENSOR` would see something else than in the plain loop."""
         if Deferred in map(type, tree_leaves((args, kwargs))):
             self.ledger.stop("the forward uses the gradient or the .data of an activation")
-        if func in GRADIENT_HOOKS:
+        if func in GRADIENT_HOOKS:  # one copy of a shared prefix gets the gradient of all, and the others get none
             self._require_unshared(args[0], "a hook sees the gradient of each token")
 
     def _own_backward(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Give up while ``.grad`` is untouched. Only a batch that skips keeps its gradient apart, to undo it later."""
+        """Handle a backward inside the loss function, by giving up while ``.grad`` is untouched.
+
+        Only a batch that skips tokens keeps its gradient apart, and so could still undo it after a later failure.
+        """
         if TOKENS not in self.ledger.parts:
             for part in sorted(self.ledger.parts):
                 self.ledger.stop("the loss function runs a backward of its own", part)
 
     def _require_unshared(self, value: Any, reason: str) -> None:
-        if (layout := self._layout(value)) is not None and len(layout.shared):
+        """Fail for ``reason`` if the samples of a tensor share a prefix."""
+        layout = self._layout(value)
+        if layout is not None and len(layout.shared):
             self.ledger.stop(reason, PREFIXES)
 
     def _mask(self, rate: float) -> Mask:
-        """A check gets one that keeps everything, so that it sees the same operators."""
+        """Draw a dropout mask. A check gets one that keeps everything, so that it still sees the same operators."""
         self.ledger.used.add(DROPOUT)
-        return Mask(0.0, 0) if self.ledger.is_trial else Mask.draw(rate)
+        if self.ledger.is_trial:
+            return Mask(rate=0.0, seed=0)
+        return Mask.draw(rate)
 
     def _is_fast(self, values: Tensor) -> bool:
-        is_large = self._layout(values) is not None or _PER_MASK * values.numel() >= cost.MIN_WORK
-        return DROPOUT in self.ledger.parts and values.is_cpu and not values.is_nested and is_large
+        """Whether the dropout of this tensor is ours and not torch's."""
+        has_tokens = self._layout(values) is not None
+        is_worthwhile = has_tokens or _WORK_PER_MASK_ELEMENT * values.numel() >= cost.MIN_WORK
+        return DROPOUT in self.ledger.parts and values.is_cpu and not values.is_nested and is_worthwhile
 
     def _dropout(self, func: Any, args: Any, kwargs: Any) -> Any:
-        (values,), rate = args, kwargs["p"]  # torch passes them on in this form
+        """Handle ``F.dropout``, which passes on its input by position and all options by name."""
+        (values,) = args
+        rate = kwargs["p"]
         if not 0 <= rate < 1:
             return None
-        if not (rate and kwargs["training"]):
+        if not rate or not kwargs["training"]:
             return values
+        # Each sample draws its own mask, so the copies of a prefix differ from here on.
         self._require_unshared(values, "the model has dropout")
         if kwargs["inplace"] or not values.is_floating_point():
             return None
         if values.is_cuda and DROPOUT in self.ledger.parts:
             return self._dropped_on_gpu(values, rate)
-        return self._dropped(values, self._mask(rate)) if self._is_fast(values) else None
+        if not self._is_fast(values):
+            return None
+        return self._dropped(values, self._mask(rate))
 
     def _dropped_on_gpu(self, values: Tensor, rate: float) -> Any:
-        """Torch's own kernel is fast there."""
+        """Leave dropout on a GPU to torch, whose own kernel is fast there."""
         return None
 
     def _dropped(self, values: Tensor, mask: Mask) -> Any:
         return mask.apply(values)
 
     def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if args[4] if len(args) > 4 else kwargs.get("dropout_p"):
+        """Handle ``scaled_dot_product_attention``, for the sake of its dropout."""
+        rate = args[_DROPOUT_P_POSITION] if len(args) > _DROPOUT_P_POSITION else kwargs.get("dropout_p")
+        if rate:
             self._require_unshared(args[0], "the model has dropout")
         if not self._is_fast(args[0]):
             return None
-        plain, named = computed((args, kwargs))
-        result = attention(self._mask, *plain, **named)
-        return None if result is None else self._pass_on(func, args, kwargs, result)
+        plain_args, plain_kwargs = computed((args, kwargs))
+        result = attention(self._mask, *plain_args, **plain_kwargs)
+        if result is None:
+            return None
+        return self._pass_on(func, args, kwargs, result)

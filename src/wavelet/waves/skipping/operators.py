@@ -1,8 +1,15 @@
 """The operators of a forward that skips tokens.
 
-A lookup in an embedding table gives its result a `Layout`, which every operator passes on. A linear layer on such a
-tensor returns a `Deferred` one, and operators that treat each token by itself keep it deferred. Selecting tokens and
-cross-entropy compute only the tokens that they read. Any other operator computes all but the padding.
+1. A lookup in an embedding table gives its result a `Layout`, which every operator passes on.
+2. A linear layer on such a tensor returns a `Deferred` one. Operators that treat each token by itself keep it deferred.
+3. Selecting tokens and cross-entropy compute only the tokens that they read.
+4. Any other operator computes all but the padding, and runs on the unpacked tensor.
+
+A handler returns None if it cannot be sure that its call treats each token by itself. Rule 4 then applies.
+
+For example, ids of shape (2, 5) have 8 real tokens, of which 3 have a label. In
+``cross_entropy(head(gelu(linear(hidden))).view(10, -1), labels)`` nothing runs before the cross-entropy. That takes 3
+rows of ``hidden``, which is (2, 5, 16), and runs both layers and the activation on (3, 16).
 """
 
 from __future__ import annotations
@@ -20,6 +27,13 @@ from wavelet._utils._torch.tensors import base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.waves.microbatches.leaks import READS_PADDING
+from wavelet.waves.skipping.arguments import (
+    index_of_tokens,
+    is_full_slice,
+    may_move_samples,
+    operators_named,
+    ranks_features,
+)
 from wavelet.waves.skipping.deferred import Deferred, Storage, TokenRows, computed
 from wavelet.waves.skipping.dropout import Mask
 from wavelet.waves.skipping.fused import FusedCall, PerToken
@@ -29,31 +43,23 @@ from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECT
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
+from wavelet.waves.skipping.scope import PackedTensor
 
-
-def _named(*names: str) -> set[Any]:
-    owners = torch, Tensor, F
-    assert all(any(hasattr(owner, name) for owner in owners) for name in names), "an operator's name is misspelled"
-    return {getattr(owner, name) for owner in owners for name in names if hasattr(owner, name)}
-
-
-TOKEN_WISE = _named(
+TOKEN_WISE = operators_named(
     *("gelu", "silu", "relu", "leaky_relu", "elu", "mish", "softplus", "tanh", "sigmoid", "erf", "exp", "neg"),
     *("sqrt", "rsqrt", "square", "pow", "__pow__", "clone", "hardswish", "logsigmoid"),
 )
 """Operators whose result for a token depends on that token's row of their first argument alone."""
-_ADDITIONS = _named("add", "sub", "__rsub__")
-_ARITHMETIC = _ADDITIONS | _named("mul", "div", "__truediv__")
+_LINEAR = F.linear, torch.addmm
+_ADDITIONS = operators_named("add", "sub", "__rsub__")
+_ARITHMETIC = _ADDITIONS | operators_named("mul", "div", "__truediv__")
 _NORMS = {F.layer_norm, F.rms_norm}
-_OVER_FEATURES = _named("softmax", "log_softmax", "mean", "sum")
+_OVER_FEATURES = operators_named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
-_RESHAPES = _named("view", "reshape", "flatten")
-_RANKINGS = _named("sort", "argsort", "topk", "kthvalue", "median", "multinomial")
-_COUNTS = _named("cumsum", "nonzero", "argwhere", "where", "bincount", "histc", "unique")
+_RESHAPES = operators_named("view", "reshape", "flatten")
+_RANKINGS = operators_named("sort", "argsort", "topk", "kthvalue", "median", "multinomial")
+_COUNTS = operators_named("cumsum", "nonzero", "argwhere", "where", "bincount", "histc", "unique")
 """With these a router with a capacity lets the padding take places from real tokens, which no gradient shows."""
-_TRANSPOSES = _named("transpose", "swapaxes", "swapdims", "movedim", "moveaxis")
-_PERMUTES = _named("permute", "einsum")
-_ALL = slice(None), slice(0, None), Ellipsis
 
 
 class Skipping(Rewriting):
@@ -68,17 +74,20 @@ class Skipping(Rewriting):
 
     def __init__(self, ledger: Ledger, padding: Padding | None, *, is_bounded: bool, is_on_gpu: bool) -> None:
         super().__init__(ledger)
-        self._padding, self._is_bounded = padding, is_bounded
-        self._selected: list[tuple[Storage, Tensor]] = []
-        self._per_token: list[weakref.ref[PerToken]] = []
-        self._shared, self._is_on_gpu, self._mirror = False, is_on_gpu, Mirror(ledger)
+        self._padding = padding
+        self._is_bounded = is_bounded
+        self._is_on_gpu = is_on_gpu
+        self._mirror = Mirror(ledger)
+        self._selections: list[tuple[Storage, Tensor]] = []  # what `_select` has read from, and what it has returned
+        self._fused_outputs: list[weakref.ref[PerToken]] = []
+        self._shares_prefixes = False
         self._handlers |= {
             **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
             **dict.fromkeys(_ARITHMETIC, self._arithmetic),
             **dict.fromkeys(_OVER_FEATURES, self._over_features),
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
-            **dict.fromkeys((F.linear, torch.addmm), self._linear),
+            **dict.fromkeys(_LINEAR, self._linear),
             **dict.fromkeys(_RANKINGS | _COUNTS, self._ranking),
             F.embedding: self._lookup,
             F.cross_entropy: self._cross_entropy,
@@ -86,189 +95,290 @@ class Skipping(Rewriting):
         }
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
-        is_ours = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()
-        if is_ours and args and not kwargs and self._layout(args[0]) and FusedCall.suits(args := self._plain(args)):
-            with without_modes():
-                outputs = FusedCall(self.ledger, call, args).outputs()
+        """Apply a custom function, or postpone it if it looks like a fused head."""
+        may_postpone = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()
+        if may_postpone and args and not kwargs and self._layout(args[0]) is not None:
+            args = self._plain(args)
+            outputs = self._postpone_fused_head(call, args)
             if outputs is not None:
-                lazy = outputs if type(outputs) is tuple else (outputs,)
-                self._per_token += [weakref.ref(each) for each in lazy if each is not None]
                 return outputs
         return super().apply(call, function, args, kwargs)
 
+    def _postpone_fused_head(self, call: Callable[..., Any], args: Any) -> Any:
+        """Return lazy outputs for a call; None if it is no fused head."""
+        if not FusedCall.suits(args):
+            return None
+        with without_modes():
+            outputs = FusedCall(self.ledger, call, args).outputs()
+        lazy_outputs = outputs if type(outputs) is tuple else (outputs,)
+        self._fused_outputs += [weakref.ref(output) for output in lazy_outputs if output is not None]
+        return outputs
+
     def _finish(self) -> None:
-        if any(storage.is_written or version_of(each) for storage, each in self._selected):
+        # A selection is a copy where the plain loop may have a view, so a write to either side would miss the other.
+        if any(storage.is_written or version_of(selection) for storage, selection in self._selections):
             self.ledger.note("the forward writes to tokens that it has selected")
-        self._selected.clear()
-        for each in self._per_token:
-            computed(each())
+        self._selections.clear()
+        for reference in self._fused_outputs:
+            computed(reference())  # an output that is still alive may be read after the weights have changed
         super()._finish()
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
-        return self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)
+        if self._is_on_gpu:
+            return self._mirror.call(func, args, kwargs)
+        return delegate(func, *args, **kwargs)
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
-        layouts = [each for each in map(self._layout, args) if each is not None]
-        layout = max(layouts, key=lambda each: each.priority) if layouts and func in _ARITHMETIC else None
-        layout = layout or next(iter(layouts), None)
-        if self._shared:
-            layout = self._without_differences(layout, args, kwargs, result)
+        layouts = [layout for layout in map(self._layout, args) if layout is not None]
+        layout: Layout | None
+        if not layouts:
+            layout = None
+        elif func in _ARITHMETIC:  # such as the sum of the embeddings of words and of positions
+            layout = max(layouts, key=lambda candidate: candidate.priority)
+        else:
+            layout = layouts[0]
+        if self._shares_prefixes:
+            layout = self._unshared_if_samples_differ(layout, args, kwargs, result)
         # In a square grid a tensor with the sequence first has the same shape as one with the samples first.
-        if layout is not None and layout.grid[0] == layout.grid[1] and _may_move_samples(func, args):
+        is_square = layout is not None and layout.grid[0] == layout.grid[1]
+        if is_square and may_move_samples(func, args):
             return result
         return self._mark(result, layout)
 
-    def _without_differences(self, layout: Layout | None, args: Any, kwargs: Any, result: Any) -> Layout | None:
+    def _unshared_if_samples_differ(self, layout: Layout | None, args: Any, kwargs: Any, result: Any) -> Layout | None:
         """Return the layout of a result, which shares no prefix if the operator may tell the samples apart."""
-        operands = [(each, self._layout(each)) for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
-        if layout is None or layout.unshared is None or treats_alike(layout, operands, result):
-            is_alike = layout is not None and layout.unshared is not None
-        else:
-            layout, is_alike = layout.unshared, False
-        # A write reaches all views of a tensor, whose layouts are not known.
-        is_written = bool(args) and isinstance(args[0], Tensor) and (result is None or result is args[0])
-        if is_written and not is_alike and any(each is not args[0] for each, _ in operands):
+        operands = [(leaf, self._layout(leaf)) for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+        if layout is not None and layout.unshared is not None:
+            if treats_alike(layout, operands, result):
+                return layout
+            layout = layout.unshared
+        # A new result can take another layout. A write also reaches all views of its target, which keep theirs.
+        has_target = bool(args) and isinstance(args[0], Tensor)
+        is_write = has_target and (result is None or result is args[0])
+        if is_write and any(operand is not args[0] for operand, _ in operands):
             reason = "the forward writes to the activations of some samples"
             self._require_unshared(args[0], reason)
-            if layout is not None and base_of(args[0]) is not None:
+            if layout is not None and base_of(args[0]) is not None:  # the target is a view, whose base may share
                 self.ledger.stop(reason, PREFIXES)
         return layout
 
-    def _rows(self, value: Tensor, layout: Layout) -> TokenRows:
-        if isinstance(value, Deferred):
-            return value.source.rows()
-        if (rows := self._last_packed(value, layout)) is None:
-            rows = TokenRows.of(self.ledger, layout, value)
-            self._scope.packed = weakref.ref(value), self._state_of(value, layout), rows
+    def _rows(self, tensor: Tensor, layout: Layout) -> TokenRows:
+        """Return the rows of a deferred or an ordinary tensor."""
+        if isinstance(tensor, Deferred):
+            return tensor.source.rows()
+        rows = self._last_packed(tensor, layout)
+        if rows is None:
+            rows = TokenRows.of(self.ledger, layout, tensor)
+            self._scope.last_packed = PackedTensor(weakref.ref(tensor), self._state_of(tensor, layout), rows)
         return rows
 
-    def _last_packed(self, value: Tensor, layout: Layout | None) -> TokenRows | None:
-        """Queries, keys, values and their adapters all read one tensor, which is packed once."""
-        last = self._scope.packed
-        return last[2] if last and last[0]() is value and last[1] == self._state_of(value, layout) else None
+    def _existing_rows(self, tensor: Tensor) -> TokenRows | None:
+        """Return the rows of a tensor only if that needs no new packing."""
+        if isinstance(tensor, Deferred):
+            return tensor.source.rows()
+        return self._last_packed(tensor, self._layout(tensor))
 
-    def _state_of(self, value: Tensor, layout: Layout | None) -> tuple[Any, ...]:
-        return version_of(value), value.requires_grad, torch.is_grad_enabled(), layout
+    def _last_packed(self, tensor: Tensor, layout: Layout | None) -> TokenRows | None:
+        """Return the rows of a tensor if it was the last to be packed, and has not changed since.
+
+        Queries, keys, values and their adapters all read one tensor, which is then packed only once.
+        """
+        last = self._scope.last_packed
+        if last is None or last.tensor() is not tensor:
+            return None
+        return last.rows if last.state == self._state_of(tensor, layout) else None
+
+    def _state_of(self, tensor: Tensor, layout: Layout | None) -> tuple[Any, ...]:
+        """Return what must stay the same for the packed rows of a tensor to be used again."""
+        return version_of(tensor), tensor.requires_grad, torch.is_grad_enabled(), layout
 
     def _deferred(self, rows: TokenRows, like: Tensor) -> Deferred:
-        self._scope.add(storage := Storage(rows, self._scope))
+        """Return a tensor for some rows, whose tokens are arranged as those of ``like``."""
+        storage = Storage(rows, self._scope)
+        self._scope.add(storage)
         return Deferred.of(storage, like.shape[:-1])
 
-    def _defer(self, func: Any, args: Any, kwargs: Any, places: list[int], layout: Layout) -> Any:
-        """Defer an operator whose arguments at ``places`` have a row for each token."""
-        others = [None if index in places else each for index, each in enumerate(args)]
-        reads = [each for each in (*others, *kwargs.values()) if isinstance(each, Tensor)]
-        if Deferred in map(type, reads):
+    def _defer(self, func: Any, args: Any, kwargs: Any, token_args: list[int], layout: Layout) -> Any:
+        """Defer an operator whose arguments at the indexes ``token_args`` have a row for each token."""
+        # `compute` must not hold those arguments, or they would stay alive and the next flush would compute them.
+        other_args = [None if index in token_args else arg for index, arg in enumerate(args)]
+        reads = [arg for arg in (*other_args, *kwargs.values()) if isinstance(arg, Tensor)]
+        if Deferred in map(type, reads):  # such as a bias that is itself an activation
             return None
 
         def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
-            given = dict(zip(places, operands, strict=True))
-            result: Tensor = func(*(given.get(index, each) for index, each in enumerate(others)), **kwargs)
+            by_index = dict(zip(token_args, operands, strict=True))
+            result: Tensor = func(*(by_index.get(index, arg) for index, arg in enumerate(other_args)), **kwargs)
             return result
 
-        operands = [self._rows(args[index], layout) for index in places]
-        if self._is_on_gpu and func is F.linear and not args[1].requires_grad:  # autocast would cast it once more
+        operands = [self._rows(args[index], layout) for index in token_args]
+        # A call for no tokens shows the dtype and the features of the result.
+        if self._is_on_gpu and func is F.linear and not args[1].requires_grad:
+            # Autocast does not cache a frozen weight, and would cast it once more. So this leaves out its columns.
             like = func(operands[0].like[:, :0], args[1][:, :0], *args[2:], **kwargs)
         else:
-            like = compute(None, *(each.like for each in operands))
-        rows = TokenRows(self.ledger, layout, compute, operands, reads, like)
-        if func in (F.linear, torch.addmm):
-            rows.work = args[places[0] + 1].numel()
+            like = compute(None, *(operand.like for operand in operands))
+        work = 0
+        frozen_weight = None
+        if func in _LINEAR:
+            weight = args[token_args[0] + 1]
+            work = weight.numel()
+            if func is F.linear and not any(tensor.requires_grad for tensor in reads):
+                frozen_weight = weight
+        rows = TokenRows(self.ledger, layout, compute, operands, reads, like, work=work, frozen_weight=frozen_weight)
+        if func in _LINEAR:
             self.ledger.work += rows.work * layout.size
             self.ledger.at_padding += rows.work * len(layout.skipped)
-            rows.frozen_weight = args[1] if func is F.linear and not any(x.requires_grad for x in reads) else None
-        return self._deferred(rows, args[places[0]])
+        return self._deferred(rows, args[token_args[0]])
 
     def _lookup(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if len(args) < 2 or args[0].dim() != 2 or not args[0].numel() or not (args[0].is_cpu or args[0].is_cuda):
+        """Handle ``F.embedding`` of a matrix of ids, which is where a layout begins."""
+        if len(args) < 2:
             return None
-        ids, words, device = self._mirror.guess(args[0]), len(args[1]), args[0].device
-        packs = self._padding is None or bool(self._sharded)  # FSDP warns of outputs that are views
-        if self._padding is None or ids is None:
-            layout = Layout(
-                torch.ones(args[0].shape, dtype=torch.bool, device="cpu"), words, packs=packs, device=device
-            )
-        else:
-            min_shared = None if PREFIXES not in self.ledger.parts else 0 if self.ledger.is_trial else MIN_SHARED
-            layout = self._padding.layout_of(ids, words, min_shared=min_shared, packs=packs, device=device)
-        layout.ids, self._shared = ids, self._shared or layout.unshared is not None
+        ids, table = args[:2]
+        if ids.dim() != 2 or not ids.numel() or not (ids.is_cpu or ids.is_cuda):
+            return None
+        layout = self._layout_of_ids(ids, table)
+        if layout.unshared is not None:
+            self._shares_prefixes = True
         return self._mark(self._dense(func, args, kwargs), layout)
 
-    def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
-        place = int(func is torch.addmm)
-        if len(args) < place + 2 or args[place + 1].dim() != 2 or (place and args[0].dim() > 1):
+    def _layout_of_ids(self, ids: Tensor, table: Tensor) -> Layout:
+        """Find the padding and the shared prefixes. All tokens count as real if the host does not know the ids."""
+        host_ids = self._mirror.guess(ids)
+        vocabulary = len(table)
+        # A measurement must take the memory of packing. FSDP warns of outputs that are views, as they are without it.
+        packs = self._padding is None or bool(self._sharded)
+        if self._padding is None or host_ids is None:
+            real = torch.ones(ids.shape, dtype=torch.bool, device="cpu")
+            return Layout(real, vocabulary, packs=packs, device=ids.device, ids=host_ids)
+        min_shared = self._min_shared()
+        return self._padding.layout_of(host_ids, vocabulary, min_shared=min_shared, packs=packs, device=ids.device)
+
+    def _min_shared(self) -> float | None:
+        """Return the share of the tokens that must repeat a prefix for it to be shared; None to share nothing."""
+        if PREFIXES not in self.ledger.parts:
             return None
-        inputs, weight, layout = args[place], args[place + 1], self._layout(args[place])
+        if self.ledger.is_trial:
+            return 0  # a check must see sharing at work, however little it saves
+        return MIN_SHARED
+
+    def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Handle ``F.linear(inputs, weight, bias)`` and ``torch.addmm(bias, inputs, weight)``."""
+        is_addmm = func is torch.addmm
+        input_index = 1 if is_addmm else 0
+        weight_index = input_index + 1
+        if len(args) <= weight_index or args[weight_index].dim() != 2:
+            return None
+        if is_addmm and args[0].dim() > 1:  # a bias with a row for each token would not fit the packed rows
+            return None
+        inputs = args[input_index]
+        weight = args[weight_index]
+        layout = self._layout(inputs)
         if layout is not None and layout.fits(inputs.shape) and self._layout(weight) is None:
-            return self._defer(func, args, kwargs, [place], layout)
+            return self._defer(func, args, kwargs, [input_index], layout)
         work = inputs.shape[:-1].numel() * weight.numel()
         self.ledger.work += work
         self.ledger.computed += work
         return None
 
     def _token_wise(self, func: Any, args: Any, kwargs: Any) -> Any:
-        first, others = args[0], [*args[1:], *kwargs.values()]
-        if type(first) is not Deferred or any(each is True for each in others):  # that is, in place
+        """Handle the operators of `TOKEN_WISE`, and norms."""
+        values = args[0]
+        if type(values) is not Deferred:
             return None
-        if any(isinstance(each, Tensor) and each.dim() > 1 for each in others):
+        options = [*args[1:], *kwargs.values()]
+        if any(option is True for option in options):  # the only flag of these operators is ``inplace``
             return None
-        if func in _NORMS and len(others[0]) != 1:
+        # A matrix, such as an exponent for each token, would not fit the packed rows.
+        if any(isinstance(option, Tensor) and option.dim() > 1 for option in options):
             return None
-        return self._defer(func, args, kwargs, [0], first.source.layout)
+        if func in _NORMS and len(options[0]) != 1:  # a longer ``normalized_shape`` spans several tokens
+            return None
+        return self._defer(func, args, kwargs, [0], values.source.layout)
 
     def _arithmetic(self, func: Any, args: Any, kwargs: Any) -> Any:
-        deferred = [each for each in args if type(each) is Deferred]
-        if not deferred or any(isinstance(each, Tensor) for each in kwargs.values()):
+        """Handle sums, differences, products and quotients. Numbers and vectors are the same for every token."""
+        deferred = [arg for arg in args if type(arg) is Deferred]
+        if not deferred:
             return None
-        places = [index for index, each in enumerate(args) if isinstance(each, Tensor) and each.dim() > 1]
-        layout, tokens = deferred[0].source.layout, deferred[0].shape[:-1]
-        if any(args[index].shape[:-1] != tokens or args[index].layout != torch.strided for index in places):
+        if any(isinstance(option, Tensor) for option in kwargs.values()):  # only positional operands are packed
+            return None
+        layout = deferred[0].source.layout
+        tokens = deferred[0].shape[:-1]
+        token_args = [index for index, arg in enumerate(args) if isinstance(arg, Tensor) and arg.dim() > 1]
+        operands = [args[index] for index in token_args]
+        # An operand that is broadcast, or sparse, has no row for each token to pack.
+        if any(operand.shape[:-1] != tokens or operand.layout != torch.strided for operand in operands):
+            return None
+        # Rows of different layouts belong to different tokens. An ordinary tensor can be packed in any layout, unless
+        # that shares prefixes, whose copies may differ in it.
+        must_match = deferred if layout.unshared is None else operands
+        if any(self._layout(operand) is not layout for operand in must_match):
             return None
         # Only a residual connection is deferred with a tensor that exists. A mask must reach the padding itself.
-        is_residual = func in _ADDITIONS and all(self._layout(args[index]) is not None for index in places)
-        alike = [args[index] for index in places] if layout.unshared else deferred
-        if any(self._layout(each) is not layout for each in alike) or not (is_residual or len(deferred) == len(places)):
+        is_residual = func in _ADDITIONS and all(self._layout(operand) is not None for operand in operands)
+        if not is_residual and len(deferred) != len(operands):
             return None
-        return self._defer(func, args, kwargs, places, layout)
+        return self._defer(func, args, kwargs, token_args, layout)
 
     def _over_features(self, func: Any, args: Any, kwargs: Any) -> Any:
-        dim = args[1] if len(args) > 1 else kwargs.get("dim")
-        is_kept = "softmax" in func.__name__ or kwargs.get("keepdim") is True
-        if type(args[0]) is not Deferred or type(dim) is not int or dim != -1 or not is_kept:
+        """Handle a softmax or a reduction, which is token-wise if it runs over the last dimension and keeps that."""
+        values = args[0]
+        if type(values) is not Deferred:
             return None
-        return self._defer(func, args, kwargs, [0], args[0].source.layout)
+        dim = args[1] if len(args) > 1 else kwargs.get("dim")
+        if type(dim) is not int or dim != -1:
+            return None
+        keeps_dim = "softmax" in func.__name__ or kwargs.get("keepdim") is True
+        if not keeps_dim:
+            return None
+        return self._defer(func, args, kwargs, [0], values.source.layout)
 
     def _cast(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if type(args[0]) is not Deferred or "memory_format" in kwargs:
+        """Handle a cast to another floating-point dtype. A call for no tokens shows what its many signatures mean."""
+        values = args[0]
+        if type(values) is not Deferred or "memory_format" in kwargs:
             return None
-        like = args[0].source.rows().like
-        others = [each.source.rows().like if type(each) is Deferred else each for each in args[1:]]
-        if (result := func(like, *others, **kwargs)) is like:
-            return args[0]
-        if not (result.device == like.device and result.is_floating_point()):
+        like = values.source.rows().like
+        options = [arg.source.rows().like if type(arg) is Deferred else arg for arg in args[1:]]
+        result = func(like, *options, **kwargs)
+        if result is like:
+            return values
+        if result.device != like.device or not result.is_floating_point():
             return None
-        return self._defer(Tensor.to, (args[0], result.dtype), {"copy": True}, [0], args[0].source.layout)
+        return self._defer(Tensor.to, (values, result.dtype), {"copy": True}, [0], values.source.layout)
 
     def _reshape(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if type(first := args[0]) is not Deferred or any(isinstance(each, torch.dtype) for each in args):
+        """Handle a view that only merges or separates the dimensions of samples and positions."""
+        values = args[0]
+        if type(values) is not Deferred:
             return None
-        shape = func(torch.empty(first.shape, device="meta"), *args[1:], **kwargs).shape
-        if not first.source.layout.fits(shape) or (first.requires_grad and not torch.is_grad_enabled()):
+        if any(isinstance(arg, torch.dtype) for arg in args):  # ``view(dtype)`` reinterprets the bytes
             return None
-        return Deferred.of(first.source, shape[:-1])
+        shape = func(torch.empty(values.shape, device="meta"), *args[1:], **kwargs).shape
+        if not values.source.layout.fits(shape):
+            return None
+        if values.requires_grad and not torch.is_grad_enabled():  # a view of the storage would pass gradients on
+            return None
+        return Deferred.of(values.source, shape[:-1])
 
     def _dropped(self, values: Tensor, mask: Mask) -> Any:
-        if (rows := self._packed(values)) is None:
+        """Defer dropout. Its mask covers the packed matrix, so a row is dropped alike whenever it is computed."""
+        rows = self._existing_rows(values)
+        if rows is None:
             return self._mark(mask.apply(values), self._layout(values))
-        size = len(rows.layout.live)
-        dropped = TokenRows(
-            self.ledger, rows.layout, lambda wanted, each: mask.apply(each, size, wanted), [rows], (), rows.like * 1
-        )
-        return self._deferred(dropped, values)
+        num_rows = len(rows.layout.live)
+
+        def compute(wanted: Tensor | None, operand: Tensor) -> Tensor:
+            return mask.apply(operand, num_rows, wanted)
+
+        # The product makes ``like`` require a gradient only if the current grad mode records one.
+        return self._deferred(TokenRows(self.ledger, rows.layout, compute, [rows], (), rows.like * 1), values)
 
     def _dropped_on_gpu(self, values: Tensor, rate: float) -> Any:
         """Drop elements of the packed tokens. That happens now, since torch's kernel cannot repeat its mask later."""
-        rows = self._packed(values)
+        rows = self._existing_rows(values)
         if rows is None:
             return None
         self.ledger.used.add(DROPOUT)
@@ -279,98 +389,94 @@ class Skipping(Rewriting):
 
         return self._deferred(TokenRows(self.ledger, rows.layout, compute, (), [dropped], rows.like * 1), values)
 
-    def _packed(self, values: Tensor) -> TokenRows | None:
-        return values.source.rows() if isinstance(values, Deferred) else self._last_packed(values, self._layout(values))
-
     def _select(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``x[:, 0]``, ``x[rows, positions]`` and ``x[mask]``."""
         values, index = args
-        index = index if isinstance(index, tuple) else (index,)
-        for each in index:
-            if type(each) is Tensor and each.dtype == torch.bool:
-                self._require_no_filler(each)
+        if not isinstance(index, tuple):
+            index = (index,)
+        for item in index:
+            if type(item) is Tensor and item.dtype == torch.bool:
+                self._require_no_filler(item)  # a mask that comes from activations may select made-up padding
         if type(values) is not Deferred:
             return None
-        layout = values.source.layout
-        is_all = [
-            not isinstance(each, Tensor) and isinstance(each, (slice, type(...))) and each in _ALL for each in index
-        ]
-        if all(is_all) and (torch.is_grad_enabled() or not values.requires_grad):
+        are_full = list(map(is_full_slice, index))
+        stops_gradient = values.requires_grad and not torch.is_grad_enabled()
+        if all(are_full) and not stops_gradient:
             return values
-        if any(each is Ellipsis or each is None or type(each) is Deferred for each in index):
+        index = index_of_tokens(index, are_full, values.dim())
+        if index is None:
             return None
-        # A mask may stand for several dimensions, and the last one must stay whole.
-        dims = [each.dim() if isinstance(each, Tensor) and each.dtype == torch.bool else 1 for each in index]
-        if sum(dims) == values.dim():
-            if not is_all[-1]:
-                return None
-            index = index[:-1]
-        index = tuple(self._mirror.values(each) if isinstance(each, Tensor) else each for each in index)
+        layout = values.source.layout
+        index = tuple(self._mirror.values(item) if isinstance(item, Tensor) else item for item in index)
         positions = torch.arange(layout.size, device="cpu").view(values.shape[:-1])[index]
-        if positions.dim() > 1 or not self._are_real(layout, positions):  # a range of tokens, or some of the padding
+        if positions.dim() > 1:  # a range of tokens in each sample
             return None
-        wanted = send(layout.place[positions].flatten(), layout.device)
-        found = self._source(values).get(wanted).view(*positions.shape, values.size(-1))
-        self._selected.append((values.source, found := found.clone()))
-        return found
+        if not self._are_real(layout, positions):
+            return None
+        wanted = send(layout.packed_row[positions].flatten(), layout.device)
+        selection = self._rows_to_select(values).get(wanted).view(*positions.shape, values.size(-1))
+        selection = selection.clone()  # its version then counts only the writes to it, which `_finish` looks for
+        self._selections.append((values.source, selection))
+        return selection
 
     def _cross_entropy(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Handle ``F.cross_entropy`` by computing the scores of only those tokens that have a label."""
         scores, targets = args
-        if type(scores) is not Deferred or scores.dim() != 2 or targets.shape != scores.shape[:1]:
+        if type(scores) is not Deferred or scores.dim() != 2:
             return None
-        if targets.is_floating_point():
+        if targets.shape != scores.shape[:1] or targets.is_floating_point():  # they must be one class for each token
             return None
         targets = self._mirror.values(targets)
-        if self._padding is None:
-            targets = targets.masked_fill(targets == kwargs["ignore_index"], 0)
-        layout, labelled = scores.source.layout, (targets != kwargs["ignore_index"]).nonzero()[:, 0]
-        if kwargs["reduce"] is not None or not self._are_real(layout, labelled):
+        ignore_index = kwargs["ignore_index"]
+        if self._padding is None:  # a measurement takes the worst case, in which every token has a label
+            targets = targets.masked_fill(targets == ignore_index, 0)
+        layout = scores.source.layout
+        labelled = (targets != ignore_index).nonzero()[:, 0]
+        if kwargs["reduce"] is not None:  # this deprecated option overrides ``reduction``
             return None
-        rows = self._source(scores)
-        wanted, labels = (send(each[labelled], layout.device) for each in (layout.place, targets))
+        if not self._are_real(layout, labelled):
+            return None
+        rows = self._rows_to_select(scores)
+        wanted = send(layout.packed_row[labelled], layout.device)
+        labels = send(targets[labelled], layout.device)
         losses = chunked_cross_entropy(rows, wanted, labels, kwargs, always=self._is_bounded)
         if losses is None:
             losses = func(rows.get(wanted), labels, **computed(kwargs))
-        return (
-            losses.new_zeros(layout.size).index_copy(0, send(labelled, layout.device), losses)
-            if losses.dim()
-            else losses
-        )
+        if not losses.dim():
+            return losses
+        # Without a reduction each position has a loss, which is zero where there is no label.
+        return losses.new_zeros(layout.size).index_copy(0, send(labelled, layout.device), losses)
 
     def _ranking(self, func: Any, args: Any, kwargs: Any) -> None:
-        first, name, layout = args[0], func.__name__, self._layout(args[0])
-        if layout is None or not isinstance(first, Tensor) or (name == "where" and len(args) + len(kwargs) > 1):
+        """Fail if an operator ranks or counts tokens, among them made-up padding. Otherwise leave it to torch."""
+        values = args[0]
+        layout = self._layout(values)
+        if layout is None or not isinstance(values, Tensor):
             return
-        place = 2 if name in ("topk", "kthvalue") else 1
-        dim = kwargs.get("dim", args[place] if len(args) > place else -1)
-        has_dim = name in ("sort", "argsort", "topk", "kthvalue", "cumsum")
-        is_per_token = has_dim and layout.fits(first.shape) and dim in (-1, first.dim() - 1)
-        if not is_per_token and (func in _RANKINGS or not first.requires_grad):
-            self._require_no_filler(first)
+        if func.__name__ == "where" and len(args) + len(kwargs) > 1:  # only with one argument does it list indexes
+            return
+        if ranks_features(func, args, kwargs, layout):
+            return
+        # If a count has a gradient, the backward shows whether it reads the padding.
+        if func in _RANKINGS or not values.requires_grad:
+            self._require_no_filler(values)
 
     def _require_no_filler(self, values: Tensor) -> None:
+        """Fail if a tensor may have entries for skipped tokens, whose values are made up."""
         layout = self._layout(values)
         if layout is not None and len(layout.skipped) and layout.spans(values.shape):
             self.ledger.stop("the forward ranks or counts tokens by their activations, as a router does")
 
     def _are_real(self, layout: Layout, positions: Tensor) -> bool:
+        """Whether none of these flat positions is padding, for which the packed matrix has only a neighbour's row."""
         are_real = bool(layout.real[positions].all())
-        if self._is_bounded and not are_real:
+        if self._is_bounded and not are_real:  # torch's operator needs the dense tensor, which was not measured
             self.ledger.stop(READS_PADDING)
         return are_real
 
-    def _source(self, values: Deferred) -> TokenRows:
+    def _rows_to_select(self, values: Deferred) -> TokenRows:
         """Return the rows to select from. They are all computed first if the forward is known to need them later."""
         rows = values.source.rows()
         if SELECTION not in self.ledger.parts:
             rows.get(None)
         return rows
-
-
-def _may_move_samples(func: Any, args: Any) -> bool:
-    if func in _TRANSPOSES:
-        return len(args) != 3 or not all(type(each) is int and each % args[0].dim() for each in args[1:])
-    if func in _PERMUTES:
-        order = args[1] if len(args) == 2 and isinstance(args[1], (tuple, list)) else args[1:]
-        return not (order and type(order[0]) is int and order[0] == 0)
-    return False

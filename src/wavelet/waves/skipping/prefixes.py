@@ -1,7 +1,14 @@
 """Whether an operator treats the tokens of a shared prefix alike in every sample.
 
 Equal activations are not enough to compute a prefix once. A stop-gradient for some samples, or a term for each sample
-that is zero for now, leaves the values equal and the gradients not. After such an operator nothing more is shared.
+that is zero for now, leaves the values equal and the gradients not. So a result shares its prefixes only if:
+
+1. It still has entries for all samples.
+2. Each operand shares the same prefixes, has no entry for each sample, or is known to be equal at the shared tokens.
+
+For example, take activations of shape (4, 10, 16) whose samples share 6 tokens. Adding a bias of shape (16,) keeps the
+prefix shared, and so does a mask of shape (4, 10, 1) that is equal at those tokens. Adding a trained (4, 1, 16), or
+slicing out two samples, does not. After such an operator nothing more is shared.
 """
 
 from __future__ import annotations
@@ -17,35 +24,55 @@ from wavelet.waves.skipping.layouts import Layout
 
 def treats_alike(layout: Layout, operands: Iterable[tuple[Tensor, Layout | None]], result: Any) -> bool:
     """Whether an operator's result is still one function of each prefix, given the layouts of its operands."""
-    results = [each for each in (result if type(result) in (list, tuple) else (result,)) if isinstance(each, Tensor)]
-    keeps_samples = all(each.dim() and len(each) % layout.grid[0] == 0 for each in results)
-    return keeps_samples and all(own is layout or _is_alike(layout, each, own) for each, own in operands)
-
-
-def _is_alike(layout: Layout, operand: Tensor, own: Layout | None) -> bool:
-    if own is layout.unshared:
+    outputs = result if type(result) in (list, tuple) else (result,)
+    keeps_samples = all(_may_have_samples(layout, output) for output in outputs if isinstance(output, Tensor))
+    if not keeps_samples:
         return False
-    if isinstance(operand, nn.Parameter) and operand.dim() < 2:
+    return all(_is_alike(layout, operand, operand_layout) for operand, operand_layout in operands)
+
+
+def _may_have_samples(layout: Layout, tensor: Tensor) -> bool:
+    """Whether the first dimension may be the samples, also if it is merged with their tokens or heads."""
+    return tensor.dim() > 0 and len(tensor) % layout.grid[0] == 0
+
+
+def _is_alike(layout: Layout, operand: Tensor, operand_layout: Layout | None) -> bool:
+    """Whether an operand has the same values, and gets the same treatment in the backward, in each copy of a prefix."""
+    if operand_layout is layout:
         return True
-    if not operand.dim() or len(operand) % layout.grid[0]:  # it has no entry for each sample
+    if operand_layout is layout.unshared:  # an earlier operator has told its samples apart
+        return False
+    if isinstance(operand, nn.Parameter) and operand.dim() < 2:  # a bias or a scale, whatever its length
         return True
-    if type(operand) is not Tensor or operand.layout != torch.strided:
+    if not _may_have_samples(layout, operand):
+        return True
+    if type(operand) is not Tensor or operand.layout != torch.strided:  # its entries cannot be compared
         return False
     if not operand.requires_grad:
         return _has_same_entries(layout, operand)
-    ids = own.ids if own is not None and type(operand.grad_fn).__name__ == "EmbeddingBackward0" else None
-    return operand.stride(0) == 0 or (ids is not None and _has_same_entries(layout, ids))
+    # Equal values are not enough for a trained operand. They must come from the same weights.
+    is_broadcast = operand.stride(0) == 0
+    if is_broadcast:
+        return True
+    if operand_layout is None or operand_layout.ids is None:
+        return False
+    is_embedding = type(operand.grad_fn).__name__ == "EmbeddingBackward0"
+    return is_embedding and _has_same_entries(layout, operand_layout.ids)
 
 
 def _has_same_entries(layout: Layout, constant: Tensor) -> bool:
-    """Compare at the shared tokens if a dimension is as long as the sequence, as a mask's queries are."""
-    samples, length = layout.grid
-    if len(constant) == layout.size:
+    """Whether a tensor without a gradient is equal for the tokens that share a prefix."""
+    if len(constant) == layout.size:  # it has an entry for each flat position
         return torch.equal(constant[layout.shared], constant[layout.sources])
-    constant = constant.unflatten(0, (samples, -1))
-    ours, theirs = layout.shared // length, layout.sources // length
+    num_samples, length = layout.grid
+    constant = constant.unflatten(0, (num_samples, -1))
+    shared_samples = layout.shared // length
+    source_samples = layout.sources // length
     if length in constant.shape[2:]:
-        constant, positions = constant.movedim(2 + constant.shape[2:].index(length), 1), layout.shared % length
-        return torch.equal(constant[ours, positions], constant[theirs, positions])
-    pairs = torch.stack([ours, theirs]).unique(dim=1)
+        # A dimension is as long as the sequence, as a mask's queries are. Only the shared tokens must be equal.
+        sequence_dim = 2 + constant.shape[2:].index(length)
+        constant = constant.movedim(sequence_dim, 1)
+        positions = layout.shared % length
+        return torch.equal(constant[shared_samples, positions], constant[source_samples, positions])
+    pairs = torch.stack([shared_samples, source_samples]).unique(dim=1)
     return torch.equal(constant[pairs[0]], constant[pairs[1]])

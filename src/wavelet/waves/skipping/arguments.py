@@ -1,0 +1,79 @@
+"""Reading from the arguments of an operator which dimensions of a tensor it works on. Nothing here computes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from wavelet.waves.skipping.deferred import Deferred
+from wavelet.waves.skipping.layouts import Layout
+
+
+def operators_named(*names: str) -> set[Any]:
+    """Return the functions and tensor methods that have these names."""
+    owners = torch, Tensor, F
+    assert all(any(hasattr(owner, name) for owner in owners) for name in names), "an operator's name is misspelled"
+    return {getattr(owner, name) for owner in owners for name in names if hasattr(owner, name)}
+
+
+_TRANSPOSES = operators_named("transpose", "swapaxes", "swapdims", "movedim", "moveaxis")
+_PERMUTES = operators_named("permute", "einsum")
+_FULL_SLICES = slice(None), slice(0, None), Ellipsis
+
+
+def may_move_samples(func: Any, args: Any) -> bool:
+    """Whether an operator may move the first dimension of a tensor elsewhere. In doubt the answer is yes."""
+    if func in _TRANSPOSES:
+        if len(args) != 3:
+            return True
+        tensor, *dims = args
+        return any(type(dim) is not int or dim % tensor.dim() == 0 for dim in dims)
+    if func in _PERMUTES:
+        is_order_listed = len(args) == 2 and isinstance(args[1], (tuple, list))
+        order = args[1] if is_order_listed else args[1:]
+        keeps_first = order and type(order[0]) is int and order[0] == 0
+        return not keeps_first
+    return False
+
+
+def ranks_features(func: Any, args: Any, kwargs: Any, layout: Layout) -> bool:
+    """Whether an operator that ranks or counts does so among the features of each token, and not among the tokens."""
+    values = args[0]
+    name = func.__name__
+    if name not in ("sort", "argsort", "topk", "kthvalue", "cumsum"):
+        return False
+    dim_position = 2 if name in ("topk", "kthvalue") else 1  # these two take ``k`` first
+    positional_dim = args[dim_position] if len(args) > dim_position else -1
+    dim = kwargs.get("dim", positional_dim)
+    return layout.fits(values.shape) and dim in (-1, values.dim() - 1)
+
+
+def is_full_slice(item: Any) -> bool:
+    """Whether one item of an index keeps all that it applies to."""
+    return isinstance(item, (slice, type(Ellipsis))) and item in _FULL_SLICES
+
+
+def index_of_tokens(index: tuple[Any, ...], are_full: list[bool], num_dims: int) -> tuple[Any, ...] | None:
+    """Return the part of an index that selects tokens; None unless it is known to keep all of their features.
+
+    Args:
+        index, are_full: the items of the index, and `is_full_slice` of each.
+        num_dims: of the indexed tensor.
+    """
+    # After an ellipsis or a new axis, the position of an item no longer tells which dimension it indexes.
+    if any(item is Ellipsis or item is None or type(item) is Deferred for item in index):
+        return None
+    reaches_features = sum(map(_num_indexed_dims, index)) == num_dims
+    if not reaches_features:
+        return index
+    if not are_full[-1]:
+        return None
+    return index[:-1]
+
+
+def _num_indexed_dims(item: Any) -> int:
+    is_mask = isinstance(item, Tensor) and item.dtype == torch.bool
+    return item.dim() if is_mask else 1
