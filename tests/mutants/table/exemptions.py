@@ -65,7 +65,7 @@ EXEMPTIONS = [
     Exemption("engine/synchronous/inside/independence.py", 'raise Unchecked("two of its samples', BOUNDS_MEMORY),
     Exemption(
         "engine/synchronous/inside/sizes.py",
-        'raise Unchecked("one of its samples does not fit")\n        waves = 2',
+        'raise Unchecked("one of its samples does not fit")\n        can_overlap',
         BOUNDS_MEMORY,
     ),
     Exemption("engine/synchronous/inside/sizes.py", "if largest > self.room:", BOUNDS_MEMORY),

@@ -177,7 +177,7 @@ MUTANTS = [
     Mutant(
         "passes-required-padding",
         PASSES,
-        "self._require_no_padding(place, gradient)",
+        "self._require_no_padding(index, gradient)",
         "pass",
         f"{INSIDE_GUARDS}::test_a_gradient_at_trimmed_padding_is_refused",
     ),
@@ -205,7 +205,7 @@ MUTANTS = [
     Mutant(
         "passes-dropout-masks",
         PASSES,
-        "seen.random.restore()",
+        "first_run.random.restore()",
         "pass",
         f"{INSIDE_GUARDS}::test_a_recomputation_has_the_masks_and_attributes_of_its_call",
     ),

@@ -1,4 +1,16 @@
-"""Putting the results of a call's microbatches together, so that they look like that of the whole call."""
+"""Putting the results of a call's microbatches together, so that they look like that of the whole call.
+
+A result is handled as the list of its leaves, and an output is known by its index in that list.
+
+1. An output with a row for each sample has a `Placement`, which the check has learned. Each microbatch is written
+   there.
+2. An output that is one of the arguments becomes the caller's tensor again.
+3. A key-value cache keeps its length and loses its entries.
+4. Any other output must be the same for all microbatches. A loss or another statistic is not.
+
+For example, a call has 8 texts that are padded to 20 tokens, and returns (8, 20, 16). The microbatch of rows [2, 5] is
+trimmed to 12 tokens and returns (2, 12, 16). Its placement has the axis 1, so it is written to ``[[2, 5], :12]``.
+"""
 
 from __future__ import annotations
 
@@ -27,39 +39,59 @@ from wavelet.waves.microbatches.rows import fields_of
 
 
 class Placement(NamedTuple):
-    """Where the microbatches lie in an output with rows: ``axis`` has the width of ``side``, unless it is 0."""
+    """Where the microbatches lie in an output with rows.
+
+    Args:
+        axis: the dimension of the output that is trimmed along with the padding; 0 if there is none.
+        side: the number of the padded side whose width that dimension has.
+    """
 
     axis: int = 0
     side: int = 0
 
-    def of(self, call: ModuleCall, piece: ModuleMicrobatch) -> tuple[Any, ...]:
-        """Return where a microbatch lies."""
-        columns = (*[slice(None)] * (self.axis - 1), call.columns(piece, self.side)) if self.axis else ()
-        return piece.rows, *columns
+    def of(self, call: ModuleCall, microbatch: ModuleMicrobatch) -> tuple[Any, ...]:
+        """Return the index of a microbatch in the whole output."""
+        if not self.axis:
+            return (microbatch.rows,)
+        dims_between = [slice(None)] * (self.axis - 1)
+        return microbatch.rows, *dims_between, call.columns(microbatch, self.side)
 
 
 def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[ModuleResult]) -> dict[int, Placement]:
     """Return the placement of each output with rows, by its index among the leaves. Raises `Mismatch` without one."""
-    placements, leaves = {}, [leaves_of(each.result) for each in parts]
-    if any(len(each) != len(leaves_of(whole.result)) for each in leaves):
+    whole_leaves = leaves_of(whole.result)
+    leaves_of_parts = [leaves_of(part.result) for part in parts]
+    if any(len(leaves) != len(whole_leaves) for leaves in leaves_of_parts):
         raise Mismatch("its result has another structure for fewer samples")
-    for place, value in enumerate(leaves_of(whole.result)):
-        shapes = [getattr(each[place], "shape", None) for each in leaves]
-        is_argument = any(value is each for each in whole.given.values())
-        if not isinstance(value, Tensor) or is_argument or shapes == [value.shape] * len(parts):
+    placements = {}
+    for index, output in enumerate(whole_leaves):
+        is_argument = any(output is tensor for tensor in whole.given.values())
+        if not isinstance(output, Tensor) or is_argument:
             continue
-        options = [
-            Placement(),
-            *(Placement(axis, side) for axis in range(1, value.dim()) for side in range(len(call.sides))),
-        ]
-        like = torch.empty(value.shape, device="meta")
-        for placement in options if value.shape[:1] == (call.size,) else ():
-            if [like[placement.of(call, each.piece)].shape for each in parts] == shapes:
-                placements[place] = placement
-                break
+        shapes = [getattr(leaves[index], "shape", None) for leaves in leaves_of_parts]
+        has_fixed_shape = shapes == [output.shape] * len(parts)
+        if has_fixed_shape:
+            continue
+        placement = _placement_of(call, output, parts, shapes)
+        if placement is not None:
+            placements[index] = placement
         else:
             raise Mismatch("its result cannot be put together from microbatches")
     return placements
+
+
+def _placement_of(
+    call: ModuleCall, output: Tensor, parts: Sequence[ModuleResult], shapes: list[Any]
+) -> Placement | None:
+    """Return the first placement under which the ``parts`` of an output have these ``shapes``, if there is one."""
+    like = torch.empty(output.shape, device="meta")
+    has_rows = output.shape[:1] == (call.size,)
+    if has_rows:
+        trimmed = [Placement(axis, side) for axis in range(1, output.dim()) for side in range(len(call.sides))]
+        for placement in (Placement(), *trimmed):
+            if [like[placement.of(call, part.piece)].shape for part in parts] == shapes:
+                return placement
+    return None
 
 
 class Assembly:
@@ -67,90 +99,124 @@ class Assembly:
 
     Attributes:
         leaves: of the whole call's result.
-        made: the places among them of the tensors that the module has made, and whether each has a gradient.
-        aliased: the places of those that the module has made in the memory of another output or of an argument.
+        made: the indexes among them of the tensors that the module has made, and whether each has a gradient.
+        aliased: the indexes of those that the module has made in the memory of another output or of an argument.
     """
 
     def __init__(self, call: ModuleCall, placements: Mapping[int, Placement]) -> None:
-        self._call, self._placements = call, placements
+        self._call = call
+        self._placements = placements
         self.leaves: list[Any] = []
         self.made: dict[int, bool] = {}
         self.aliased: list[int] = []
-        self._outline: Any = None
-        self._paths: list[str] = []
-        self._returned: int | None = None
-        self._caches: list[tuple[int, Any]] = []
+        self._has_started = False
+        self._structure: Any = None  # the first microbatch's result without its tensors
+        self._paths: list[str] = []  # of those tensors
+        self._returned_argument: int | None = None  # the position of a dict that the module fills and returns
+        self._caches: list[tuple[int, Any]] = []  # the index of each among the arguments' leaves, and its written copy
 
     def add(self, run: ModuleResult) -> None:
         """Take in a microbatch's result."""
-        originals = {id(each): self._call.tensors[name] for name, each in run.given.items()}
-        leaves, paths = leaves_of(run.result), list(fields_of(run.result))
-        if self._outline is None:
-            self._start(run, leaves, originals)
-            self._paths = paths
+        # For the id of each tensor that the microbatch got, this has the whole call's tensor.
+        originals = {id(tensor): self._call.tensors[name] for name, tensor in run.given.items()}
+        leaves = leaves_of(run.result)
+        paths = list(fields_of(run.result))
+        if not self._has_started:
+            self._has_started = True
+            self._note_structure(run, paths)
+            self._drop_caches(run, leaves)
+            self._allocate(run, leaves, originals)
         if paths != self._paths or len(leaves) != len(self.leaves):
             raise Mismatch("its result has another structure for other samples")
-        for place, (found, whole) in enumerate(zip(leaves, self.leaves, strict=True)):
-            if place in self._placements and place in self.made:
-                self._write(self._placements[place], run.piece, found, whole)
-                self.made[place] |= found.requires_grad
-            elif not (originals.get(id(found), found) is whole or is_cache(found) or is_same_output(found, whole, 0)):
+        for index, (part, whole) in enumerate(zip(leaves, self.leaves, strict=True)):
+            if index in self._placements and index in self.made:
+                self._write(self._placements[index], run.piece, part, whole)
+                self.made[index] |= part.requires_grad
+                continue
+            is_same_object = originals.get(id(part), part) is whole
+            if not (is_same_object or is_cache(part) or is_same_output(part, whole, 0)):
                 raise Mismatch("it returns a value for the whole batch, such as a loss")
 
     def result(self, args: Any, kwargs: Any) -> Any:
         """Return the whole result, and leave in the caller's arguments what the module would have left there."""
         leaves = list(self.leaves)
-        for at, written in self._caches:
-            take_over(cache := leaves_of((args, kwargs))[at], written)
-            leaves = [cache if each is written else each for each in leaves]
+        for index, written in self._caches:
+            cache = leaves_of((args, kwargs))[index]
+            take_over(cache, written)
+            leaves = [cache if leaf is written else leaf for leaf in leaves]
         remaining = iter(leaves)
-        result = rebuilt(self._outline[0], lambda _: next(remaining))
-        if self._returned is None:
+        result = rebuilt(self._structure, lambda _: next(remaining))
+        if self._returned_argument is None:
             return result
-        filled = listed((args, kwargs))[self._returned]
+        filled = listed((args, kwargs))[self._returned_argument]
         filled.clear()
         filled.update(result)
         return filled
 
-    def _start(self, run: ModuleResult, leaves: list[Any], originals: Mapping[int, Tensor]) -> None:
-        self._outline = (rebuilt(run.result, lambda each: NOTHING if isinstance(each, Tensor) else each),)
+    def _note_structure(self, run: ModuleResult, paths: list[str]) -> None:
+        """Remember the containers of the first result, without keeping its tensors and their graph alive."""
+        self._structure = rebuilt(run.result, lambda leaf: NOTHING if isinstance(leaf, Tensor) else leaf)
+        self._paths = paths
         if type(run.result) is dict:
-            self._returned = next((at for at, each in enumerate(listed(run.arguments)) if each is run.result), None)
-        places = (at for at, each in enumerate(leaves_of(self._call.arguments)) if is_cache(each))
-        self._caches = [(at, _leaves_given(run, self._call)[at]) for at in places]
-        for cache in (*filter(is_cache, leaves), *(each for _, each in self._caches)):
+            positions = (position for position, argument in enumerate(listed(run.arguments)) if argument is run.result)
+            self._returned_argument = next(positions, None)
+
+    def _drop_caches(self, run: ModuleResult, leaves: list[Any]) -> None:
+        """Drop the entries of the caches that the first microbatch has got or returned. They are only of its rows."""
+        for index, leaf in enumerate(leaves_of(self._call.arguments)):
+            if is_cache(leaf):
+                self._caches.append((index, _argument_leaves(run, self._call)[index]))
+        returned = [leaf for leaf in leaves if is_cache(leaf)]
+        given = [cache for _, cache in self._caches]
+        for cache in returned + given:
             take_over(cache, cache)
-        tensors = [*run.given.values(), *(each for each in leaves if id(each) not in originals)]
-        storages = Counter(storage_id(each) for each in tensors if isinstance(each, Tensor))
-        for place, found in enumerate(leaves):
-            whole = originals.get(id(found), found)
-            if isinstance(found, Tensor) and id(found) not in originals:
-                self.made[place] = found.requires_grad
-                self.aliased += [place] * (storages[storage_id(found)] > 1)
-                if (placement := self._placements.get(place)) is None:
-                    whole = found.clone()
-                else:
-                    shape = [self._call.size, *found.shape[1:]]
-                    if placement.axis:
-                        shape[placement.axis] = self._call.sides[placement.side].width(self._call.fields) or 0
-                    whole = found.new_empty(shape)
-            self.leaves.append(whole)
 
-    def _write(self, placement: Placement, piece: ModuleMicrobatch, found: Any, whole: Tensor) -> None:
-        index = placement.of(self._call, piece)
-        shape = [len(piece.rows), *whole.shape[1:]]
+    def _allocate(self, run: ModuleResult, leaves: list[Any], originals: Mapping[int, Tensor]) -> None:
+        """Make the leaves of the whole result, given those of the first microbatch."""
+        new_leaves = [leaf for leaf in leaves if id(leaf) not in originals]
+        tensors = [value for value in (*run.given.values(), *new_leaves) if isinstance(value, Tensor)]
+        num_users = Counter(map(storage_id, tensors))
+        for index, leaf in enumerate(leaves):
+            if id(leaf) in originals:
+                self.leaves.append(originals[id(leaf)])
+            elif isinstance(leaf, Tensor):
+                self.made[index] = leaf.requires_grad
+                if num_users[storage_id(leaf)] > 1:  # the whole output gets memory of its own, which a write would show
+                    self.aliased.append(index)
+                self.leaves.append(self._new_output(leaf, self._placements.get(index)))
+            else:
+                self.leaves.append(leaf)
+
+    def _new_output(self, part: Tensor, placement: Placement | None) -> Tensor:
+        """Return a tensor with room for all samples, or a copy of an output that has no rows."""
+        if placement is None:
+            return part.clone()
+        shape = [self._call.size, *part.shape[1:]]
         if placement.axis:
-            shape[placement.axis] = piece.widths[placement.side]
-        if not isinstance(found, Tensor) or list(found.shape) != shape or found.dtype != whole.dtype:
+            shape[placement.axis] = self._call.sides[placement.side].width(self._call.fields) or 0
+        return part.new_empty(shape)
+
+    def _write(self, placement: Placement, microbatch: ModuleMicrobatch, part: Any, whole: Tensor) -> None:
+        """Copy a microbatch's output into the whole one."""
+        axis = placement.axis
+        index = placement.of(self._call, microbatch)
+        shape = [len(microbatch.rows), *whole.shape[1:]]
+        if axis:
+            shape[axis] = microbatch.widths[placement.side]
+        # The assignment below would broadcast or cast in silence.
+        if not isinstance(part, Tensor) or list(part.shape) != shape or part.dtype != whole.dtype:
             raise Mismatch("its result has other shapes than in the check")
-        if placement.axis and shape[placement.axis] < whole.size(placement.axis) and math.prod(shape):
+        is_trimmed = axis and shape[axis] < whole.size(axis)
+        if is_trimmed and math.prod(shape):
             # What was trimmed repeats a real token, as what is skipped does, since zeros would hide ``x ** 2``.
-            whole[piece.rows] = found.narrow(placement.axis, -self._call.sides[placement.side].left, 1)
-        whole[index] = found
+            real_position = -1 if self._call.sides[placement.side].left else 0
+            whole[microbatch.rows] = part.narrow(axis, real_position, 1)
+        whole[index] = part
 
 
-def _leaves_given(run: ModuleResult, call: ModuleCall) -> list[Any]:
-    found = leaves_of(run.arguments)
-    if len(found) != len(leaves_of(call.arguments)):
+def _argument_leaves(run: ModuleResult, call: ModuleCall) -> list[Any]:
+    """Return the leaves of a microbatch's arguments, at the indexes that they have in the call."""
+    leaves = leaves_of(run.arguments)
+    if len(leaves) != len(leaves_of(call.arguments)):  # a dict that the module has filled shifts those indexes
         raise Mismatch("it changes its arguments")
-    return found
+    return leaves

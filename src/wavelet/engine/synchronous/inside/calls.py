@@ -1,4 +1,16 @@
-"""One call of a module: its arguments as samples, from which microbatches are selected and run."""
+"""One call of a module: its arguments as samples, from which microbatches are selected and run.
+
+1. The first dimension of the first tensor counts the samples. Every tensor of that length has a row for each sample,
+   and all microbatches share the others.
+2. An argument that may hold samples in another way, such as an unknown object or a list of that length, is refused.
+3. A microbatch gets copies of its rows, in containers of its own. So the module must not change its arguments, since
+   the caller would not see that.
+
+For example, a module gets ``hidden`` of shape (8, 20, 16), a mask (8, 20) and position embeddings (1, 20, 16). Without
+trimming, the microbatch of rows [2, 5] gets (2, 20, 16), (2, 20) and the same position embeddings. If padding is
+trimmed and the longer of its texts has 12 tokens, the padded tensors are cut to that width, such as the mask to
+(2, 12).
+"""
 
 from __future__ import annotations
 
@@ -23,15 +35,19 @@ from wavelet.waves.microbatches.padding import Side
 from wavelet.waves.microbatches.rows import fields_of
 
 _CONSTANTS = (bool, int, float, str, NoneType, enum.Enum, slice, torch.dtype, torch.device, nn.Module)
+"""Arguments of these types hold no samples, so all microbatches can share them."""
+_PAIR = 2
+"""Lists up to this length are not taken for samples. Pairs, such as rotary embeddings, are common arguments."""
 NOTHING = torch.empty(0, device="cpu")
 
 
 def rebuilt(value: Any, change: Callable[[Any], Any]) -> Any:
-    """Return new containers with ``change`` applied to everything else in them."""
+    """Return new containers with ``change`` applied to everything else in them. A key-value cache is no container."""
     if type(value) in (list, tuple):
-        return type(value)(rebuilt(each, change) for each in value)
+        return type(value)(rebuilt(item, change) for item in value)
     if type(value) is dict:
-        return {key: rebuilt(each, change) for key, each in value.items()}
+        return {key: rebuilt(item, change) for key, item in value.items()}
+    # `map_tensors` knows the other containers. It may open only this one, and hands it back if it is none.
     return map_tensors(
         value,
         lambda item: change(item) if item is value else rebuilt(item, change),
@@ -41,14 +57,14 @@ def rebuilt(value: Any, change: Callable[[Any], Any]) -> Any:
 
 def leaves_of(value: Any) -> list[Any]:
     """Return all that `rebuilt` would change, in its order."""
-    found: list[Any] = []
+    leaves: list[Any] = []
 
     def keep(leaf: Any) -> Any:
-        found.append(leaf)
+        leaves.append(leaf)
         return leaf
 
     rebuilt(value, keep)
-    return found
+    return leaves
 
 
 class ModuleMicrobatch(NamedTuple):
@@ -99,17 +115,16 @@ class ModuleCall:
     @classmethod
     def of(cls, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> ModuleCall:
         """Take the first tensor's first dimension for the samples. Raises `Unchecked` if they cannot be told."""
-        arguments = with_copies(rebuilt((args, kwargs), lambda each: each))
-        by_id = {id(each): (name, each) for name, each in reversed(fields_of(arguments).items())}
-        tensors = dict(reversed(by_id.values()))
-        size = next((len(each) for each in tensors.values() if each.dim()), 0)
-        for each in leaves_of(arguments):
-            is_plain = type(each) in (Tensor, nn.Parameter) and each.layout == torch.strided and not each.is_nested
-            if not (is_plain or isinstance(each, _CONSTANTS) or (is_cache(each) and not entries_of([each]))):
-                raise Unchecked(f"it takes a {type(each).__name__}, which cannot be split")
-        if size > 2 and any(len(each) == size for each in _lists_in([*args, *kwargs.values()])):
+        # The containers are copied, since the caller may change its own before the backward repeats the call.
+        arguments = with_copies(rebuilt((args, kwargs), lambda leaf: leaf))
+        tensors = _distinct_tensors(arguments)
+        size = next((len(tensor) for tensor in tensors.values() if tensor.dim()), 0)
+        for leaf in leaves_of(arguments):
+            if not _is_understood(leaf):
+                raise Unchecked(f"it takes a {type(leaf).__name__}, which cannot be split")
+        if size > _PAIR and any(len(items) == size for items in _lists_in([*args, *kwargs.values()])):
             raise Unchecked("it takes a list that may have an entry for each sample")
-        with_rows = [name for name, each in tensors.items() if each.shape[:1] == (size,)]
+        with_rows = [name for name, tensor in tensors.items() if tensor.shape[:1] == (size,)]
         lengths = torch.ones(size, 1, dtype=torch.long, device="cpu")
         return cls(module, forward, arguments, tensors, size, with_rows, (), lengths)
 
@@ -119,72 +134,82 @@ class ModuleCall:
         return {name: self.tensors[name].detach() for name in self.with_rows}
 
     def kind(self) -> str:
-        """Return what a check of this call is valid for."""
-        tensors = [(name, each.dim(), each.dtype, each.requires_grad) for name, each in self.tensors.items()]
-        flags = [each for each in leaves_of(self.arguments) if isinstance(each, (bool, str, NoneType))]
+        """Return a checksum of what may steer the forward. A check is valid for all calls that have the same."""
+        tensors = [(name, tensor.dim(), tensor.dtype, tensor.requires_grad) for name, tensor in self.tensors.items()]
+        flags = [leaf for leaf in leaves_of(self.arguments) if isinstance(leaf, (bool, str, NoneType))]
         modes = torch.is_grad_enabled(), self.module.training
-        return f"{zlib.crc32(repr((tensors, flags, modes, self.with_rows)).encode()):08x}"
+        description = repr((tensors, flags, modes, self.with_rows))
+        return f"{zlib.crc32(description.encode()):08x}"
 
     def trimming(self, sides: Sequence[Side]) -> ModuleCall:
         """Return the call with this padding trimmed from its microbatches."""
         if not sides:
             return self
-        return replace(self, sides=sides, lengths=torch.stack([side.lengths(self.fields) for side in sides], 1))
+        lengths = torch.stack([side.lengths(self.fields) for side in sides], 1)
+        return replace(self, sides=sides, lengths=lengths)
 
     def subset(self, rows: list[int]) -> ModuleCall:
         """Return an untrimmed call of some samples, whose tensors are leaves of the graph."""
-        given = replace(self, sides=()).select(ModuleMicrobatch(rows, ()))
-        given |= {name: leaf_like(each) for name, each in self.tensors.items() if name not in given}
-        return replace(
-            self, arguments=self._holding(given), tensors=given, size=len(rows), sides=(), lengths=self.lengths[rows]
-        )
+        untrimmed = replace(self, sides=())
+        given = untrimmed.select(ModuleMicrobatch(rows, ()))
+        given |= {name: leaf_like(tensor) for name, tensor in self.tensors.items() if name not in given}
+        arguments = self._arguments_with(given)
+        return replace(untrimmed, arguments=arguments, tensors=given, size=len(rows), lengths=self.lengths[rows])
 
     def piece(self, rows: list[int]) -> ModuleMicrobatch:
-        """Return the microbatch of some samples."""
-        return ModuleMicrobatch(rows, tuple(self.lengths[rows].amax(0).tolist()) if self.sides else ())
+        """Return the microbatch of some samples. On each side it is as wide as its longest sample."""
+        if not self.sides:
+            return ModuleMicrobatch(rows, ())
+        widths = self.lengths[rows].amax(0).tolist()
+        return ModuleMicrobatch(rows, tuple(widths))
 
-    def columns(self, piece: ModuleMicrobatch, side: int) -> slice:
+    def columns(self, microbatch: ModuleMicrobatch, side: int) -> slice:
         """Return what a microbatch keeps of a side."""
-        return slice(-piece.widths[side], None) if self.sides[side].left else slice(piece.widths[side])
+        width = microbatch.widths[side]
+        return slice(-width, None) if self.sides[side].left else slice(width)
 
-    def index(self, piece: ModuleMicrobatch, name: str) -> tuple[Any, ...]:
+    def index(self, microbatch: ModuleMicrobatch, name: str) -> tuple[Any, ...]:
         """Return where a microbatch lies in a tensor with rows."""
-        return piece.rows, *(self.columns(piece, at) for at, side in enumerate(self.sides) if name in side.fills)
+        columns = [self.columns(microbatch, number) for number, side in enumerate(self.sides) if name in side.fills]
+        return microbatch.rows, *columns
 
-    def shapes(self, piece: ModuleMicrobatch) -> Shapes:
-        """Return those of a microbatch's tensors that have rows."""
-        widths = {name: width for side, width in zip(self.sides, piece.widths, strict=True) for name in side.fills}
-        shapes = {name: self.tensors[name].shape for name in self.with_rows}
-        return tuple(
-            (len(piece.rows), *((widths[name], *shape[2:]) if name in widths else shape[1:]))
-            for name, shape in shapes.items()
-        )
+    def shapes(self, microbatch: ModuleMicrobatch) -> Shapes:
+        """Return the shapes of a microbatch's tensors that have rows, without making those tensors."""
+        widths = {name: width for side, width in zip(self.sides, microbatch.widths, strict=True) for name in side.fills}
+        shapes = {}
+        for name in self.with_rows:
+            shape = [len(microbatch.rows), *self.tensors[name].shape[1:]]
+            if name in widths:
+                shape[1:2] = [widths[name]]
+            shapes[name] = tuple(shape)
+        return tuple(shapes.values())
 
-    def select(self, piece: ModuleMicrobatch) -> dict[str, Tensor]:
+    def select(self, microbatch: ModuleMicrobatch) -> dict[str, Tensor]:
         """Return copies of a microbatch's rows, as leaves of the graph."""
         return {
-            name: each[self.index(piece, name)].requires_grad_(self.tensors[name].requires_grad)
-            for name, each in self.fields.items()
+            name: field[self.index(microbatch, name)].requires_grad_(self.tensors[name].requires_grad)
+            for name, field in self.fields.items()
         }
 
-    def run(self, piece: ModuleMicrobatch, given: Mapping[str, Tensor]) -> ModuleResult:
+    def run(self, microbatch: ModuleMicrobatch, given: Mapping[str, Tensor]) -> ModuleResult:
         """Call the module with ``given`` in the place of those tensors. Raises `Unchecked` if it changes them."""
         given = {**self.tensors, **given}
-        arguments = with_copies(self._holding(given))
-        before, versions = list(map(leaves_of, listed(arguments))), list(map(version_of, given.values()))
+        arguments = with_copies(self._arguments_with(given))
+        leaves_before = list(map(leaves_of, listed(arguments)))
+        versions_before = list(map(version_of, given.values()))
         result = delegate(self.forward, *arguments[0], **arguments[1])
-        # A module may fill the dict that it was given and return it, as those of sentence-transformers do.
-        is_changed = any(
-            list(map(id, leaves_of(each))) != list(map(id, old)) and not (each is result and type(each) is dict)
-            for each, old in zip(listed(arguments), before, strict=True)
+        has_changed_container = any(
+            _is_changed(argument, leaves, result)
+            for argument, leaves in zip(listed(arguments), leaves_before, strict=True)
         )
-        if is_changed or versions != list(map(version_of, given.values())):
+        if has_changed_container or versions_before != list(map(version_of, given.values())):
             raise Unchecked("it changes its arguments")
-        return ModuleResult(piece, given, arguments, result)
+        return ModuleResult(microbatch, given, arguments, result)
 
-    def _holding(self, given: Mapping[str, Tensor]) -> Any:
-        by_id = {id(self.tensors[name]): each for name, each in given.items()}
-        return rebuilt(self.arguments, lambda each: by_id.get(id(each), each))
+    def _arguments_with(self, given: Mapping[str, Tensor]) -> Any:
+        """Return new containers, in which each tensor of ``given`` replaces all occurrences of the one of its name."""
+        replacements = {id(self.tensors[name]): tensor for name, tensor in given.items()}
+        return rebuilt(self.arguments, lambda leaf: replacements.get(id(leaf), leaf))
 
 
 def leaf_like(tensor: Tensor) -> Tensor:
@@ -194,12 +219,38 @@ def leaf_like(tensor: Tensor) -> Tensor:
 
 def listed(arguments: Any) -> list[Any]:
     """Return the positional arguments, followed by the named ones."""
-    return [*arguments[0], *arguments[1].values()]
+    args, kwargs = arguments
+    return [*args, *kwargs.values()]
+
+
+def _distinct_tensors(arguments: Any) -> dict[str, Tensor]:
+    """Return the tensors by their paths. One that occurs twice has its first path, and the position of its last."""
+    by_id = {id(tensor): (name, tensor) for name, tensor in reversed(fields_of(arguments).items())}
+    return dict(reversed(by_id.values()))
+
+
+def _is_understood(leaf: Any) -> bool:
+    """Whether an argument is an ordinary tensor, or is known to hold no samples."""
+    if type(leaf) in (Tensor, nn.Parameter) and leaf.layout == torch.strided and not leaf.is_nested:
+        return True
+    if isinstance(leaf, _CONSTANTS):
+        return True
+    is_empty_cache = is_cache(leaf) and not entries_of([leaf])
+    return is_empty_cache
+
+
+def _is_changed(argument: Any, leaves_before: list[Any], result: Any) -> bool:
+    """Whether the module has added, removed or replaced anything in an argument, which its caller would miss."""
+    has_same_leaves = list(map(id, leaves_of(argument))) == list(map(id, leaves_before))
+    # A module may fill the dict that it was given and return it, as those of sentence-transformers do.
+    is_returned_dict = argument is result and type(argument) is dict
+    return not has_same_leaves and not is_returned_dict
 
 
 def _lists_in(values: Any) -> Iterator[Sequence[Any]]:
-    for each in values:
-        if isinstance(each, (list, tuple)):
-            yield each
-        if isinstance(each, (list, tuple, Mapping)) and not is_cache(each):
-            yield from _lists_in(each.values() if isinstance(each, Mapping) else each)
+    """Yield the lists and tuples among some values, at any depth."""
+    for value in values:
+        if isinstance(value, (list, tuple)):
+            yield value
+        if isinstance(value, (list, tuple, Mapping)) and not is_cache(value):
+            yield from _lists_in(value.values() if isinstance(value, Mapping) else value)

@@ -1,4 +1,16 @@
-"""The two passes over a call's microbatches: the first keeps only outputs, and the second recomputes."""
+"""The two passes over a call's microbatches: the first keeps only outputs, and the second recomputes.
+
+1. The first pass runs when the loss calls the module. It builds each microbatch's graph, but drops what that saves.
+2. In the graph of the loss, one `Recomputed` node stands for the whole call.
+3. The second pass runs in that node's backward. It repeats each forward with the same random state, and runs its
+   backward with that microbatch's part of the outputs' gradients.
+4. The gradient is right only if both passes compute the same. So the second compares its outputs, and the weights that
+   it reaches, with what the first has seen.
+
+For example, an encoder gets ids of shape (64, 20) and returns (64, 16) for a contrastive loss. Four microbatches of
+(16, 20) fill that output, and the loss sees all 64 rows. Its backward brings a gradient of shape (64, 16), of which
+each repeated microbatch takes its (16, 16).
+"""
 
 from __future__ import annotations
 
@@ -38,8 +50,10 @@ from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 
-_ROUNDING, _AT_MOST = 10, 0.02
-"""A recomputed output may differ by so many times the check's tolerance, but by less than under other dropout masks."""
+_TOLERANCE_FACTOR = 10
+"""A recomputed output may differ by so many times the check's tolerance, so that rounding does not fail a batch."""
+_MAX_DIFFERENCE = 0.02
+"""The largest relative difference in any precision. It must be less than that under other dropout masks."""
 
 
 class ReadsPadding(Unchecked):
@@ -48,7 +62,7 @@ class ReadsPadding(Unchecked):
 
 @dataclass
 class Forwards:
-    """Runs microbatches of one call, each time as when the loss made that call.
+    """Runs microbatches of one call, each time under the grad mode and autocast with which the loss made that call.
 
     Args:
         call, finding: the call, and what its check has found.
@@ -64,30 +78,34 @@ class Forwards:
     real: Mapping[str, Tensor] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        kind = self.device.device.type
-        self._autocast = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
+        device_type = self.device.device.type
+        self._autocast = device_type, torch.get_autocast_dtype(device_type), torch.is_autocast_enabled(device_type)
         self.has_gradients = torch.is_grad_enabled()
 
     def shared(self) -> dict[str, Tensor]:
         """Return the arguments without rows, as leaves of the graph."""
-        return {name: leaf_like(each) for name, each in self.call.tensors.items() if name not in self.call.with_rows}
+        call = self.call
+        return {name: leaf_like(tensor) for name, tensor in call.tensors.items() if name not in call.with_rows}
 
-    def run(self, piece: ModuleMicrobatch, shared: Mapping[str, Tensor], *, measuring: bool = False) -> ModuleResult:
+    def run(
+        self, microbatch: ModuleMicrobatch, shared: Mapping[str, Tensor], *, measuring: bool = False
+    ) -> ModuleResult:
         """Run a forward. One that is ``measuring`` computes all of its tokens."""
-        given = self.call.select(piece)
-        rewritten: AbstractContextManager[None] = nullcontext()
+        given = self.call.select(microbatch)
+        skipping: AbstractContextManager[None] = nullcontext()
         if self.fast is not None:
-            known = [(given[name], real[piece.rows]) for name, real in self.real.items()]
-            rewritten = self.fast.microbatch(given, known, measuring=measuring)
+            activations = [(given[name], real[microbatch.rows]) for name, real in self.real.items()]
+            skipping = self.fast.microbatch(given, activations, measuring=measuring)
         # Autocast's cache would give the graphs of several microbatches the same nodes.
         autocast = torch.autocast(*self._autocast, cache_enabled=False)
-        with torch.set_grad_enabled(self.has_gradients), autocast, rewritten:
-            run = self.call.run(piece, {**given, **shared})
+        with torch.set_grad_enabled(self.has_gradients), autocast, skipping:
+            run = self.call.run(microbatch, {**given, **shared})
             with without_modes():
-                return run if self.fast is None else _computed(run)
+                return run if self.fast is None else _with_computed_result(run)
 
 
-def _computed(run: ModuleResult) -> ModuleResult:
+def _with_computed_result(run: ModuleResult) -> ModuleResult:
+    """Compute the outputs that skipping has deferred."""
     result = rebuilt(run.result, computed)
     if type(result) is not dict:
         return run._replace(result=result)
@@ -95,12 +113,18 @@ def _computed(run: ModuleResult) -> ModuleResult:
     return run
 
 
-class _Seen(NamedTuple):
-    """What the first pass has seen of a microbatch, and the second must find again."""
+class _FirstRun(NamedTuple):
+    """What the first pass has seen of a microbatch, and the second must find again.
 
-    piece: ModuleMicrobatch
+    Args:
+        microbatch, random: the microbatch, and the random state before its forward.
+        summaries: of its outputs that have a gradient, by their indexes among the leaves of the result.
+        trained: the ids of the weights that its graph reaches.
+    """
+
+    microbatch: ModuleMicrobatch
     random: RandomState
-    outputs: dict[int, Tensor]
+    summaries: dict[int, Tensor]
     trained: set[int]
 
 
@@ -113,28 +137,35 @@ class Passes:
     """
 
     def __init__(self, forwards: Forwards) -> None:
-        self._forwards, self._call, self._placements = forwards, forwards.call, forwards.finding.placements
+        self._forwards = forwards
+        self._call = forwards.call
+        self._placements = forwards.finding.placements
         self._versions = list(map(version_of, self._call.tensors.values()))
-        self._as_called, self._seen = AsCalled(self._call.module), list[_Seen]()
+        self._as_called = AsCalled(self._call.module)
+        self._first_runs: list[_FirstRun] = []
         self.trained: dict[int, Tensor] = {}
         self.operators: set[str] = set()
 
-    def first(self, pieces: Sequence[ModuleMicrobatch]) -> Assembly:
+    def first(self, microbatches: Sequence[ModuleMicrobatch]) -> Assembly:
         """Run each forward as in training, but drop what it saves for a backward."""
-        assembly, shared = Assembly(self._call, self._placements), self._forwards.shared()
-        for piece in pieces:
-            random, first_node = RandomState(self._forwards.device), next_node_number()
-            with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _has_escaped):
-                run = self._forwards.run(piece, shared)
+        assembly = Assembly(self._call, self._placements)
+        shared = self._forwards.shared()
+        for microbatch in microbatches:
+            random = RandomState(self._forwards.device)
+            first_node = next_node_number()
+            with torch.autograd.graph.saved_tensors_hooks(lambda _: None, _refuse_to_unpack):
+                run = self._forwards.run(microbatch, shared)
             with torch.no_grad():
                 assembly.add(run)
-            outputs = _with_gradients(run)
+            outputs = _outputs_with_gradients(run)
             graph = Graph(*outputs.values())
             require_own(graph, first_node)
             self.operators |= operators_of(graph)
-            self.trained |= (trained := _trained(graph, run))
-            self._seen.append(_Seen(piece, random, {at: _summary(each) for at, each in outputs.items()}, {*trained}))
-            del run, outputs, graph
+            trained = _trained_leaves(graph, run)
+            self.trained |= trained
+            summaries = {index: _summary(output) for index, output in outputs.items()}
+            self._first_runs.append(_FirstRun(microbatch, random, summaries, set(trained)))
+            del run, outputs, graph  # they would stay alive during the next forward
         return assembly
 
     def second(self, gradients: Mapping[int, Tensor], executor: Executor, schedule: Schedule) -> tuple[Any, str]:
@@ -145,66 +176,78 @@ class Passes:
         """
         if self._versions != list(map(version_of, self._call.tensors.values())):
             raise Unchecked("the loss changes its arguments after the call")
-        for place, gradient in gradients.items():
-            self._require_no_padding(place, gradient)
-        frozen = {key for key, each in self.trained.items() if not each.requires_grad}
-        seen = [each._replace(trained=each.trained - frozen) for each in self._seen]
-        work, now = _Recomputation(self._forwards, seen, gradients), RandomState(self._forwards.device)
+        for index, gradient in gradients.items():
+            self._require_no_padding(index, gradient)
+        # A weight that the loss has frozen since the call is no leaf of the new graphs.
+        frozen = {key for key, weight in self.trained.items() if not weight.requires_grad}
+        first_runs = [run._replace(trained=run.trained - frozen) for run in self._first_runs]
+        work = _Recomputation(self._forwards, first_runs, gradients)
+        random = RandomState(self._forwards.device)  # the recomputation rewinds it, which later draws must not notice
         try:
             with self._as_called.restored(unfreezes=False):
                 obstacle = executor.run(schedule, work)
         finally:
-            now.restore()
-        found = work.of_rows | {name: each.grad for name, each in work.shared.items() if each.requires_grad}
-        return [found.get(name) for name in self._call.tensors], obstacle
+            random.restore()
+        shared_gradients = {name: tensor.grad for name, tensor in work.shared.items() if tensor.requires_grad}
+        input_gradients = work.row_gradients | shared_gradients
+        return [input_gradients.get(name) for name in self._call.tensors], obstacle
 
     def zeros(self) -> list[Tensor | None]:
         """Take the memory of `second`'s results, and leave zeros there."""
-        for each in self.trained.values():
-            each.grad = torch.zeros_like(each) if each.grad is None else each.grad
-        return [torch.zeros_like(each) if each.requires_grad else None for each in self._call.tensors.values()]
+        for weight in self.trained.values():
+            if weight.grad is None:
+                weight.grad = torch.zeros_like(weight)
+        return [torch.zeros_like(tensor) if tensor.requires_grad else None for tensor in self._call.tensors.values()]
 
-    def _require_no_padding(self, place: int, gradient: Tensor) -> None:
-        if (placement := self._placements.get(place)) is not None and placement.axis:
-            kept = sum(gradient[placement.of(self._call, each.piece)].count_nonzero() for each in self._seen)
-            if kept != gradient.count_nonzero() and gradient.sum().isfinite():  # an overflow reaches everything
-                raise ReadsPadding(READS_PADDING)
+    def _require_no_padding(self, index: int, gradient: Tensor) -> None:
+        """Raise `ReadsPadding` if an output's gradient is nonzero where no microbatch has computed that output."""
+        placement = self._placements.get(index)
+        if placement is None or not placement.axis:
+            return
+        num_covered = sum(
+            gradient[placement.of(self._call, run.microbatch)].count_nonzero() for run in self._first_runs
+        )
+        if num_covered != gradient.count_nonzero() and gradient.sum().isfinite():  # an overflow reaches everything
+            raise ReadsPadding(READS_PADDING)
 
 
 class _Recomputation:
-    """The work that the executor runs in the backward of one call."""
+    """The work that the executor runs in the backward of one call.
+
+    Attributes:
+        shared: the arguments without rows, in whose ``.grad`` the microbatches add up.
+        row_gradients: those of the arguments with rows, which the microbatches fill.
+    """
 
     direct = True
     on_complete: Callable[[Tensor], None] | None = None
 
-    def __init__(self, forwards: Forwards, seen: Sequence[_Seen], gradients: Mapping[int, Tensor]) -> None:
-        self._forwards, self._seen, self._gradients, call = forwards, seen, gradients, forwards.call
+    def __init__(self, forwards: Forwards, first_runs: Sequence[_FirstRun], gradients: Mapping[int, Tensor]) -> None:
+        call = forwards.call
+        self._forwards = forwards
+        self._first_runs = first_runs
+        self._gradients = gradients
         self.shared = forwards.shared()
-        self.of_rows = {
-            name: torch.zeros_like(each) for name, each in call.fields.items() if call.tensors[name].requires_grad
+        self.row_gradients = {
+            name: torch.zeros_like(tensor) for name, tensor in call.fields.items() if call.tensors[name].requires_grad
         }
 
     def forward(self, index: int, turns: Turns) -> Forwarded:
-        seen, call, finding = self._seen[index], self._forwards.call, self._forwards.finding
-        seen.random.restore()
-        run = self._forwards.run(seen.piece, self.shared)
-        outputs, leaves = _with_gradients(run), leaves_of(run.result)
-        is_same = outputs.keys() <= seen.outputs.keys() and all(
-            at < len(leaves) and _is_close(_summary(leaves[at]), each, finding.tolerance)
-            for at, each in seen.outputs.items()
-        )
-        if not is_same or _trained(Graph(*outputs.values()), run).keys() != seen.trained:
+        first_run = self._first_runs[index]
+        microbatch = first_run.microbatch
+        first_run.random.restore()
+        run = self._forwards.run(microbatch, self.shared)
+        outputs = _outputs_with_gradients(run)
+        if not self._repeats(first_run, run, outputs):
             raise Unchecked("its forward gives another result when it is repeated")
-        weights = {  # an output without rows is the first microbatch's
-            at: each[finding.placements[at].of(call, seen.piece)] if at in finding.placements else each
-            for at, each in self._gradients.items()
-            if at in outputs and (at in finding.placements or not index)
-        }
-        if not weights:
+        gradients = self._gradients_of(outputs, microbatch, is_first=index == 0)
+        if not gradients:
             return Forwarded(None, None, Watcher())
-        loss = weighted_sum([outputs[at] for at in weights], list(weights.values()))
-        inputs = [(self.of_rows[name], call.index(seen.piece, name), run.given[name]) for name in self.of_rows]
-        return Forwarded(loss, graph := Graph(loss), _Collector(inputs), graph.obstacle())
+        loss = weighted_sum([outputs[output_index] for output_index in gradients], list(gradients.values()))
+        call = self._forwards.call
+        inputs = [(whole, call.index(microbatch, name), run.given[name]) for name, whole in self.row_gradients.items()]
+        graph = Graph(loss)
+        return Forwarded(loss, graph, _GradientCollector(inputs), graph.obstacle())
 
     def last_loss(self, loss: Tensor) -> Tensor:
         return loss
@@ -212,49 +255,88 @@ class _Recomputation:
     def last_backward(self) -> AbstractContextManager[Any]:
         return nullcontext()
 
+    def _repeats(self, first_run: _FirstRun, run: ModuleResult, outputs: Mapping[int, Tensor]) -> bool:
+        """Whether a forward has the values of its first run, and reaches the same weights."""
+        leaves = leaves_of(run.result)
+        # An output may have lost its gradient, since weights were frozen, but none may have gained one.
+        if not outputs.keys() <= first_run.summaries.keys():
+            return False
+        tolerance = self._forwards.finding.tolerance
+        for index, summary in first_run.summaries.items():
+            if index >= len(leaves) or not _is_close(_summary(leaves[index]), summary, tolerance):
+                return False
+        return _trained_leaves(Graph(*outputs.values()), run).keys() == first_run.trained
 
-class _Collector(Watcher):
-    """Copies the gradients of a microbatch's inputs into those of the whole call."""
+    def _gradients_of(
+        self, outputs: Mapping[int, Tensor], microbatch: ModuleMicrobatch, *, is_first: bool
+    ) -> dict[int, Tensor]:
+        """Return a microbatch's part of the gradient of each output."""
+        placements = self._forwards.finding.placements
+        gradients = {}
+        for index, gradient in self._gradients.items():
+            if index not in outputs:
+                continue
+            if index in placements:
+                gradients[index] = gradient[placements[index].of(self._forwards.call, microbatch)]
+            elif is_first:  # an output without rows is the first microbatch's, and must count only once
+                gradients[index] = gradient
+        return gradients
+
+
+class _GradientCollector(Watcher):
+    """Copies the gradients of a microbatch's inputs into those of the whole call.
+
+    Args:
+        inputs: for each, the whole gradient, the microbatch's index in that, and the microbatch's tensor.
+    """
 
     def __init__(self, inputs: list[tuple[Tensor, Any, Tensor]]) -> None:
         self._inputs = inputs
 
     def backward_done(self) -> None:
-        while self._inputs:
-            whole, index, own = self._inputs.pop()
-            if own.grad is not None:
-                whole[index] = own.grad
+        while self._inputs:  # each is let go as soon as it is copied
+            whole, index, tensor = self._inputs.pop()
+            if tensor.grad is not None:
+                whole[index] = tensor.grad
 
 
 def weighted_sum(outputs: Sequence[Tensor], gradients: Sequence[Tensor]) -> Tensor:
-    """Return a loss whose backward gives these outputs these gradients."""
+    """Return a loss whose backward gives these outputs these gradients, also if they are complex."""
     with torch.enable_grad():
-        terms = [(each * gradient.conj()).sum().real for each, gradient in zip(outputs, gradients, strict=True)]
+        terms = [(output * gradient.conj()).sum().real for output, gradient in zip(outputs, gradients, strict=True)]
         return sum(terms[1:], terms[0])
 
 
-def _with_gradients(run: ModuleResult) -> dict[int, Tensor]:
-    given, leaves = set(map(id, run.given.values())), enumerate(leaves_of(run.result))
+def _outputs_with_gradients(run: ModuleResult) -> dict[int, Tensor]:
+    """Return the tensors that the module has made and that require a gradient, by their indexes among the leaves."""
+    argument_ids = set(map(id, run.given.values()))
     return {
-        at: each for at, each in leaves if isinstance(each, Tensor) and each.requires_grad and id(each) not in given
+        index: leaf
+        for index, leaf in enumerate(leaves_of(run.result))
+        if isinstance(leaf, Tensor) and leaf.requires_grad and id(leaf) not in argument_ids
     }
 
 
-def _trained(graph: Graph, run: ModuleResult) -> dict[int, Tensor]:
-    given = set(map(id, run.given.values()))
-    return {id(each): each for each in graph.leaves.values() if id(each) not in given}
+def _trained_leaves(graph: Graph, run: ModuleResult) -> dict[int, Tensor]:
+    """Return the leaves of a microbatch's graph that are none of its arguments, by their ids."""
+    argument_ids = set(map(id, run.given.values()))
+    return {id(leaf): leaf for leaf in graph.leaves.values() if id(leaf) not in argument_ids}
 
 
 def _summary(output: Tensor) -> Tensor:
-    return projected(output.detach().flatten(0, -2) if output.dim() > 2 else output.detach()).nan_to_num(0, 0, 0)
+    """Return a small projection of an output, by which a recomputation is compared without keeping that output."""
+    output = output.detach()
+    summary = projected(output.flatten(0, -2) if output.dim() > 2 else output)
+    return summary.nan_to_num(0, 0, 0)  # an overflow in both passes is no difference between them
 
 
-def _is_close(found: Tensor, wanted: Tensor, tolerance: float) -> bool:
-    limit = min(_ROUNDING * tolerance, _AT_MOST) * wanted.norm()
-    return found.shape == wanted.shape and bool(torch.dist(found, wanted) <= limit)
+def _is_close(summary: Tensor, expected: Tensor, tolerance: float) -> bool:
+    limit = min(_TOLERANCE_FACTOR * tolerance, _MAX_DIFFERENCE) * expected.norm()
+    return summary.shape == expected.shape and bool(torch.dist(summary, expected) <= limit)
 
 
-def _has_escaped(_: None) -> NoReturn:
+def _refuse_to_unpack(_: None) -> NoReturn:
+    """A backward reaches a graph of the first pass only through a tensor that has left the module on the side."""
     raise Unchecked("the loss uses an activation that no module has returned")
 
 
@@ -265,11 +347,13 @@ class Recomputed(torch.autograd.Function):
     def forward(ctx: Any, backward: Callable[..., Any], outputs: list[Tensor], *inputs: Tensor) -> tuple[Tensor, ...]:
         """Return the ``outputs``, which are known. The ``inputs`` are the call's tensors, and then its weights."""
         ctx.set_materialize_grads(False)
-        ctx.waiting, ctx.count = [backward], len(inputs)
+        ctx.waiting = [backward]  # the backward takes it out, so that the graph does not keep the call's tensors alive
+        ctx.num_inputs = len(inputs)
         return tuple(outputs)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         """The weights get nothing here, since the microbatches have added to their gradients."""
-        found = ctx.waiting.pop()(gradients)
-        return None, None, *found, *[None] * (ctx.count - len(found))
+        input_gradients = ctx.waiting.pop()(gradients)
+        weight_gradients = [None] * (ctx.num_inputs - len(input_gradients))
+        return None, None, *input_gradients, *weight_gradients

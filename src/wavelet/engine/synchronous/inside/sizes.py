@@ -26,6 +26,7 @@ from wavelet.waves.microbatches.splitter import SplitRequest
 from wavelet.waves.turns import Turns
 
 _GROWTH = 4
+"""How many times as large as the last one a measured microbatch may be. Larger steps need fewer but looser ones."""
 
 
 @dataclass
@@ -46,79 +47,106 @@ class Sizes:
 
     def choose(self, request: SplitRequest) -> tuple[list[ModuleMicrobatch], int]:
         """Return the microbatches, and the number of waves. Raises `Unchecked` if one sample does not fit."""
-        call, known = self.forwards.call, self.forwards.finding.cost
+        call = self.forwards.call
         lengths = call.lengths.numpy()
         longest = [int(lengths.sum(1).argmax())]
         if self._peak(longest) > self.room:
-            if sample_bytes(call.subset(longest), self.forwards.device)[0] <= self.room:
+            activation_bytes, _ = sample_bytes(call.subset(longest), self.forwards.device)
+            if activation_bytes <= self.room:  # otherwise the measurement itself would break the budget
                 self._measure(longest, exactly=True)
             if self._peak(longest) > self.room:
                 raise Unchecked("one of its samples does not fit")
-        waves = 2 if request.overlaps and self.forwards.has_gradients and 2 * self._peak(longest) <= self.room else 1
-        most = max(2, known.max_microbatches(lengths.sum(), request.threads))
-        overhead = known.overhead(request.threads, skips=self.forwards.fast is not None) if known.per_element else 0
-        fastest = cost.best_groups(lengths, most, 1, overhead, overlaps=waves > 1).groups
-        groups = cost.group(lengths, request.count, 1) if request.count else fastest
-        ordered = sorted(
-            (sorted(each, key=lambda row: -lengths[row].sum()) for each in groups),
-            key=lambda each: -lengths[each[0]].sum(),
-        )
-        cut = [each for group in ordered for each in self._cut(group, self.room / waves)]
-        largest = max(map(self._peak, cut))
+        can_overlap = request.overlaps and self.forwards.has_gradients
+        waves = 2 if can_overlap and 2 * self._peak(longest) <= self.room else 1
+
+        microbatches = []
+        for group in self._preferred_groups(request, waves):
+            microbatches += self._cut(group, self.room / waves)
+        largest = max(map(self._peak, microbatches))
         if largest > self.room:
             raise Unchecked("one of its samples does not fit")
-        waves = min(waves, len(cut), int(self.room // largest))
-        return [call.piece(sorted(each)) for each in cost.largest_first(lengths, cut)], waves
+        waves = min(waves, len(microbatches), int(self.room // largest))
+        return [call.piece(sorted(samples)) for samples in cost.largest_first(lengths, microbatches)], waves
+
+    def _preferred_groups(self, request: SplitRequest, waves: int) -> list[list[int]]:
+        """Group the samples as if memory were free. The longest come first, among the groups and in each."""
+        call_cost = self.forwards.finding.cost
+        lengths = self.forwards.call.lengths.numpy()
+        if request.count:
+            groups = cost.group(lengths, request.count, 1)
+        else:
+            max_count = max(2, call_cost.max_microbatches(lengths.sum(), request.threads))
+            skips = self.forwards.fast is not None
+            overhead = call_cost.overhead(request.threads, skips=skips) if call_cost.per_element else 0
+            groups = cost.best_groups(lengths, max_count, 1, overhead, overlaps=waves > 1).groups
+        groups = [sorted(group, key=lambda row: -lengths[row].sum()) for group in groups]
+        return sorted(groups, key=lambda group: -lengths[group[0]].sum())
 
     def _cut(self, samples: list[int], limit: float) -> list[list[int]]:
         """Cut samples, the longest first, into about equal groups that stay within ``limit`` if any can."""
         groups = []
         while samples:
-            most = self._most(samples, limit)
-            while most < len(samples) and self._measure(samples[: max(1, most)]):
-                most = min(self._most(samples, limit), _GROWTH * max(1, most))
-            size = math.ceil(len(samples) / math.ceil(len(samples) / max(1, self._most(samples, limit))))
+            self._tighten_bound(samples, limit)
+            max_size = max(1, self._num_fitting(samples, limit))
+            num_groups = math.ceil(len(samples) / max_size)
+            size = math.ceil(len(samples) / num_groups)
             groups.append(samples[:size])
             samples = samples[size:]
         return groups
 
-    def _most(self, samples: list[int], limit: float) -> int:
+    def _tighten_bound(self, samples: list[int], limit: float) -> None:
+        """Measure ever more of the first samples, until all are known to fit or nothing new can be measured."""
+        size = self._num_fitting(samples, limit)
+        while size < len(samples):
+            size = max(1, size)
+            if not self._measure(samples[:size]):
+                return
+            size = min(self._num_fitting(samples, limit), _GROWTH * size)
+
+    def _num_fitting(self, samples: list[int], limit: float) -> int:
+        """Return how many of the first samples are known to fit together."""
         return bisect_left(range(1, len(samples) + 1), True, key=lambda size: self._peak(samples[:size]) > limit)
 
     def _peak(self, samples: list[int]) -> float:
+        """Return a bound on the bytes of a microbatch; infinite before any measurement."""
         call = self.forwards.call
         return self.footprint.peak(call.shapes(call.piece(samples)))
 
     def _measure(self, samples: list[int], *, exactly: bool = False) -> bool:
         """Measure a microbatch unless a similar one is known, and return whether it was measured."""
-        call, device = self.forwards.call, self.forwards.device
-        piece = call.piece(samples)
-        if self.footprint.knows(call.shapes(piece), exactly=exactly):
+        call = self.forwards.call
+        device = self.forwards.device
+        microbatch = call.piece(samples)
+        shapes = call.shapes(microbatch)
+        if self.footprint.knows(shapes, exactly=exactly):
             return False
-        with rehearsal(call.module, device, (), watches=False), ExitStack() as stack:
-            for each in call.module.parameters():  # their gradients count as resting memory
-                each.grad = torch.zeros_like(each) if each.requires_grad else None
+        with rehearsal(call.module, device, (), watches=False), ExitStack() as cleanup:
+            for parameter in call.module.parameters():  # their gradients count as resting memory, so they exist before
+                parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
             with record_heap(device.device) as heap:
-                nodes = self._run(piece, stack)
-        peak = max(each.peak for each in heap.marks) + NODE_BYTES * nodes
-        self.footprint.measured.append((call.shapes(piece), single_block(peak)))
+                num_nodes = self._run(microbatch, cleanup)
+        peak = max(mark.peak for mark in heap.marks) + NODE_BYTES * num_nodes
+        self.footprint.measured.append((shapes, single_block(peak)))
         device.give_back()  # the profiler's records would stay resident
         return True
 
-    def _run(self, piece: ModuleMicrobatch, stack: ExitStack) -> int:
+    def _run(self, microbatch: ModuleMicrobatch, cleanup: ExitStack) -> int:
         """Run a forward and a backward, and return the number of nodes."""
-        run = self.forwards.run(piece, self.forwards.shared(), measuring=True)
-        outputs = [each for each in leaves_of(run.result) if isinstance(each, Tensor) and each.grad_fn is not None]
+        run = self.forwards.run(microbatch, self.forwards.shared(), measuring=True)
+        outputs = [leaf for leaf in leaves_of(run.result) if isinstance(leaf, Tensor) and leaf.grad_fn is not None]
         if not outputs:
             return 0
         loss = weighted_sum(outputs, list(map(torch.ones_like, outputs)))
-        graph, own = Graph(loss), set(map(id, (*self.forwards.call.module.parameters(), *run.given.values())))
-        for leaf in (each for each in graph.leaves.values() if id(each) not in own):
-            stack.callback(setattr, leaf, "grad", leaf.grad)
-            leaf.grad = None
-        del run, outputs
+        graph = Graph(loss)
+        # The rehearsal restores the gradients of the module's parameters, but not of other weights that it uses.
+        covered_ids = set(map(id, (*self.forwards.call.module.parameters(), *run.given.values())))
+        other_weights = [leaf for leaf in graph.leaves.values() if id(leaf) not in covered_ids]
+        for weight in other_weights:
+            cleanup.callback(setattr, weight, "grad", weight.grad)
+            weight.grad = None
+        del run, outputs  # a real backward does not hold them either
         accumulation = Accumulation(Turns(self.timeout))
-        stack.callback(accumulation.release)
+        cleanup.callback(accumulation.release)
         with without_autocast(loss.device):
             Backward(loss, graph, accumulation, ordered=False, direct=True).run()
         return len(graph.nodes)
