@@ -34,52 +34,65 @@ class Dropped(Lazy):
 
 
 def caches_in(value: Any) -> list[Any]:
-    """Return the caches in some containers."""
-    found: dict[int, Any] = {}
-    map_caches(value, lambda cache: found.setdefault(id(cache), cache))
-    return list(found.values())
+    """Return the caches in some containers, each once."""
+    caches: dict[int, Any] = {}
+    map_caches(value, lambda cache: caches.setdefault(id(cache), cache))
+    return list(caches.values())
 
 
 def with_copies(value: Any) -> Any:
     """Return the containers with a copy of each cache, which shares only its tensors."""
-    copies = {id(each): _rebuilt(each, lambda tensor: tensor) for each in caches_in(value)}
-    return map_caches(value, lambda cache: copies[id(cache)]) if copies else value
+    copies = {id(cache): _copied(cache, lambda tensor: tensor) for cache in caches_in(value)}
+    if not copies:
+        return value
+    return map_caches(value, lambda cache: copies[id(cache)])
 
 
 def entries_of(caches: Sequence[Any]) -> list[Tensor]:
     """Return the tensors that caches hold, except those that were dropped, and lengths and other single numbers."""
-    found: dict[int, Tensor] = {}
-    _rebuilt(list(caches), lambda tensor: found.setdefault(id(tensor), tensor))
-    return [each for each in found.values() if not isinstance(each, Dropped) and each.numel() > 1]
+    tensors: dict[int, Tensor] = {}
+    _copied(list(caches), lambda tensor: tensors.setdefault(id(tensor), tensor))
+    return [tensor for tensor in tensors.values() if not isinstance(tensor, Dropped) and tensor.numel() > 1]
 
 
 def take_over(cache: Any, written: Any, *, kept: Sequence[Tensor] = ()) -> None:
     """Give a cache the state of a copy that was written, and drop the entries that are not ``kept``."""
-    dropped = set(map(id, entries_of([written]))) - set(map(id, kept))
+    dropped_ids = set(map(id, entries_of([written]))) - set(map(id, kept))
 
     def drop(entry: Tensor) -> Tensor:
-        return wrapper_of(Dropped, tuple(entry.shape), entry.detach()) if id(entry) in dropped else entry
+        if id(entry) not in dropped_ids:
+            return entry
+        dropped: Dropped = wrapper_of(Dropped, tuple(entry.shape), entry.detach())
+        return dropped
 
-    vars(cache).update(vars(_rebuilt(written, drop)))
+    vars(cache).update(vars(_copied(written, drop)))  # in place, since the caller holds this very object
 
 
 def map_caches(value: Any, change: Callable[[Any], Any]) -> Any:
     """Return the containers with ``change`` applied to each cache."""
     return map_tensors(
-        value, lambda each: change(each) if is_cache(each) else each, opens=lambda each: not is_cache(each)
+        value, lambda item: change(item) if is_cache(item) else item, opens=lambda item: not is_cache(item)
     )
 
 
-def _rebuilt(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
+def _copied(value: Any, change: Callable[[Tensor], Tensor]) -> Any:
+    """Return a copy of a cache, or of something in one, with ``change`` applied to each tensor."""
     if isinstance(value, Tensor):
         return change(value)
     if type(value) in (list, tuple):
-        return type(value)(_rebuilt(each, change) for each in value)
+        return type(value)(_copied(item, change) for item in value)
     if type(value) is dict:
-        return {key: _rebuilt(each, change) for key, each in value.items()}
-    is_part = any("Cache" in kind.__name__ for kind in type(value).__mro__) or hasattr(value, "update")
-    if not is_part or not hasattr(value, "__dict__") or isinstance(value, (type, nn.Module)):
+        return {key: _copied(item, change) for key, item in value.items()}
+    if not _may_hold_entries(value):
         return value
     copied = copy.copy(value)
-    vars(copied).update(_rebuilt(vars(value), change))
+    vars(copied).update(_copied(vars(value), change))
     return copied
+
+
+def _may_hold_entries(value: Any) -> bool:
+    """Whether an object looks like a cache or one of its layers, unlike a class or a module that it refers to."""
+    is_named_cache = any("Cache" in base.__name__ for base in type(value).__mro__)
+    if not is_named_cache and not hasattr(value, "update"):
+        return False
+    return hasattr(value, "__dict__") and not isinstance(value, (type, nn.Module))

@@ -27,20 +27,31 @@ def profile_of(
     waves: int,
     given: Plan | None,
 ) -> Profile:
-    """Describe a microbatch that holds at every block as much as any of this batch, and has their mean speed."""
-    footprint, shapes = fitting.footprint(recomputed), [shapes_in(each.batch) for each in split.microbatches]
-    most = reduce(BlockBytes.most, fitting.bounds(split, recomputed))
-    total = sum(len(each.rows) or num_samples(each.batch) for each in split.microbatches)
-    samples = round(total / len(shapes))
-    seconds = footprint.seconds(sum(map(elements, shapes)) * (samples / total if total else 1))
+    """Describe a microbatch that holds at every block as much as any of this batch, and has their mean speed.
+
+    Args:
+        split, fitting, recomputed: the microbatches, their measurements, and the number of recomputed blocks.
+        resting, held: the memory besides activations, and the bytes of the batch itself.
+        device, waves: the name of the device, and the number of waves that the timing is listed under.
+        given: the user's own plan, if there is one.
+    """
+    footprint = fitting.footprint(recomputed)
+    shapes = [shapes_in(microbatch.batch) for microbatch in split.microbatches]
+    block_bytes = reduce(BlockBytes.most, fitting.bounds(split, recomputed))
+    if not given:  # the temporaries of the optimizer step take the place of the activations
+        block_bytes = replace(block_bytes, turn=max(block_bytes.turn, resting.update))
+    total_samples = sum(len(microbatch.rows) or num_samples(microbatch.batch) for microbatch in split.microbatches)
+    mean_samples = round(total_samples / len(shapes))
+    share_of_batch = mean_samples / total_samples if total_samples else 1
+    seconds = footprint.seconds(sum(map(elements, shapes)) * share_of_batch)
     return Profile(
         model="",
         device=device,
         blocks=footprint.blocks,
         paths=tuple(filter(None, footprint.paths)),
-        bytes=most if given else replace(most, turn=max(most.turn, resting.update)),
+        bytes=block_bytes,
         timings={waves: Timing(fitting.threads, seconds)},
-        samples=samples,
+        samples=mean_samples,
         shapes=tuple(dict.fromkeys(shapes)),
         batch_bytes=given.profile.batch_bytes if given else held,
         parameter_bytes=resting.parameters,
@@ -55,15 +66,18 @@ def profile_of(
 def too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:
     """Return the error that names the smallest budget."""
     needed = one_wave_bytes(profile)
-    blocks = f"This is with {recomputed} blocks recomputed" if recomputed else "No block can be recomputed"
+    recomputation = f"This is with {recomputed} blocks recomputed" if recomputed else "No block can be recomputed"
     if resting.update >= profile.peak:
-        who, cause = "the optimizer step", "An optimizer with fused=True needs no temporaries"
+        consumer = "the optimizer step"
+        cause = "An optimizer with fused=True needs no temporaries"
     elif split.is_whole:
-        who, cause = "one wave alone", f"The batch stays whole because {split.reason}. {blocks}"
+        consumer = "one wave alone"
+        cause = f"The batch stays whole because {split.reason}. {recomputation}"
     else:
-        who, cause = "one wave alone", f"The microbatches are as small as they may be. {blocks}"
+        consumer = "one wave alone"
+        cause = f"The microbatches are as small as they may be. {recomputation}"
     held = "Weights, gradients and optimizer state" if resting.optimizer else "Weights and gradients"
     return BudgetError(
-        f"the budget is too small. {held} take {at_least(resting.total)}, and {who} needs {at_least(needed)}: allow at "
-        f"least {at_least(resting.total + needed)}, or more if later samples are longer. {cause}."
+        f"the budget is too small. {held} take {at_least(resting.total)}, and {consumer} needs {at_least(needed)}: "
+        f"allow at least {at_least(resting.total + needed)}, or more if later samples are longer. {cause}."
     )

@@ -1,13 +1,18 @@
 """Upper bounds on the memory of a microbatch, from measurements of others.
 
-They hold if memory grows at most linearly with the first dimension of the batch's tensors and at most quadratically
-with each other one, as it does under attention.
+1. The bounds hold if memory grows at most linearly with the first dimension of the batch's tensors, and at most
+   quadratically with each other one, as it does under attention.
+2. A dimension that shrinks is not assumed to save anything.
+3. Each measurement gives a bound, and the lowest one counts.
+
+For example, ids of shape (4, 100) were measured at 10 MB. That bounds (8, 100) by 20 MB, (4, 200) by 40 MB, and (2, 50)
+by 10 MB.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field
 from functools import lru_cache
 from typing import Any
@@ -18,6 +23,7 @@ from wavelet.waves.memory.profile import Shapes
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 _SIMILAR = 1.3
+"""Shapes within this factor of measured ones are not measured again. A lower one tightens bounds and costs time."""
 
 
 @dataclass
@@ -40,8 +46,11 @@ class Footprint:
 
     def bound(self, shapes: Shapes) -> BlockBytes | None:
         """Return the lowest bound for these shapes, or None if there is none."""
-        found = self._nearest(shapes)
-        return found and _scaled(found[1], found[0] * self.surcharge)
+        nearest = self._nearest(shapes)
+        if nearest is None:
+            return None
+        growth, block_bytes = nearest
+        return _scaled(block_bytes, growth * self.surcharge)
 
     def peak(self, shapes: Shapes) -> float:
         """Return the peak of that bound; infinite without one."""
@@ -51,30 +60,34 @@ class Footprint:
     def knows(self, shapes: Shapes, *, exactly: bool = False) -> bool:
         """Whether these shapes, or similar ones, were measured."""
         if exactly:
-            return any(shapes == known for known, _ in self.measured)
-        return any(
-            _growth(shapes, known) * max(1, elements(known) / elements(shapes)) <= _SIMILAR
-            for known, _ in self.measured
-        )
+            return any(shapes == measured_shapes for measured_shapes, _ in self.measured)
+        return any(_is_similar(shapes, measured_shapes) for measured_shapes, _ in self.measured)
 
-    def add(self, shapes: Shapes, found: BlockBytes, path: Mapping[str, int]) -> None:
-        """Take in a measurement."""
+    def add(self, shapes: Shapes, block_bytes: BlockBytes, path: Mapping[str, int]) -> None:
+        """Take in a measurement, given the module calls that its forward has made."""
         nearest = self._nearest(shapes)
-        if self.paths and path != self.paths[0] and nearest:
-            usual = _scaled(nearest[1], nearest[0])
-            pairs = zip((*found.rising, *found.falling), (*usual.rising, *usual.falling), strict=True)
-            self.surcharge, found = max(self.surcharge, *(new / max(1, old) for new, old in pairs)), usual
+        is_other_path = bool(self.paths) and path != self.paths[0]
+        if is_other_path and nearest is not None:
+            # Any later microbatch may take this path. So its excess raises all bounds, and the bytes that are stored
+            # stay those of the first path.
+            growth, nearest_bytes = nearest
+            usual = _scaled(nearest_bytes, growth)
+            peaks = zip((*block_bytes.rising, *block_bytes.falling), (*usual.rising, *usual.falling), strict=True)
+            ratios = [peak / max(1, usual_peak) for peak, usual_peak in peaks]
+            self.surcharge = max(self.surcharge, *ratios)
+            block_bytes = usual
         if path not in self.paths:
             self.paths.append(path)
-        self.measured.append((shapes, found))
+        self.measured.append((shapes, block_bytes))
 
     def seconds(self, size: float) -> BlockSeconds:
         """Estimate the seconds of a microbatch of ``size`` elements."""
         assert self.timed is not None
-        factor, known = size / self.timed[0], self.timed[1]
-        return BlockSeconds(
-            tuple(factor * each for each in known.forward), tuple(factor * each for each in known.backward), 0.0
-        )
+        timed_size, timing = self.timed
+        factor = size / timed_size
+        forward = tuple(factor * seconds for seconds in timing.forward)
+        backward = tuple(factor * seconds for seconds in timing.backward)
+        return BlockSeconds(forward, backward, update=0.0)
 
     def gates(self, model: nn.Module) -> list[nn.Module]:
         """Return the modules that start the blocks."""
@@ -82,31 +95,45 @@ class Footprint:
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
-        measured = [(shapes, found and astuple(found)) for shapes, found in self.measured]
-        return {**vars(self), "measured": measured, "timed": self.timed and (self.timed[0], astuple(self.timed[1]))}
+        measured = [
+            (shapes, None if block_bytes is None else astuple(block_bytes)) for shapes, block_bytes in self.measured
+        ]
+        timed = None
+        if self.timed is not None:
+            size, timing = self.timed
+            timed = size, astuple(timing)
+        return {**vars(self), "measured": measured, "timed": timed}
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> Footprint:
         """Restore what `state_dict` returned."""
-        measured = [(shapes, found and BlockBytes(*found)) for shapes, found in state["measured"]]
-        timed = state["timed"] and (state["timed"][0], BlockSeconds(*state["timed"][1]))
+        measured = [(shapes, None if values is None else BlockBytes(*values)) for shapes, values in state["measured"]]
+        timed = None
+        if state["timed"] is not None:
+            size, seconds = state["timed"]
+            timed = size, BlockSeconds(*seconds)
         return cls(state["blocks"], measured, state["paths"], state["surcharge"], timed)
 
     def _nearest(self, shapes: Shapes) -> tuple[float, BlockBytes] | None:
-        options = [
-            (growth, found) for known, found in self.measured if found and (growth := _growth(shapes, known)) < math.inf
-        ]
-        return min(options, key=lambda each: each[0] * peak_of(each[1]), default=None)
+        """Return the measurement that gives the lowest bound, after the factor by which it must be scaled."""
+        candidates = []
+        for measured_shapes, block_bytes in self.measured:
+            if block_bytes is None:
+                continue
+            growth = _growth(shapes, measured_shapes)
+            if growth < math.inf:
+                candidates.append((growth, block_bytes))
+        return min(candidates, key=lambda candidate: candidate[0] * peak_of(candidate[1]), default=None)
 
 
 def single_block(peak: int, saved: int = 0) -> BlockBytes:
     """Describe what is measured as a whole."""
-    return BlockBytes((saved,), (0,), (peak,), (peak,), 0)
+    return BlockBytes(saved=(saved,), gradients=(0,), rising=(peak,), falling=(peak,), turn=0)
 
 
-def peak_of(found: BlockBytes) -> int:
+def peak_of(block_bytes: BlockBytes) -> int:
     """Return the most that a microbatch holds."""
-    return max(*found.rising, *found.falling, found.turn)
+    return max(*block_bytes.rising, *block_bytes.falling, block_bytes.turn)
 
 
 def elements(shapes: Shapes) -> int:
@@ -114,24 +141,38 @@ def elements(shapes: Shapes) -> int:
     return max(1, sum(map(math.prod, shapes)))
 
 
+def _is_similar(shapes: Shapes, measured: Shapes) -> bool:
+    """Whether a measurement bounds these shapes closely. Its bound is loose if they are much larger or much smaller."""
+    shrinkage = max(1, elements(measured) / elements(shapes))
+    return _growth(shapes, measured) * shrinkage <= _SIMILAR
+
+
 @lru_cache(maxsize=4096)  # planning one batch asks for the same few hundred pairs again and again
-def _growth(shapes: Shapes, known: Shapes) -> float:
-    if list(map(len, shapes)) != list(map(len, known)):
+def _growth(shapes: Shapes, measured: Shapes) -> float:
+    """Return how many times the measured memory these shapes may take; infinite if they cannot be compared."""
+    if list(map(len, shapes)) != list(map(len, measured)):
         return math.inf
-    return max(
-        (
-            math.prod(
-                max(1.0, new / max(1, old)) ** (2 if axis else 1)
-                for axis, (new, old) in enumerate(zip(*pair, strict=True))
-            )
-            for pair in zip(shapes, known, strict=True)
-        ),
-        default=1.0,
-    )
+    return max(map(_growth_of_tensor, shapes, measured), default=1.0)
 
 
-def _scaled(found: BlockBytes, factor: float) -> BlockBytes:
-    saved, rising, falling = (
-        tuple(math.ceil(factor * each) for each in row) for row in (found.saved, found.rising, found.falling)
+def _growth_of_tensor(shape: Sequence[int], measured: Sequence[int]) -> float:
+    factors = []
+    for axis, (length, measured_length) in enumerate(zip(shape, measured, strict=True)):
+        ratio = max(1.0, length / max(1, measured_length))
+        factors.append(ratio if axis == 0 else ratio**2)
+    return math.prod(factors)
+
+
+def _scaled(block_bytes: BlockBytes, factor: float) -> BlockBytes:
+    """Scale the activations. The gradients of the weights do not depend on the microbatch."""
+
+    def scale(sizes: tuple[int, ...]) -> tuple[int, ...]:
+        return tuple(math.ceil(factor * size) for size in sizes)
+
+    return BlockBytes(
+        saved=scale(block_bytes.saved),
+        gradients=block_bytes.gradients,
+        rising=scale(block_bytes.rising),
+        falling=scale(block_bytes.falling),
+        turn=math.ceil(factor * block_bytes.turn),
     )
-    return BlockBytes(saved, found.gradients, rising, falling, math.ceil(factor * found.turn))

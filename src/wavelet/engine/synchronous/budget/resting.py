@@ -13,6 +13,9 @@ from wavelet.engine.synchronous.update import is_fused
 from wavelet.engine.updates import members
 from wavelet.exchange import Exchange
 
+_BUFFER_COPIES = 4
+"""The buffers themselves, and their copies to undo a failed batch, for a measurement and for a recomputation."""
+
 
 class Resting(NamedTuple):
     """Bytes. The first six are as in `wavelet.Profile`.
@@ -45,44 +48,74 @@ class Resting(NamedTuple):
     ) -> Resting:
         """Count them. While a batch ``accumulates``, the earlier gradients are kept apart from its own."""
         parameters = sum(map(bytes_of, model.parameters))
-        gradients = sum(
-            bytes_of(each)
-            for each in model.parameters
-            if each.requires_grad or (accumulates and id(each) in model.ever_trained)
-        )
-        buffers = sum(bytes_of(each) for each in model.buffers.values() if each is not None)
-        state = update = 0
+        gradients = _gradient_bytes(model, accumulates=accumulates)
+        buffers = sum(bytes_of(buffer) for buffer in model.buffers.values() if buffer is not None)
+        state = 0
+        update = 0
         for member in members(optimizer):
             for group in member.param_groups:
-                known, sizes = (
-                    getattr(member, "state", {}),
-                    [bytes_of(each) for each in group["params"] if each.requires_grad],
-                )
-                for each in group["params"]:
-                    held = known.get(each)
-                    state += (
-                        sum(map(bytes_of, tensors_in(held)))
-                        if held
-                        else each.requires_grad * _moments(member, group) * bytes_of(each)
-                    )
-                if not (group.get("fused") or (fused and is_fused(member, group))):
-                    at_once = group.get("foreach") or (group.get("foreach") is None and model.device.type == "cuda")
-                    update = max(
-                        update, sum(sizes) if at_once else (1 + _moments(member, group)) * max(sizes, default=0)
-                    )
-        sent = exchange.resting_bytes() + gradients * (exchange.num_ranks > 1)
+                state += _state_bytes(member, group)
+                is_group_fused = group.get("fused") or (fused and is_fused(member, group))
+                if not is_group_fused:  # a fused step has no temporaries
+                    update = max(update, _update_bytes(member, group, model.device))
+        exchanged = exchange.resting_bytes()
+        if exchange.num_ranks > 1:
+            exchanged += gradients
         library = device.library_bytes()
-        # Buffers are copied to undo a failed batch, for a measurement, and for a recomputation.
+
+        gradient_copies = 2 if accumulates else 1
+        num_threads = waves + 1 if waves > 1 else waves  # several waves have threads of their own, beside the caller's
         total = (
-            parameters + (1 + accumulates) * gradients + 4 * buffers + state + (waves + (waves > 1)) * library + sent
+            parameters
+            + gradient_copies * gradients
+            + _BUFFER_COPIES * buffers
+            + state
+            + num_threads * library
+            + exchanged
         )
-        return cls(parameters, gradients, buffers, state, library, sent, total, update)
+        return cls(parameters, gradients, buffers, state, library, exchanged, total, update)
 
 
-def _moments(optimizer: Optimizer, group: dict[str, Any]) -> int:
+def _gradient_bytes(model: Model, *, accumulates: bool) -> int:
+    """Count one set of gradients. A parameter that was frozen during an accumulation may still have its own."""
+    total = 0
+    for parameter in model.parameters:
+        may_have_earlier_gradient = accumulates and id(parameter) in model.ever_trained
+        if parameter.requires_grad or may_have_earlier_gradient:
+            total += bytes_of(parameter)
+    return total
+
+
+def _state_bytes(optimizer: Optimizer, group: dict[str, Any]) -> int:
+    """Count the optimizer's state for a group, and estimate it for the trained parameters that have none yet."""
+    states = getattr(optimizer, "state", {})
+    total = 0
+    for parameter in group["params"]:
+        state = states.get(parameter)
+        if state:
+            total += sum(map(bytes_of, tensors_in(state)))
+        elif parameter.requires_grad:
+            total += _num_moments(optimizer, group) * bytes_of(parameter)
+    return total
+
+
+def _update_bytes(optimizer: Optimizer, group: dict[str, Any], device: torch.device) -> int:
+    """Estimate the temporaries of a step that is not fused."""
+    sizes = [bytes_of(parameter) for parameter in group["params"] if parameter.requires_grad]
+    updates_all_at_once = group.get("foreach")
+    if updates_all_at_once is None:  # torch's default
+        updates_all_at_once = device.type == "cuda"
+    if updates_all_at_once:
+        return sum(sizes)
+    return (1 + _num_moments(optimizer, group)) * max(sizes, default=0)
+
+
+def _num_moments(optimizer: Optimizer, group: dict[str, Any]) -> int:
     """Estimate how many tensors of a parameter's size the optimizer will keep."""
     if isinstance(optimizer, torch.optim.SGD):
-        return int(bool(group["momentum"]))
-    if "Adafactor" in type(optimizer).__name__:
-        return int(bool(group.get("beta1")))
-    return 2 + bool(group.get("amsgrad") or group.get("centered"))
+        return 1 if group["momentum"] else 0
+    if "Adafactor" in type(optimizer).__name__:  # its second moment is factored, and so is small
+        return 1 if group.get("beta1") else 0
+    # Any other optimizer is taken for Adam, with two moments.
+    has_third_moment = group.get("amsgrad") or group.get("centered")
+    return 3 if has_third_moment else 2

@@ -22,7 +22,12 @@ from wavelet.waves.memory.recorders import BlockBytes
 from wavelet.waves.microbatches.rows import Rows
 from wavelet.waves.skipping.fast_path import FastPath
 
-_FIRST, _GROWTH = 4, 4
+_FIRST_SIZES = 2, 4
+"""The samples of the first two measurements. Fewer than two would not run as microbatches inside the model."""
+_GROWTH = 4
+"""How many times as many samples each further measurement has. Larger steps need fewer, but extrapolate further."""
+_FAR_ABOVE = 2
+"""A bound above so many times the room is too large to be measured without an estimate from fewer samples."""
 _EXCESS = 1.1
 """An estimate that is only this little above the room is still measured."""
 _NEGLIGIBLE = 0.25
@@ -56,44 +61,65 @@ class WholeBatch:
 
         A peak above the room may be an estimate.
         """
-        shapes, footprint = shapes_in(self.rows.batch), self.footprint()
-        known = footprint.bound(shapes)
-        peak = math.inf if known is None else peak_of(known)
-        is_close = fits(shapes, (each for each, _ in footprint.measured)) or peak <= _NEGLIGIBLE * self.room
-        if known is not None and ((is_close and peak <= self.room) or footprint.knows(shapes, exactly=True)):
-            return known
-        if self.room < peak / 2 and (estimate := self._estimate()) > _EXCESS * self.room:
-            return single_block(estimate)
-        found = self._measure(self.rows.batch)
-        self.footprint().measured.append((shapes, found))
-        return found
+        shapes = shapes_in(self.rows.batch)
+        footprint = self.footprint()
+        bound = footprint.bound(shapes)
+        peak = math.inf if bound is None else peak_of(bound)
+        # A bound that was scaled up may be too low here, since the loss's part may grow with the square of the samples.
+        is_covered = fits(shapes, (measured_shapes for measured_shapes, _ in footprint.measured))
+        is_reliable = is_covered or peak <= _NEGLIGIBLE * self.room
+        if bound is not None:
+            if is_reliable and peak <= self.room:
+                return bound
+            if footprint.knows(shapes, exactly=True):
+                return bound
+        if self.room < peak / _FAR_ABOVE:
+            estimate = self._estimate()
+            if estimate > _EXCESS * self.room:
+                return single_block(estimate)
+        block_bytes = self._measure(self.rows.batch)
+        # The footprint is asked for again, since the measurement may have changed which modules run as microbatches.
+        self.footprint().measured.append((shapes, block_bytes))
+        return block_bytes
 
     def _estimate(self) -> int:
         """Extrapolate from ever more samples, until the next size would not fit or is the batch."""
-        sizes, total = [2, _FIRST], self.rows.size
-        while _GROWTH * sizes[-1] <= total / 2:
-            sizes.append(_GROWTH * sizes[-1])
-        found: list[tuple[int, int]] = []
-        for size in (each for each in sizes if each < total):
-            if self._extrapolated(found, size) > self.room:
+        peaks: list[tuple[int, int]] = []
+        for size in _sizes_below(self.rows.size):
+            if _extrapolated(peaks, size) > self.room:
                 break
             try:
-                found.append((size, peak_of(self._measure(self.rows.select(list(range(size)))))))
+                block_bytes = self._measure(self.rows.select(list(range(size))))
+                peaks.append((size, peak_of(block_bytes)))
             except Exception as error:  # a loss that needs whole batches may refuse this size
                 if not is_due_to_the_loss(error):
                     raise
-        return self._extrapolated(found, total)
-
-    @staticmethod
-    def _extrapolated(found: Sequence[tuple[int, int]], size: int) -> int:
-        if len(found) < 2:
-            return found[0][1] if found else 0
-        (fewer, less), (more, most) = found[-2:]
-        return most + max(0, most - less) * (size - more) // (more - fewer)
+        return _extrapolated(peaks, self.rows.size)
 
     def _measure(self, batch: Any) -> BlockBytes:
-        while True:  # until no check has run, whose memory would count
-            inside = self.inside and self.inside()
-            found = self.meter.measure_whole(batch, self.recomputed, self.fast, inside)
-            if found is not None:
-                return found
+        """Measure a batch, and repeat that until no check has run in it, whose memory would count."""
+        while True:
+            inside = None if self.inside is None else self.inside()
+            block_bytes = self.meter.measure_whole(batch, self.recomputed, self.fast, inside)
+            if block_bytes is not None:
+                return block_bytes
+
+
+def _sizes_below(total: int) -> list[int]:
+    """Return the numbers of samples to measure for an estimate. After the first two, none is above half the batch."""
+    sizes = list(_FIRST_SIZES)
+    while _GROWTH * sizes[-1] <= total / 2:
+        sizes.append(_GROWTH * sizes[-1])
+    return [size for size in sizes if size < total]
+
+
+def _extrapolated(peaks: Sequence[tuple[int, int]], size: int) -> int:
+    """Estimate the peak of ``size`` samples from the last two of some sizes with their peaks, along a line."""
+    if not peaks:
+        return 0
+    last_size, last_peak = peaks[-1]
+    if len(peaks) == 1:
+        return last_peak
+    previous_size, previous_peak = peaks[-2]
+    increase = max(0, last_peak - previous_peak)
+    return last_peak + increase * (size - last_size) // (last_size - previous_size)
