@@ -32,7 +32,7 @@ ALLOWED = {
 }
 """The packages, and those that each imports."""
 INSIDE = {
-    "waves": ["schedules", "memory", "microbatches", "skipping"],
+    "waves": ["schedules", "memory", "checks", "microbatches", "skipping"],
     "engine": ["updates", "common", "synchronous", "asynchronous"],
     "tools": ["report", "bench", "cli"],
 }

@@ -47,7 +47,9 @@ def own_loop(name: str, side: trainers.TrainerSide) -> None:
     for batch in trained:
         side.stepped(engine.step(batch).loss, engine)
     for batch in batches:
-        if verdict := engine.runtime._runner.choose(batch, is_last=True, accumulates=False).verdict:
+        if hasattr(engine.runtime, "check_without_training"):
+            engine.runtime.check_without_training(batch)
+        elif verdict := engine.runtime._runner.choose(batch, is_last=True, accumulates=False).verdict:  # up to 78ecc17
             verdict.seen += 1
     for _ in range(side.per_round):
         side.stepped(0.0, engine)

@@ -16,6 +16,9 @@ PATHS: dict[str, str] = {
     "_torch": "_utils._torch",
     "bench": "tools.bench",
     "cli": "tools.cli",
+    "engine.synchronous.budget.caches": "engine.synchronous.caches",
+    "engine.synchronous.budget.footprint": "waves.memory.footprint",
+    "engine.synchronous.rewriter": "engine.synchronous.fast_paths",
     "exchange.sync.apart": "exchange.sync.local_updates",
     "exchange.sync.letters": "exchange.sync.async_messages",
     "exchange.transport.pulse": "exchange.transport.heartbeat",
@@ -40,6 +43,10 @@ PATHS: dict[str, str] = {
     "updates": "engine.updates",
     "updates.gradients": "devices.gradients",
     "updates.rules": "waves.update_rules",
+    "waves.microbatches.module_state": "waves.checks.module_state",
+    "waves.microbatches.outside_ddp": "waves.checks.outside_ddp",
+    "waves.microbatches.projection": "waves.checks.projection",
+    "waves.microbatches.sandbox": "waves.checks.sandbox",
 }
 """Packages and modules that have moved whole. The old path gives the very same module, without a warning."""
 
@@ -57,6 +64,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "step": ("engine.common.step", "engine.asynchronous.step"),
     "tables": ("_utils.text.tables",),
     "trial": ("engine.asynchronous.split_check",),
+    "engine.synchronous.budget.as_called": ("waves.snapshot",),
     "exchange.apart": ("exchange.sync.local_updates",),
     "exchange.biased": ("exchange.algorithms.biased",),
     "exchange.bmuf": ("exchange.algorithms.bmuf",),

@@ -6,15 +6,24 @@ from typing import NamedTuple
 from .mutant import PACKAGE, ROOT, source_of
 
 DEFAULT_PATH = (
+    "waves/checks/*.py",
     "waves/microbatches/*.py",
     "waves/skipping/*.py",
     "waves/graph.py",
     "waves/weight_gradients.py",
     "engine/synchronous/**/*.py",
 )
-_BASE_ERRORS = {"Unchecked", "Replan", "_Sent"}
+_BASE_ERRORS = {"Refused"}
 """The exceptions that make the runner repeat a batch in another way."""
-_REFUSING_CALLS = ("ledger.stop", "ledger.note", "ledger.forgo", "Split.whole", "_stay_whole", "self._fail")
+_REFUSING_CALLS = (
+    "ledger.stop",
+    "ledger.note",
+    "ledger.forgo",
+    "Split.whole",
+    "BatchChoice.plain",
+    "._stay_whole",
+    "self._fail",
+)
 _REQUIRING_CALLS = ("require_", "_require_")
 """The prefixes of the functions that refuse unless a condition holds."""
 
@@ -99,6 +108,6 @@ def _refuses(node):
     if not isinstance(node, (ast.Name, ast.Attribute)):
         return False
     path = ast.unparse(node)
-    return path.endswith(_REFUSING_CALLS) or (
+    return f".{path}".endswith(_REFUSING_CALLS) or (
         path.rpartition(".")[2].startswith(_REQUIRING_CALLS) and not path.endswith("require_backward_grad_sync")
     )

@@ -52,7 +52,7 @@ def test_each_exemption_names_a_refusal_site(sites):
 @pytest.mark.parametrize(
     ("code", "count"),
     [
-        ("raise Unchecked('why')", 1),
+        ("raise Refused('why')", 1),
         ("raise failure", 1),
         ("self._ledger.stop('why')", 1),
         ("alarms.add(is_used, partial(ledger.note, 'why'))", 1),
@@ -63,7 +63,7 @@ def test_each_exemption_names_a_refusal_site(sites):
     ],
 )
 def test_what_counts_as_a_refusal_site(code, count):
-    assert len(list(sites_in("example.py", ast.parse(code), {"Unchecked"}))) == count
+    assert len(list(sites_in("example.py", ast.parse(code), {"Refused"}))) == count
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import cloned, waves_of
 from wavelet.engine.common.step import Step
 from wavelet.engine.synchronous.model import is_covered_by_ddp
-from wavelet.engine.synchronous.runtime import InPlaceRuntime
+from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.engine.updates import Optimizers, together
 from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
@@ -200,7 +200,7 @@ class Wavelet:
             if planned is not None:
                 waves = planned.check(model, waves, rule, accumulate)
             if in_place:
-                return InPlaceRuntime(model, optimizer, scheduler, options, 2 if waves == "auto" else waves)
+                return SynchronousRuntime(model, optimizer, scheduler, options, 2 if waves == "auto" else waves)
             return ReplicaRuntime(model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves)
 
         self._given, self._make_runtime = (update, accumulate, waves), make_runtime

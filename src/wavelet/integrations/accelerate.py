@@ -24,8 +24,8 @@ from wavelet.integrations.ddp import averages_as_ddp, keeping, stands_for_ddp, w
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
-from wavelet.waves.microbatches.check import elements_of
 from wavelet.waves.microbatches.cost import is_tiny
+from wavelet.waves.microbatches.microbatch import elements_of
 
 _OF_THE_FORWARD = ("budget", "plan", "blocks", "autocast", "compile")
 """Options that need the engine to run the forward."""

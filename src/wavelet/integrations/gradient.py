@@ -18,12 +18,13 @@ from wavelet.engine.common.step import FinishedStep
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.integrations.recording import Recording
-from wavelet.waves.microbatches.microbatch import Inconclusive
-from wavelet.waves.microbatches.sandbox import Sandbox
+from wavelet.waves.checks.sandbox import Sandbox
+from wavelet.waves.refusal import Code, Refusal, Refused, Scope
 
 Compute = Callable[[Any, Recording | None], Any]
 """Returns a batch's loss, a mapping with it, or None to skip the batch. There is no recording for a whole batch."""
 _NO_BATCH = torch.zeros(1)
+_NO_LOSS = Refusal(Code.NO_TARGETS, "the step returned no loss", scope=Scope.UNTIL_RETRY)
 
 
 class Computed(NamedTuple):
@@ -100,9 +101,9 @@ class ToolGradient:
             return _loss_in(forwards[-1])
         recording, may_refuse = Recording(), checking or not self.is_forced
         result = compute(batch, recording)
-        refusal = "the step returned no loss" if result is None else recording.refusal
+        refusal = _NO_LOSS if result is None else recording.refusal
         if refusal and may_refuse and not self.is_measuring:
-            raise Inconclusive(refusal)
+            raise Refused(*refusal)
         loss = _loss_in(result)
         weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
         recording.postponed("result", lambda merged: merged)(loss if result is None else result)

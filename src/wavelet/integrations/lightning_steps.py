@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 from torchmetrics import Metric, MetricCollection
 
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices.gradients import add_, give_gradients, take_gradients
 from wavelet.engine.common.step import FinishedStep
-from wavelet.engine.synchronous.model import replaced_attributes
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording
 

@@ -14,15 +14,15 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor, nn
 
 from wavelet.devices import map_tensors
-from wavelet.waves.microbatches.microbatch import Unchecked
 from wavelet.waves.microbatches.outputs import SHAPES, is_cache
+from wavelet.waves.refusal import Code, Refusal, Refused, Scope
 
 
 class Pending:
     """The result of a postponed call. It can be passed to a later one; any other use keeps the batch whole."""
 
     def _refuse(self, *_: Any) -> NoReturn:
-        raise Unchecked("the step uses the value of a metric")
+        raise Refused(Code.OUTPUT, "the step uses the value of a metric")
 
     __bool__ = __float__ = __str__ = __format__ = __getitem__ = item = _refuse
 
@@ -44,13 +44,17 @@ class Recording:
 
     Attributes:
         notes: values that the integration merges by itself.
-        refusal: why batches must stay whole; empty if they need not.
+        refusal: why batches must stay whole, if they must.
     """
 
     def __init__(self) -> None:
         self._calls: list[_Call] = []
         self.notes: dict[str, Any] = {}
-        self.refusal = ""
+        self.refusal: Refusal | None = None
+
+    def refuse(self, code: Code, text: str) -> None:
+        """Keep batches whole for now. The step may do this only at some batches, so it is soon checked again."""
+        self.refusal = Refusal(code, text, scope=Scope.UNTIL_RETRY)
 
     def postponed(self, name: str, function: Callable[..., Any]) -> Callable[..., Pending]:
         """Return a stand-in for ``function`` that records its calls."""

@@ -20,7 +20,8 @@ from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import replaced, scale_of
-from wavelet.waves.microbatches.module_state import ModuleState
+from wavelet.waves.checks.module_state import ModuleState
+from wavelet.waves.refusal import Code
 
 _LOGGING = ("log", "track_loss_components", "store_metrics")
 """The methods through which losses log, in transformers, sentence-transformers and TRL."""
@@ -131,7 +132,7 @@ def _unchanged(trainer: Any, recording: Recording) -> Iterator[None]:
     finally:
         if changed := state.changed():
             state.restore()
-            recording.refusal = f"compute_loss changes {changed!r}"
+            recording.refuse(Code.CHANGES_STATE, f"compute_loss changes {changed!r}")
 
 
 def _containers(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:

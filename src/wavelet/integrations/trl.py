@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from wavelet.engine.synchronous.model import replaced_attributes
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import num_labels
 

@@ -16,6 +16,7 @@ from wavelet._utils._torch.profiler import profiler_range
 from wavelet.devices import flushes_denormals
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.graph import Graph, interleave
+from wavelet.waves.refusal import Refusal
 from wavelet.waves.schedules import Action, Schedule
 from wavelet.waves.turns import NoProgressError, Stopped, Turns
 from wavelet.waves.watcher import Watcher
@@ -28,13 +29,13 @@ class Forwarded(NamedTuple):
         loss: weighted; None if the microbatch has nothing to learn from.
         graph: of the loss; None for torch's own ``backward()``, which needs a serial schedule.
         watcher: told when the backward is done.
-        obstacle: why the rest of the batch must run serially; empty if it need not.
+        obstacle: why the rest of the batch must run serially; None if it need not.
     """
 
     loss: Tensor | None
     graph: Graph | None
     watcher: Watcher
-    obstacle: str = ""
+    obstacle: Refusal | None = None
 
 
 class Work(Protocol):
@@ -70,11 +71,11 @@ class Executor:
         self._turns = Turns(timeout)
         weakref.finalize(self, _stop, self._lanes)
 
-    def run(self, schedule: Schedule, work: Work) -> str:
+    def run(self, schedule: Schedule, work: Work) -> Refusal | None:
         """Add the gradients of all microbatches to ``.grad``. Raises the first error of any wave, unchanged.
 
         Returns:
-            The obstacle that made the batch run serially in spite of ``schedule``, or an empty string.
+            The obstacle that made the batch run serially in spite of ``schedule``, or None.
         """
         turns, threads = self._turns, torch.get_num_threads()
         accumulation = Accumulation(turns, postpones=not self._bounded)
@@ -99,8 +100,9 @@ class Executor:
         """End the threads."""
         _stop(self._lanes)
 
-    def _run(self, schedule: Schedule, work: Work, accumulation: Accumulation, threads: int) -> str:
-        turns, last, obstacle = accumulation.turns, schedule.microbatches - 1, ""
+    def _run(self, schedule: Schedule, work: Work, accumulation: Accumulation, threads: int) -> Refusal | None:
+        turns, last = accumulation.turns, schedule.microbatches - 1
+        obstacle: Refusal | None = None
         started: list[tuple[Action, threading.Event]] = []
         tasks: dict[tuple[str, int], Callable[[], None]] = {}
         forwarded: dict[int, Forwarded] = {}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -12,6 +13,7 @@ from torch.autograd.function import BackwardCFunction
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.autograd import has_hooks, node_number, saved_tensors, set_node_number
 from wavelet._utils._torch.tensors import base_of
+from wavelet.waves.refusal import Code, Feature, Refusal
 
 
 class Graph:
@@ -46,6 +48,12 @@ class Graph:
         """The name of a custom ``autograd.Function`` in the graph, which may run anything; empty without one."""
         return min((kind.__name__ for kind in self.kinds if issubclass(kind, BackwardCFunction)), default="")
 
+    def with_leaves(self, is_kept: Callable[[Tensor], bool]) -> Graph:
+        """Return the same graph with only some of its leaves."""
+        graph = copy.copy(self)
+        graph.leaves = {node: leaf for node, leaf in self.leaves.items() if is_kept(leaf)}
+        return graph
+
     def activation_bytes(self) -> int:
         """Return the memory that the graph holds for its backward, without the parameters."""
         held = (
@@ -54,18 +62,18 @@ class Graph:
         storages = {each.untyped_storage() for each in held if not isinstance(base_of(each), nn.Parameter)}
         return sum(each.nbytes() for each in storages)
 
-    def obstacle(self) -> str:
-        """Say why the backward must run alone on the caller's thread; empty if it need not.
+    def obstacle(self) -> Refusal | None:
+        """Say why the backward must run alone on the caller's thread; None if it need not.
 
         Recomputation runs module code and swaps the global random state, both of which the next forward uses too.
         """
         if name := self.python_function:
-            return f"the backward runs Python code ({name})"
+            return Refusal(Code.HIDDEN_CODE, f"the backward runs Python code ({name})", Feature.SECOND_WAVE)
         if reason := self_tests.obstacle(self_tests.SECOND_WAVE):
-            return reason
+            return Refusal(Code.TORCH_INTERFACE, reason, Feature.SECOND_WAVE)
         if any(map(has_hooks, self.nodes)):
-            return "the backward recomputes or unpacks activations"
-        return ""
+            return Refusal(Code.RECOMPUTES, "the backward recomputes or unpacks activations", Feature.SECOND_WAVE)
+        return None
 
 
 def interleave(graphs: Sequence[Graph]) -> None:

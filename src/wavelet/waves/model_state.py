@@ -7,7 +7,6 @@ statistics or a counter of steps, passes to the next forward, as both run in the
 from __future__ import annotations
 
 import operator
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import partial
@@ -109,8 +108,7 @@ def fits(old: Tensor, new: Tensor) -> bool:
 Slot = tuple[int, str]
 """A module's number in ``model.modules()``, and the name of its attribute."""
 
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
-_PARTS = (dict, OrderedDict, list, set)
+OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 _SIMPLE = (bool, int, float, str, NoneType, numpy.generic)
 _SHARED = (Enum, FunctionType, BuiltinFunctionType, partial)
 
@@ -119,13 +117,13 @@ ABSENT = object()
 """In place of the value of an attribute that is not there."""
 
 
-def _is_simple(value: Any) -> bool:
+def is_simple(value: Any) -> bool:
     """Whether it is a plain value, which a saved state may hold."""
-    return isinstance(value, _SIMPLE) or (type(value) is tuple and all(map(_is_simple, value)))
+    return isinstance(value, _SIMPLE) or (type(value) is tuple and all(map(is_simple, value)))
 
 
 def _is_shared(value: Any) -> bool:
-    return isinstance(value, _SHARED) or _is_simple(value)
+    return isinstance(value, _SHARED) or is_simple(value)
 
 
 def attributes_of(modules: Sequence[nn.Module]) -> dict[Slot, Any]:
@@ -134,53 +132,8 @@ def attributes_of(modules: Sequence[nn.Module]) -> dict[Slot, Any]:
         (index, name): value
         for index, module in enumerate(modules)
         for name, value in vars(module).items()
-        if name not in _OF_EVERY_MODULE and _is_shared(value)
+        if name not in OF_EVERY_MODULE and _is_shared(value)
     }
-
-
-class Look:
-    """A snapshot of the attributes of a replica's modules before a forward.
-
-    Args:
-        modules: in the order of ``model.modules()``.
-    """
-
-    def __init__(self, modules: Sequence[nn.Module]) -> None:
-        self._modules = modules
-        self._before = [dict(vars(module)) for module in modules]
-        self._structure = self._count_parts()
-
-    def changed(self) -> dict[Slot, Any]:
-        """Values that the forward has changed and that others must share, with what they were.
-
-        Where it has set up more than such values and buffers, as a table or hooks, a flag or a length tells of that,
-        and each replica has it for itself: then only what has grown by one is shared, for it counts something.
-        """
-        found: dict[Slot, Any] = {}
-        sets_up = self._structure != self._count_parts()
-        for index, (old, module) in enumerate(zip(self._before, self._modules, strict=True)):
-            for name, value in vars(module).items():
-                if name in _OF_EVERY_MODULE or value is old.get(name, _OF_EVERY_MODULE):
-                    continue
-                if _is_simple(value):
-                    found[index, name] = old.get(name, ABSENT)
-                else:
-                    sets_up = True
-        return {
-            slot: old
-            for slot, old in found.items()
-            if not (_is_simple(old) and self._value(slot) == old) and (not sets_up or self._counts(slot, old))
-        }
-
-    def _value(self, slot: Slot) -> Any:
-        return vars(self._modules[slot[0]])[slot[1]]
-
-    def _counts(self, slot: Slot, old: Any) -> bool:
-        return isinstance(old, (int, float, numpy.number)) and type(old) is not bool and self._value(slot) == old + 1
-
-    def _count_parts(self) -> int:
-        """Modules, hooks, and what lists and dicts of the user's hold."""
-        return sum(len(value) for module in self._modules for value in vars(module).values() if type(value) in _PARTS)
 
 
 def write(values: Mapping[Slot, Any], modules: Sequence[nn.Module]) -> None:

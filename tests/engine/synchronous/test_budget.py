@@ -17,9 +17,9 @@ from tests.texts import Text, assert_close, gradients, joined, next_token, texts
 from tests.torch_versions import IS_OLDEST, needs_second_wave
 from tests.waves.test_executor import failing, sleeping
 from wavelet.devices import allocator
-from wavelet.engine.synchronous.budget.footprint import Footprint
 from wavelet.tools.report import timeline
 from wavelet.waves.memory.available import available_bytes
+from wavelet.waves.memory.footprint import Footprint
 
 MIB = 2**20
 

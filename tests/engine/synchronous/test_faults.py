@@ -25,7 +25,7 @@ PLACES = {
     "fast dropout": ("waves.skipping.mode.Rewriting._is_fast", contrastive, {"microbatches": 1, "fast_dropout": True}),
     "given microbatches": ("waves.microbatches.check.norm_of", next_token, {"microbatches": 2}),
     "measurement": ("waves.skipping.fast_path.Skipping", next_token, {"budget": "1GiB"}),
-    "check of a module": ("engine.synchronous.inside.independence.norm_of", contrastive, {"budget": "3MiB"}),
+    "check of a module": ("engine.synchronous.inside.independence.work_of", contrastive, {"budget": "3MiB"}),
     "microbatch of a module": ("engine.synchronous.inside.modules.Sizes", contrastive, {"budget": "3MiB"}),
 }
 """For each, a name of Wavelet's that becomes None, so that calling it raises; and a loss and options that get there."""
@@ -91,7 +91,7 @@ def test_an_error_that_the_plain_loop_has_too_is_raised_without_a_warning(monkey
         return classify(model, batch) + logits(model, batch)[:, 99].sum()
 
     monkeypatch.delenv(RAISE_FAULTS)
-    monkeypatch.setattr("wavelet.waves.microbatches.check.Sandbox", None)
+    monkeypatch.setattr("wavelet.waves.checks.probe.Sandbox", None)
     with wavelet.Wavelet(Text(), None, loss) as engine, pytest.raises(IndexError):
         engine.backward(texts())
 

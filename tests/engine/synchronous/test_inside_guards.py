@@ -13,12 +13,13 @@ from torch.nn import functional as F
 
 from tests.texts import assert_close, gradients
 from wavelet.devices import make_device
-from wavelet.engine.synchronous.budget.caches import CacheNeeded
 from wavelet.engine.synchronous.inside import independence
-from wavelet.engine.synchronous.inside.modules import Inside, Knowledge, Replan
+from wavelet.engine.synchronous.inside.history import ModuleHistory
+from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.executor import Executor
-from wavelet.waves.microbatches.splitter import SplitRequest
+from wavelet.waves.microbatches.split import SplitRequest
+from wavelet.waves.refusal import Code, Feature, Refused
 
 SAMPLES, WIDTH = 12, 3
 UNCHECKED = 5
@@ -51,15 +52,21 @@ def has_unchecked(inputs):
     return bool((inputs[:, 0] == UNCHECKED).any())
 
 
+def replanned(reason=None):
+    return pytest.raises(Refused, match=reason, check=lambda error: error.refusal.feature is Feature.PLAN)
+
+
 @contextmanager
 def attempting(encoder, known=None, **options):
-    """Yield an attempt that runs the encoder as three microbatches, and raises `Replan` if it must not."""
+    """Yield an attempt that runs the encoder as three microbatches, and asks for a new plan if it must not."""
     cpu = torch.device("cpu")
     model = Model(encoder, torch.optim.SGD(encoder.parameters()), compile=False)
     request = SplitRequest(count=3, min_count=1, trim=True, threads=1, overlaps=False, padding_ids=[0])
     executor = Executor(cpu, TIMEOUT, bounded=True)
     try:
-        yield Inside(model, make_device(cpu, 1), executor, TIMEOUT, known or Knowledge(), request, 2**30, **options)
+        yield InsideModules(
+            model, make_device(cpu, 1), executor, TIMEOUT, known or ModuleHistory(), request, 2**30, **options
+        )
     finally:
         executor.close()
 
@@ -128,7 +135,7 @@ REFUSED_MODULES = {
         lambda encoder, features, inputs: (features, torch.tensor(has_unchecked(inputs))),
         "returns a value for the whole batch",
     ),
-    "attribute": (keeping_features, "its forward changes 'kept'"),
+    "attribute": (keeping_features, "the forward changes 'kept'"),
     "caught side effect": (with_a_caught_side_effect, "a random generator of its own"),
     "rare attribute": (keeping_rare_features, "its forward changes 'kept'"),
     "rare write": (with_a_rare_write_to_its_inputs, "it changes its arguments"),
@@ -141,7 +148,7 @@ REFUSED_MODULES = {
 @pytest.mark.parametrize("case", REFUSED_MODULES)
 def test_a_module_is_refused(case):
     finish, reason = REFUSED_MODULES[case]
-    with pytest.raises(Replan, match=reason):
+    with replanned(reason):
         run_inside(Encoder(finish))
 
 
@@ -152,7 +159,7 @@ def test_a_module_that_changes_its_state_is_refused_before_it_is_measured():
         sizes.append(has_unchecked(inputs))
         return keeping_features(encoder, features, inputs)
 
-    with pytest.raises(Replan):
+    with replanned():
         run_inside(Encoder(finish))
     assert not any(sizes)
 
@@ -164,7 +171,7 @@ def test_a_module_may_not_use_a_graph_that_is_none_of_its_arguments(is_rare):
 
     encoder = Encoder(finish)
     factor = encoder.narrow.bias * 2
-    with pytest.raises(Replan, match="a tensor with a gradient that is none of its arguments"):
+    with replanned("a tensor with a gradient that is none of its arguments"):
         run_inside(encoder)
 
 
@@ -172,9 +179,9 @@ def test_batch_norm_and_hooks_inside_a_module_get_the_whole_batch():
     with_norm, with_hook = Encoder(), Encoder()
     with_norm.norm = nn.BatchNorm1d(WIDTH)
     with_hook.widen.register_forward_hook(lambda *_: None)
-    with pytest.raises(Replan, match="BatchNorm uses the statistics of the whole batch"):
+    with replanned("BatchNorm uses the statistics of the whole batch"):
         run_inside(with_norm)
-    with pytest.raises(Replan, match="a hook inside it expects the whole batch"):
+    with replanned("a hook inside it expects the whole batch"):
         run_inside(with_hook)
 
 
@@ -184,7 +191,7 @@ def test_batch_norm_and_hooks_inside_a_module_get_the_whole_batch():
     ids=["object", "list"],
 )
 def test_an_argument_that_may_hold_samples_is_not_shared_by_the_microbatches(argument, reason):
-    with pytest.raises(Replan, match=reason):
+    with replanned(reason):
         run_inside(Encoder(), lambda encoder: contrast(encoder(samples(), argument)))
 
 
@@ -223,7 +230,7 @@ REFUSED_LOSSES = {
 @pytest.mark.parametrize("case", REFUSED_LOSSES)
 def test_a_loss_is_refused(case):
     loss, reason = REFUSED_LOSSES[case]
-    with pytest.raises(Replan, match=reason):
+    with replanned(reason):
         run_inside(Encoder(), loss)
 
 
@@ -234,7 +241,7 @@ def test_a_refusal_stops_the_loss_at_once():
         return contrast(features)
 
     continued = []
-    with pytest.raises(Replan):
+    with replanned():
         run_inside(Encoder(), loss)
     assert not continued
 
@@ -245,7 +252,7 @@ def test_a_write_to_outputs_that_share_their_memory_is_refused():
         features.add_(1)
         return contrast(view)
 
-    with pytest.raises(Replan, match="writes to an output that shares its memory"):
+    with replanned("writes to an output that shares its memory"):
         run_inside(Encoder(lambda encoder, features, inputs: (features, features[:, :2])), loss)
 
 
@@ -265,7 +272,7 @@ def test_an_activation_that_leaves_the_module_on_the_side_is_refused():
 def test_a_forward_that_gives_another_result_the_second_time_is_refused():
     draw = random.Random(0)
     encoder = Encoder(lambda encoder, features, inputs: features * (1 + draw.random() * has_unchecked(inputs)))
-    with pytest.raises(Replan, match="another result when it is repeated"):
+    with replanned("another result when it is repeated"):
         run_inside(encoder)
 
 
@@ -297,7 +304,7 @@ def test_padding_of_the_outputs_stays_unless_a_check_of_skipping_has_passed():
 def test_a_gradient_at_trimmed_padding_is_refused(monkeypatch):
     # As when the check of skipping has found that the loss does not read the padding.
     monkeypatch.setattr(independence, "_is_padding_unread", lambda *_: True)
-    with pytest.raises(Replan, match="the loss depends on the padding"):
+    with replanned("the loss depends on the padding"):
         run_inside(Encoder(), reading_padding)
 
 
@@ -306,12 +313,12 @@ def test_the_check_is_repeated(earlier, width):
     def loss(encoder):
         return contrast(encoder(samples(), torch.ones(SAMPLES, width if strength else 1)))
 
-    encoder, known = Encoder(lambda encoder, features, inputs, _: features + strength * inputs.mean(0)), Knowledge()
+    encoder, known = Encoder(lambda encoder, features, inputs, _: features + strength * inputs.mean(0)), ModuleHistory()
     strength = 0
     for _ in range(earlier):
         run_inside(encoder, loss, known)
     strength = 1
-    with pytest.warns(UserWarning, match="passed an earlier check"), pytest.raises(Replan, match="other samples"):
+    with pytest.warns(UserWarning, match="passed an earlier check"), replanned("other samples"):
         run_inside(encoder, loss, known)
 
 
@@ -330,12 +337,12 @@ def reading_the_cache(encoder):
 
 
 def test_a_cache_that_microbatches_have_dropped_cannot_be_read():
-    with pytest.raises(CacheNeeded):
+    with pytest.raises(Refused, check=lambda error: error.refusal.code is Code.READS_CACHE):
         run_inside(Encoder(caching), reading_the_cache)
 
 
 def test_a_module_whose_cache_the_loss_reads_is_refused():
-    with pytest.raises(Replan, match="the loss reads its key-value cache"):
+    with replanned("the loss reads its key-value cache"):
         run_inside(Encoder(caching), reading_the_cache, keeps_caches=True)
 
 
@@ -346,5 +353,5 @@ def test_a_module_that_fills_a_dict_before_its_cache_is_refused():
         filled["features"] = features
         return filled
 
-    with pytest.raises(Replan, match="it changes its arguments"):
+    with replanned("it changes its arguments"):
         run_inside(Encoder(finish), lambda encoder: contrast(encoder(samples(), {}, TinyCache())["features"]))

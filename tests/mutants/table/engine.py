@@ -4,10 +4,15 @@ from ..mutant import Mutant
 
 MODEL = "engine/synchronous/model.py"
 CHOOSER = "engine/synchronous/chooser.py"
-REWRITER = "engine/synchronous/rewriter.py"
+FAST_PATHS = "engine/synchronous/fast_paths.py"
 GRADIENT = "engine/synchronous/gradient.py"
-RUNNER = "engine/synchronous/runner.py"
 ROLLBACK = "engine/synchronous/rollback.py"
+CORRECTION = "engine/synchronous/correction.py"
+EARLIER = "engine/synchronous/earlier.py"
+RECOVERY = "engine/synchronous/recovery.py"
+SHARES = "engine/synchronous/shares.py"
+VERIFIER = "engine/synchronous/verifier.py"
+CHANNELS = "waves/skipping/channels.py"
 
 CHANNELS_LAST_TESTS = "tests/waves/skipping/test_channels_last.py"
 ENGINE_GUARDS = "tests/engine/synchronous/test_guards.py"
@@ -29,8 +34,8 @@ MUTANTS = [
     Mutant(
         "model-several-devices",
         MODEL,
-        'return "waves need the whole',
-        '"waves need the whole',
+        "return Refusal(Code.SEVERAL_DEVICES,",
+        "(Code.SEVERAL_DEVICES,",
         f"{ENGINE_GUARDS}::test_a_model_on_several_devices_stays_whole",
     ),
     Mutant(
@@ -57,71 +62,71 @@ MUTANTS = [
     Mutant(
         "model-training-modes",
         MODEL,
-        "each.training for each in self.modules",
-        "True for each in self.modules",
+        "module.training for module in self.modules",
+        "True for module in self.modules",
         f"{RECHECK_GUARDS}::test_each_training_mode_has_its_own_check",
     ),
     Mutant(
         "chooser-changed-torch",
         CHOOSER,
-        " or self_tests.obstacle(self_tests.MICROBATCHES)",
-        "",
+        "self_tests.obstacle(self_tests.MICROBATCHES)",
+        '""',
         f"{SELF_TESTS}::test_a_feature_stays_off_if_its_interface_has_changed"
         "[modules_ignore_global_hooks-notice which modules are called-whole]",
     ),
     Mutant(
         "chooser-batch-norm",
         CHOOSER,
-        "retry.refusal or self._model.batch_norm()",
-        "retry.refusal",
+        "if refusal := self._model.batch_norm():",
+        "if refusal := None:",
         f"{ENGINE_GUARDS}::test_batch_norm_keeps_the_batch_whole_even_before_it_is_used",
     ),
     Mutant(
         "chooser-known-outside-ddp",
         CHOOSER,
-        "if self._model.calls_outside_ddp():\n",
-        "if False:\n",
+        "context.batch\n        if self._model.calls_outside_ddp():",
+        "context.batch\n        if False:",
         f"{ENGINE_GUARDS}::test_a_ddp_module_outside_the_model_is_called_once[whole]",
     ),
     Mutant(
         "chooser-new-outside-ddp",
         CHOOSER,
-        "self._model.calls_outside_ddp():  # as",
-        "False:  # as",
+        "_CASTS), verdict\n        if self._model.calls_outside_ddp():",
+        "_CASTS), verdict\n        if False:",
         f"{ENGINE_GUARDS}::test_a_ddp_module_outside_the_model_is_called_once[microbatches]",
     ),
     Mutant(
         "chooser-final-refusal",
         CHOOSER,
-        "if retry.is_final:",
+        "if retry.must_stay_whole:",
         "if False:",
         f"{UNDOING_TESTS}::test_a_split_that_raises_is_repeated_whole[options1]",
     ),
     Mutant(
         "chooser-refusal-with-count",
         CHOOSER,
-        "if refusal or verdict is None",
-        "if verdict is None",
+        "if refusal:\n            split =",
+        "if verdict is None:\n            split =",
         f"{SHARED_MODEL_TESTS}::test_a_number_of_microbatches_splits_in_spite_of_batch_norm",
     ),
     Mutant(
-        "rewriter-changed-torch",
-        REWRITER,
+        "fast-paths-changed-torch",
+        FAST_PATHS,
         "self_tests.obstacle(self_tests.FAST_PATH)",
         '""',
         f"{SELF_TESTS}::test_a_feature_stays_off_if_its_interface_has_changed"
         "[subclasses_have_their_own_apply-intercept custom autograd functions-split trimmed]",
     ),
     Mutant(
-        "rewriter-batch-norm",
-        REWRITER,
-        " and not self._model.batch_norm()",
-        "",
+        "fast-paths-batch-norm",
+        FAST_PATHS,
+        "self._model.batch_norm() is None",
+        "True",
         f"{SKIPPING_GUARDS}::test_batch_norm_keeps_all_tokens_even_before_it_is_used",
     ),
     Mutant(
-        "rewriter-forward-hooks",
-        REWRITER,
+        "fast-paths-forward-hooks",
+        CHANNELS,
         " and not any(map(has_forward_hooks, modules))",
         "",
         f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[a hook]",
@@ -135,14 +140,14 @@ MUTANTS = [
     ),
     Mutant(
         "gradient-changed-buffer",
-        GRADIENT,
+        VERIFIER,
         "self._verification.require_same_buffers(",
         "(",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written buffer]",
     ),
     Mutant(
         "gradient-failure-in-backward",
-        GRADIENT,
+        VERIFIER,
         "fast.ledger.verify()",
         "pass",
         f"{ENGINE_GUARDS}::test_a_failed_attempt_leaves_the_earlier_gradients_of_all_trained_tensors[skipping]",
@@ -150,20 +155,20 @@ MUTANTS = [
     Mutant(
         "gradient-failure-under-fsdp",
         GRADIENT,
-        "raise NotRewritten(reason) if",
-        "return NotRewritten(reason) if",
+        "raise Refused(*refusal)",
+        "return",
         f"{ENGINE_GUARDS}::test_under_fsdp_all_ranks_repeat_a_batch_that_reads_its_padding_on_one",
     ),
     Mutant(
         "gradient-no-targets",
-        GRADIENT,
-        'raise StaysWhole("the batch has no',
-        'StaysWhole("the batch has no',
+        SHARES,
+        'raise Refused(Code.NO_TARGETS, "the batch has no targets",',
+        'Refused(Code.NO_TARGETS, "the batch has no targets",',
         f"{RECHECK_GUARDS}::test_a_batch_without_targets_has_the_loss_of_the_plain_loop",
     ),
     Mutant(
         "gradient-earlier-gradients",
-        GRADIENT,
+        EARLIER,
         "tensor.grad = earlier",
         "pass",
         f"{ENGINE_GUARDS}::test_a_failed_attempt_leaves_the_earlier_gradients_of_all_trained_tensors[skipping]",
@@ -171,50 +176,50 @@ MUTANTS = [
     Mutant(
         "gradient-outside-tensors-when-skipping",
         GRADIENT,
-        "self._set_aside(graph.leaves.values())\n        if is_rehearsed",
-        "pass\n        if is_rehearsed",
+        "self._earlier.set_aside(graph.leaves.values())",
+        "pass",
         f"{ENGINE_GUARDS}::test_a_failed_attempt_leaves_the_earlier_gradients_of_all_trained_tensors[skipping]",
     ),
     Mutant(
         "gradient-outside-tensors-when-split",
         GRADIENT,
-        "self._set_aside(graph.leaves.values())\n            factor",
-        "factor",
+        "self._earlier.set_aside(graph.leaves.values())",
+        "pass",
         f"{ENGINE_GUARDS}::test_a_failed_attempt_leaves_the_earlier_gradients_of_all_trained_tensors[microbatches]",
     ),
     Mutant(
         "gradient-copied-batch",
         GRADIENT,
-        "if self._is_recoverable or fast else",
-        "if False else",
+        "if self._has_budget or fast is not None:",
+        "if False:",
         f"{ENGINE_GUARDS}::test_a_repeated_batch_has_the_fields_that_the_failed_attempt_took_out",
     ),
     Mutant(
         "gradient-frozen-for-a-while",
         GRADIENT,
-        "self._split.verdict.freezes",
+        "verdict.evidence.freezes",
         "False",
         f"{SHARED_MODEL_TESTS}::test_a_forward_that_freezes_the_model_for_a_while_runs_in_one_wave",
     ),
     Mutant(
-        "runner-own-fault",
-        RUNNER,
-        "self._can_repeat and is_own_fault(error)",
-        "False",
+        "recovery-own-fault",
+        RECOVERY,
+        "if is_own_fault(error):\n",
+        "if False:\n",
         f"{FAULTS_TESTS}::test_for_users_the_batch_runs_plainly_with_a_warning[verification of a microbatch]",
     ),
     Mutant(
-        "runner-sent-gradient",
-        RUNNER,
-        "raise _Sent(error, gradient) from None",
-        "pass",
+        "recovery-sent-gradient",
+        RECOVERY,
+        "isinstance(error, Refused) and attempt.was_sent",
+        "False",
         f"{ENGINE_GUARDS}::test_a_gradient_that_ddp_has_sent_is_corrected",
     ),
     Mutant(
-        "runner-opposite-gradient",
-        RUNNER,
-        "lambda *_: -factor, -factor",
-        "lambda *_: 0.0, 0.0",
+        "recovery-opposite-gradient",
+        CORRECTION,
+        "constant(-factor,",
+        "constant(0.0,",
         f"{ENGINE_GUARDS}::test_a_gradient_that_ddp_has_sent_is_corrected",
     ),
     Mutant(
@@ -227,14 +232,14 @@ MUTANTS = [
     Mutant(
         "rollback-attributes",
         ROLLBACK,
-        "counters | (look.changed() if look else {})",
+        "counters | newly_changed",
         "{}",
         f"{ENGINE_GUARDS}::test_microbatches_that_were_asked_for_are_undone_when_one_raises",
     ),
     Mutant(
         "rollback-buffers",
         ROLLBACK,
-        "model.buffers.load(self._buffers)",
+        "model.buffers.load(self._saved_buffers)",
         "pass",
         f"{ENGINE_GUARDS}::test_microbatches_that_were_asked_for_are_undone_when_one_raises",
     ),

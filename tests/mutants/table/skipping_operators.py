@@ -29,15 +29,15 @@ MUTANTS = [
     Mutant(
         "mode-saved-tensor-hooks",
         MODE,
-        'self.ledger.stop("the backward recomputes',
-        '("the backward recomputes',
+        'self.ledger.stop(Code.RECOMPUTES, "the backward recomputes or unpacks',
+        '(Code.RECOMPUTES, "the backward recomputes or unpacks',
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[saved-tensor hooks]",
     ),
     Mutant(
         "mode-data-of-activation",
         MODE,
-        'self.ledger.stop("the forward uses the gradient',
-        '("the forward uses the gradient',
+        'self.ledger.stop(Code.HOOK, "the forward uses the gradient or the .da',
+        '(Code.HOOK, "the forward uses the gradient or the .da',
         f"{SKIPPING_TESTS}::test_a_write_through_data_keeps_all_tokens",
     ),
     Mutant(
@@ -50,8 +50,8 @@ MUTANTS = [
     Mutant(
         "mode-shared-prefix",
         MODE,
-        "self.ledger.stop(reason, PREFIXES)",
-        "pass",
+        "self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
+        "(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[gradient hook]",
     ),
     Mutant(
@@ -71,14 +71,14 @@ MUTANTS = [
     Mutant(
         "mode-own-backward",
         MODE,
-        'self.ledger.stop("the loss function runs',
-        '("the loss function runs',
+        'self.ledger.stop(Code.OWN_BACKWARD, "the loss function runs a backwar',
+        '(Code.OWN_BACKWARD, "the loss function runs a backwar',
         f"{REPLAYS_TESTS}::test_the_masks_are_the_plain_loops[after_a_backward_of_its_own-only the fast dropout]",
     ),
     Mutant(
         "mode-replayed-masks",
         MODE,
-        "partial(self.ledger.forgo, REPLAYS, DROPOUT)",
+        "partial(self.ledger.forgo, Code.RANDOM_NUMBERS, REPLAYS, DROPOUT)",
         "lambda: None",
         f"{REPLAYS_TESTS}::test_the_masks_are_the_plain_loops[seeded-only the fast dropout]",
     ),
@@ -92,7 +92,7 @@ MUTANTS = [
     Mutant(
         "mode-custom-function-on-images",
         MODE,
-        "tuple(map(as_written, args))",
+        "tuple(map(kernel.as_plain, args))",
         "args",
         f"{SKIPPING_GUARDS}::test_a_custom_function_gets_images_in_the_layout_of_the_plain_loop",
     ),
@@ -106,8 +106,8 @@ MUTANTS = [
     Mutant(
         "mode-kept-by-hook",
         MODE,
-        "self._channels.finish()\n        self._scope.flush()",
-        "self._channels.finish()",
+        "garbage collector\n            self._scope.flush()",
+        "garbage collector\n            pass",
         f"{SKIPPING_TESTS}::test_outputs_and_what_hooks_keep_have_the_plain_values",
     ),
     Mutant(
@@ -120,15 +120,15 @@ MUTANTS = [
     Mutant(
         "deferred-freed-weight",
         DEFERRED,
-        'raise NotRewritten("the forward frees',
-        'NotRewritten("the forward frees',
+        "raise Refused(Code.WRITES_IN_PLACE, text, TOKENS)",
+        "Refused(Code.WRITES_IN_PLACE, text, TOKENS)",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[freed weight]",
     ),
     Mutant(
         "deferred-changed-operand",
         DEFERRED,
-        'self._ledger.stop("the forward changes',
-        '("the forward changes',
+        "self._ledger.stop(",
+        "(",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written operand]",
     ),
     Mutant(
@@ -155,14 +155,14 @@ MUTANTS = [
     Mutant(
         "deferred-different-prefix",
         DEFERRED,
-        'ledger.stop("samples with the same',
-        '("samples with the same',
+        "ledger.stop(Code.DIFFERENT_PREFIXES, text, PREFIXES)",
+        "(Code.DIFFERENT_PREFIXES, text, PREFIXES)",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[different activations]",
     ),
     Mutant(
         "deferred-gradient-at-padding",
         DEFERRED,
-        "partial(ledger.note, READS_PADDING)",
+        "partial(ledger.note, Code.READS_PADDING, READS_PADDING)",
         "lambda: None",
         f"{SKIPPING_TESTS}::test_a_loss_that_begins_to_read_padding_is_repeated_with_all_tokens",
     ),
@@ -183,8 +183,8 @@ MUTANTS = [
     Mutant(
         "deferred-unseen-operator",
         DEFERRED,
-        'raise NotRewritten(f"{func} is called',
-        'NotRewritten(f"{func} is called',
+        'raise Refused(Code.HIDDEN_CODE, f"{func} is called from co',
+        'Refused(Code.HIDDEN_CODE, f"{func} is called from co',
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[unseen operator]",
     ),
     Mutant(
@@ -218,8 +218,8 @@ MUTANTS = [
     Mutant(
         "operators-write-through-view-of-prefix",
         OPERATORS,
-        "self.ledger.stop(reason, PREFIXES)",
-        "pass",
+        "self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
+        "(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[write through a view]",
     ),
     Mutant(
@@ -358,8 +358,8 @@ MUTANTS = [
     Mutant(
         "operators-filler",
         OPERATORS,
-        'self.ledger.stop("the forward ranks',
-        '("the forward ranks',
+        "self.ledger.stop(Code.READS_PADDING, text)",
+        "(Code.READS_PADDING, text)",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[ranking]",
     ),
     Mutant(
@@ -421,8 +421,8 @@ MUTANTS = [
     Mutant(
         "fused-hook",
         FUSED,
-        'raise NotRewritten("a hook sees',
-        'NotRewritten("a hook sees',
+        'raise Refused(Code.HOOK, "a hook sees the gradient of a fu',
+        'Refused(Code.HOOK, "a hook sees the gradient of a fu',
         f"{OPERATOR_GUARDS}::test_a_fused_head_that_is_hooked_is_not_postponed",
     ),
     Mutant(
@@ -463,22 +463,22 @@ MUTANTS = [
     Mutant(
         "channels-written-reshape",
         CHANNELS,
-        'self._ledger.note("the forward writes',
-        '("the forward writes',
+        "self._ledger.note(",
+        "(",
         f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[written through a view]",
     ),
     Mutant(
         "channels-raw-memory",
         CHANNELS,
-        'self._ledger.stop("the forward reads',
-        '("the forward reads',
+        'self._ledger.stop(Code.HIDDEN_CODE, "the forward reads the memory of a',
+        '(Code.HIDDEN_CODE, "the forward reads the memory of a',
         f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[strides]",
     ),
     Mutant(
         "mirror-stale-copy",
         MIRROR,
-        'partial(self._ledger.note, "token ids',
-        'partial(str, "token ids',
+        "partial(self._ledger.note, Code.HIDDEN_CODE, text)",
+        "partial(str, text)",
         f"{GPU_TESTS}::test_a_write_that_only_the_gpu_sees_is_noticed[labels]",
     ),
     Mutant(

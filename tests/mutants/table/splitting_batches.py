@@ -6,9 +6,11 @@ VERIFICATION = "waves/microbatches/verification.py"
 COEFFICIENTS = "waves/microbatches/coefficients.py"
 OUTPUTS = "waves/microbatches/outputs.py"
 PADDING = "waves/microbatches/padding.py"
-MODULE_STATE = "waves/microbatches/module_state.py"
+MODULE_STATE = "waves/checks/module_state.py"
 GRAPH = "waves/graph.py"
 WEIGHT_GRADIENTS = "waves/weight_gradients.py"
+RETRY = "waves/microbatches/retry.py"
+SNAPSHOT = "waves/snapshot.py"
 
 BACKWARD_GUARDS = "tests/waves/test_backward_guards.py"
 ENGINE_GUARDS = "tests/engine/synchronous/test_guards.py"
@@ -46,15 +48,15 @@ MUTANTS = [
     Mutant(
         "verification-stay-whole",
         VERIFICATION,
-        "raise StaysWhole(_changes(name))",
-        "pass",
+        "raise Refused(Code.CHANGES_STATE, _describe_change(name), ",
+        "Refused(Code.CHANGES_STATE, _describe_change(name), ",
         f"{UNDOING_TESTS}::test_state_is_left_as_the_plain_loop_leaves_it[1-options1-True-attribute]",
     ),
     Mutant(
         "verification-new-operator",
         VERIFICATION,
-        "verdict.require_checked(graph, added)",
-        "pass",
+        "require_checked_operators(graph,",
+        "(graph,",
         f"{RECHECK_GUARDS}::test_a_change_between_two_checks_is_repeated_whole[with_a_new_operator]",
     ),
     Mutant(
@@ -74,14 +76,14 @@ MUTANTS = [
     Mutant(
         "verification-changed-buffer-on-gpu",
         VERIFICATION,
-        "partial(fail_later, _changes(name))",
+        "partial(fail_later, Code.CHANGES_STATE, _describe_change(name))",
         "lambda: None",
         f"{GPU_TESTS}::test_a_write_that_only_the_gpu_sees_is_noticed[buffer]",
     ),
     Mutant(
         "verification-gradient-at-padding",
         VERIFICATION,
-        "raise Unchecked(READS_PADDING)",
+        "raise Refused(Code.READS_PADDING, READS_PADDING)",
         "return",
         f"{ENGINE_GUARDS}::test_a_failed_attempt_leaves_the_earlier_gradients_of_all_trained_tensors[microbatches]",
     ),
@@ -108,7 +110,7 @@ MUTANTS = [
     ),
     Mutant(
         "verification-error-of-microbatch",
-        VERIFICATION,
+        RETRY,
         "return is_due_to_the_loss(error) and",
         "return False and",
         f"{UNDOING_TESTS}::test_a_split_that_raises_is_repeated_whole[options0]",
@@ -116,15 +118,15 @@ MUTANTS = [
     Mutant(
         "coefficients-other-terms-in-check",
         COEFFICIENTS,
-        'raise Mismatch("the loss has other terms',
-        'Mismatch("the loss has other terms',
+        'raise Mismatch(Code.TERMS, "the loss has other terms in a ',
+        'Mismatch(Code.TERMS, "the loss has other terms in a ',
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[other terms]",
     ),
     Mutant(
         "coefficients-batch-statistics",
         COEFFICIENTS,
-        'raise Mismatch("a term of the loss is computed',
-        'Mismatch("a term of the loss is computed',
+        "raise Mismatch(Code.BATCH_STATISTICS, text)",
+        "Mismatch(Code.BATCH_STATISTICS, text)",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[hidden statistic]",
     ),
     Mutant(
@@ -151,8 +153,8 @@ MUTANTS = [
     Mutant(
         "coefficients-empty-microbatch",
         COEFFICIENTS,
-        'raise Unchecked("a microbatch without targets',
-        'Unchecked("a microbatch without targets',
+        'raise Refused(Code.NO_TARGETS, "a microbatch without targe',
+        'Refused(Code.NO_TARGETS, "a microbatch without targe',
         f"{TERM_GUARDS}::test_a_microbatch_that_counts_for_nothing_must_add_nothing",
     ),
     Mutant(
@@ -172,8 +174,8 @@ MUTANTS = [
     Mutant(
         "coefficients-clamped-count",
         COEFFICIENTS,
-        "raise StaysWhole(",
-        "StaysWhole(",
+        "raise Refused(Code.NO_TARGETS, text, scope=Scope.THIS_BATC",
+        "Refused(Code.NO_TARGETS, text, scope=Scope.THIS_BATC",
         f"{TERM_GUARDS}::test_a_divisor_of_one_may_be_a_clamped_count[tensor]",
     ),
     Mutant(
@@ -207,8 +209,8 @@ MUTANTS = [
     Mutant(
         "coefficients-new-factor",
         COEFFICIENTS,
-        "raise Rescaled(",
-        "Rescaled(",
+        'raise Refused(Code.LOSS_RESCALED, f"{_CHANGED} now has ano',
+        'Refused(Code.LOSS_RESCALED, f"{_CHANGED} now has ano',
         f"{RECHECK_GUARDS}::test_a_new_factor_is_confirmed_before_it_counts",
     ),
     Mutant(
@@ -221,15 +223,15 @@ MUTANTS = [
     Mutant(
         "outputs-ambiguous",
         OUTPUTS,
-        'raise Unchecked(f"the check could not tell',
-        'Unchecked(f"the check could not tell',
+        'raise Refused(Code.OUTPUT, f"the check could not tell how ',
+        'Refused(Code.OUTPUT, f"the check could not tell how ',
         f"{TERM_GUARDS}::test_an_output_is_not_merged_in_one_of_two_ways_that_now_disagree",
     ),
     Mutant(
         "outputs-structure",
         OUTPUTS,
-        'raise Unchecked(f"the output {name!r} has a',
-        'Unchecked(f"the output {name!r} has a',
+        'raise Refused(Code.OUTPUT, f"the output {name!r} has a dif',
+        'Refused(Code.OUTPUT, f"the output {name!r} has a dif',
         f"{TERM_GUARDS}::test_outputs_must_have_one_structure_in_all_microbatches",
     ),
     Mutant(
@@ -255,7 +257,7 @@ MUTANTS = [
     ),
     Mutant(
         "module-state-filled-container",
-        MODULE_STATE,
+        SNAPSHOT,
         "if any(self._empty):",
         "if False:",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_the_modules_as_they_were",
@@ -263,7 +265,7 @@ MUTANTS = [
     Mutant(
         "module-state-traced-methods",
         MODULE_STATE,
-        "sys.setprofile(trace)",
+        "sys.setprofile(self._trace)",
         "pass",
         f"{UNDOING_TESTS}::test_a_module_that_is_called_through_a_method_is_restored[False]",
     ),

@@ -4,7 +4,7 @@ import pytest
 import torch.distributed as dist
 
 from wavelet import exchange
-from wavelet.tools.cli.options import Refusal
+from wavelet.tools.cli.options import CommandError
 from wavelet.tools.cli.train import _exchange
 
 
@@ -51,13 +51,13 @@ def test_what_was_typed_is_the_exchange(two_ranks):
     ],
 )
 def test_what_makes_no_sense_is_refused(two_ranks, text, sentence):
-    with pytest.raises(Refusal, match=sentence):
+    with pytest.raises(CommandError, match=sentence):
         _exchange(text)
 
 
 def test_one_rank_has_nobody_to_agree_with():
     assert _exchange(None) is None
-    with pytest.raises(Refusal, match="--exchange is for several ranks"):
+    with pytest.raises(CommandError, match="--exchange is for several ranks"):
         _exchange("DreamDDP(period=3)")
 
 
@@ -77,5 +77,5 @@ def test_deprecated_flags_become_arguments(two_ranks):
         assert str(_exchange(None, compress="powersgd")) == "AllReduce(compress='powersgd')"
         assert str(_exchange("celgc", period=2, max_norm=0.5)) == "CELGC(period=2, max_norm=0.5)"
     for text in ("allreduce", "LocalSGD(4)", "LocalSGD(period=4)"):
-        with pytest.raises(Refusal, match=r"makes no sense: .*period"):
+        with pytest.raises(CommandError, match=r"makes no sense: .*period"):
             _exchange(text, period=2)

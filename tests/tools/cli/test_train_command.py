@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.processes import Process, completed, started, until
-from wavelet.tools.cli.options import Refusal, choose_device, load_job
+from wavelet.tools.cli.options import CommandError, choose_device, load_job
 
 from .conftest import command_line, write_job
 
@@ -217,7 +217,7 @@ def test_the_choice_of_a_gpu(monkeypatch, capsys, tmp_path):
     monkeypatch.setenv("LOCAL_RANK", "2")
     assert choose_device("cuda") == "cuda:2"
     assert current == [0, 3, 2]
-    with pytest.raises(Refusal, match="would be the same GPU for all ranks: give --device cuda"):
+    with pytest.raises(CommandError, match="would be the same GPU for all ranks: give --device cuda"):
         choose_device("cuda:1")
     monkeypatch.delenv("WORLD_SIZE")
     path = write_job(tmp_path / "tiny.py")

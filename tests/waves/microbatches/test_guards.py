@@ -11,8 +11,8 @@ from torch.nn import functional as F
 import wavelet
 from tests.switches import switched
 from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, next_token, pooled, texts
-from wavelet.waves.microbatches.microbatch import Unchecked
-from wavelet.waves.microbatches.sandbox import DroppedActivations
+from wavelet.waves.checks.sandbox import DroppedActivations
+from wavelet.waves.refusal import Refused
 
 from .test_sampled_check import coupled
 
@@ -149,7 +149,7 @@ def test_the_check_stops_a_side_effect_before_it_happens():
 
 def test_a_backward_that_needs_a_dropped_activation_is_the_losss_own():
     model = Text(depth=1)
-    with pytest.raises(Unchecked, match="runs a backward of its own"), DroppedActivations(model):
+    with pytest.raises(Refused, match="runs a backward of its own"), DroppedActivations(model):
         classify(model, texts()).backward()
 
 

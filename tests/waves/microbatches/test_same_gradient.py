@@ -134,7 +134,7 @@ def test_a_term_that_joins_the_loss_later_is_noticed_at_once():
 
 @pytest.mark.filterwarnings(WITHDRAWN)
 def test_a_term_that_grows_from_zero_is_noticed_by_a_later_check(monkeypatch):
-    monkeypatch.setattr("wavelet.waves.microbatches.verdict.FIRST_RECHECK", 2)
+    monkeypatch.setattr("wavelet.waves.checks.history.FIRST_RECHECK", 2)
     model, factor = Text(), 0.0
 
     def loss(model, batch):

@@ -11,9 +11,10 @@ import torch
 from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.coefficients import Coefficients, matching_forms
-from wavelet.waves.microbatches.microbatch import Microbatch, Result, Unchecked
+from wavelet.waves.microbatches.microbatch import Microbatch, Result
 from wavelet.waves.microbatches.outputs import merge_outputs
 from wavelet.waves.microbatches.terms import read_terms
+from wavelet.waves.refusal import Refused
 
 SIZE = 4
 """The samples of a microbatch."""
@@ -40,17 +41,17 @@ def two_means(weight):
 def test_a_microbatch_like_the_checked_ones_passes_until_one_has_another_divisor():
     coefficients = Coefficients(form_of(torch.mean))
     coefficients.verify(result_of(torch.mean))
-    with pytest.raises(Unchecked, match="different divisors"):
+    with pytest.raises(Refused, match="different divisors"):
         coefficients.verify(result_of(lambda losses: losses.sum() / 7))
 
 
 def test_a_loss_must_go_on_reporting_its_count():
-    with pytest.raises(Unchecked, match="no longer tells what it is a mean over"):
+    with pytest.raises(Refused, match="no longer tells what it is a mean over"):
         Coefficients(form_of(torch.mean, REPORTED)).verify(result_of(torch.mean, reported=None))
 
 
 def test_a_microbatch_that_counts_for_nothing_must_add_nothing():
-    with pytest.raises(Unchecked, match="without targets still adds to the loss"):
+    with pytest.raises(Refused, match="without targets still adds to the loss"):
         Coefficients(form_of(torch.mean, REPORTED)).verify(result_of(torch.mean, reported=0))
 
 
@@ -58,32 +59,32 @@ def test_a_term_may_not_become_another_kind_with_the_same_coefficient():
     def hardest(losses):
         return losses.max() / len(losses)
 
-    with pytest.raises(Unchecked, match="now has other terms"):
+    with pytest.raises(Refused, match="now has other terms"):
         Coefficients(form_of(torch.mean)).verify(result_of(hardest))
 
 
 def test_a_factor_must_be_finite_even_if_it_may_change():
     form = form_of(torch.mean)._replace(rescales=True, reweighs=True)
-    with pytest.raises(Unchecked, match="different divisors"):
+    with pytest.raises(Refused, match="different divisors"):
         Coefficients(form).verify(result_of(lambda losses: losses.mean() * math.inf))
 
 
 def test_new_weights_of_the_terms_need_a_check():
-    with pytest.raises(Unchecked, match="weighs its terms differently"):
+    with pytest.raises(Refused, match="weighs its terms differently"):
         Coefficients(form_of(two_means(0.01))).verify(result_of(two_means(0.02)))
 
 
 def test_a_weight_that_follows_a_schedule_needs_a_check_when_it_has_grown_much():
     form = form_of(two_means(0.01))._replace(reweighs=True)
     Coefficients(form).verify(result_of(two_means(0.02)))
-    with pytest.raises(Unchecked, match="weighs its terms differently"):
+    with pytest.raises(Refused, match="weighs its terms differently"):
         Coefficients(form).verify(result_of(two_means(0.5)))
 
 
 @pytest.mark.parametrize("number", [torch.tensor, int], ids=["tensor", "integer"])
 def test_a_divisor_of_one_may_be_a_clamped_count(number):
     form = form_of(lambda losses: losses.sum() / number(len(losses)), REPORTED)
-    with pytest.raises(Unchecked, match="divided by one"):
+    with pytest.raises(Refused, match="divided by one"):
         Coefficients(form._replace(rescales=True)).verify(
             result_of(lambda losses: losses.sum() / number(1), reported=2)
         )
@@ -91,11 +92,11 @@ def test_a_divisor_of_one_may_be_a_clamped_count(number):
 
 def test_outputs_must_have_one_structure_in_all_microbatches():
     parts = [result_of(torch.mean, outputs={"counts": dict.fromkeys(keys, 1)}) for keys in ("a", "ab")]
-    with pytest.raises(Unchecked, match="different structure in each microbatch"):
+    with pytest.raises(Refused, match="different structure in each microbatch"):
         merge_outputs(parts, {"counts": [["sum"]]})
 
 
 def test_an_output_is_not_merged_in_one_of_two_ways_that_now_disagree():
     parts = [result_of(torch.mean, outputs={"errors": 1.0})] * 2
-    with pytest.raises(Unchecked, match="could not tell how to put the output 'errors' together"):
+    with pytest.raises(Refused, match="could not tell how to put the output 'errors' together"):
         merge_outputs(parts, {"errors": [["same", "sum"]]})

@@ -46,7 +46,7 @@ def flagged(sample=None):
 
 
 def refusal_of(engine):
-    (verdict,) = engine.runtime.chooser.rewriter.skipper.verdicts.values()
+    (verdict,) = engine.runtime.chooser.fast_paths.verdicts.values()
     return verdict.refused.get(PREFIXES, "")
 
 

@@ -58,7 +58,7 @@ def _noticed(callback_from_stance: Callable[[Any], Any]) -> Callable[[Any], Any]
     return call
 
 
-_EAGER = Patch(_force_eager)
+_EAGER = Patch("eager", _force_eager)
 
 
 def is_tracing() -> bool:

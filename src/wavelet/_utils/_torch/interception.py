@@ -124,4 +124,4 @@ def _intercepted_newer_generator(original: Any) -> Any:
     return generator
 
 
-_PATCH = Patch(_install)
+_PATCH = Patch("interception", _install)

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch.patches import Patch
+
 BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
+_HOOK_KEY = -1
+"""Registering a hook would give it a new key each time, under which compiled code would be compiled again."""
+_local = threading.local()
 
 
 def has_forward_hooks(module: nn.Module) -> bool:
@@ -42,25 +47,35 @@ def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
 @contextmanager
 def watching_modules(notice: Callable[[nn.Module], None]) -> Iterator[None]:
     """Call ``notice`` before this thread calls any module or replaces one of its buffers, except in compiled code."""
-    thread, hooks = threading.get_ident(), nn.modules.module._global_forward_pre_hooks
-    if thread in hooks:  # an outer context is watching
+    if getattr(_local, "notice", None) is not None:  # an outer context is watching
         yield
         return
-
-    def before_call(module: nn.Module, _: Any) -> None:
-        if not torch.compiler.is_compiling() and threading.get_ident() == thread:
-            notice(module)
-
-    def before_buffer(module: nn.Module, name: str, _: Any) -> None:
-        if name in module._buffers:
-            before_call(module, None)
-
-    hooks[thread] = before_call  # under the new key of a registered hook, compiled code would be compiled again
+    _local.notice = notice
     try:
-        with nn.modules.module.register_module_buffer_registration_hook(before_buffer):
+        with _PATCH.applied():
             yield
     finally:
-        del hooks[thread]
+        _local.notice = None
+
+
+def _before_call(module: nn.Module, _: Any) -> None:
+    if not torch.compiler.is_compiling() and (notice := getattr(_local, "notice", None)) is not None:
+        notice(module)
+
+
+def _before_buffer(module: nn.Module, name: str, _: Any) -> None:
+    if name in module._buffers:
+        _before_call(module, None)
+
+
+def _install(stack: ExitStack) -> None:
+    hooks = nn.modules.module._global_forward_pre_hooks
+    hooks[_HOOK_KEY] = _before_call
+    stack.callback(hooks.pop, _HOOK_KEY)
+    stack.enter_context(nn.modules.module.register_module_buffer_registration_hook(_before_buffer))
+
+
+_PATCH = Patch("module calls", _install)
 
 
 def has_backward_hooks(module: nn.Module) -> bool:

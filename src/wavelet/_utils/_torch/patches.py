@@ -1,4 +1,8 @@
-"""Replacing parts of torch for as long as any thread needs that."""
+"""The registry of Wavelet's patches to torch.
+
+Each patch is a `Patch` at the top level of its module. It is installed while any thread needs it, and torch is restored
+when the last one is done. No other code assigns to anything in torch.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +11,29 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+PATCHES: dict[str, Patch] = {}
+"""All patches, by their names."""
+
 
 class Patch:
     """Is installed when the first thread enters `applied`, and removed when the last one leaves.
 
     Args:
+        name: under which docs/design.md lists it.
         install: makes the replacements, and leaves in the stack what undoes them.
     """
 
-    def __init__(self, install: Callable[[ExitStack], None]) -> None:
+    def __init__(self, name: str, install: Callable[[ExitStack], None]) -> None:
+        PATCHES[name] = self
         self._install = install
         self._lock = threading.Lock()
         self._num_users = 0
         self._undo = ExitStack()
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether any thread is inside `applied`."""
+        return self._num_users > 0
 
     @contextmanager
     def applied(self) -> Iterator[None]:

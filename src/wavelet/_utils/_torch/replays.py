@@ -50,7 +50,7 @@ def _install(stack: ExitStack) -> None:
     torch.random.__class__ = _RandomModule
 
 
-_PATCH = Patch(_install)
+_PATCH = Patch("random state", _install)
 
 
 class _NoticedGenerator:

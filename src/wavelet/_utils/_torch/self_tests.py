@@ -21,6 +21,7 @@ from wavelet._utils._torch.autograd import has_hooks, is_recomputed
 from wavelet._utils._torch.compiler import noticing_compiled_calls
 from wavelet._utils._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, without_modes
 from wavelet._utils._torch.modules import watching_modules
+from wavelet._utils._torch.recomputation import guarding_recomputation
 from wavelet._utils._torch.replays import noticing_replays
 from wavelet._utils._torch.tensors import wrapper_of
 
@@ -178,19 +179,15 @@ def _sees_saved_tensor_hooks() -> bool:
 
 def _sees_recomputation_begin() -> bool:
     """Both kinds of checkpoint must look ``fork_rng`` up when they recompute."""
-    original = torch.random.fork_rng
     calls: list[None] = []
 
-    def fork_rng(*args: Any, **kwargs: Any) -> Any:
+    def count(context: Any, _forks: bool) -> Any:
         calls.append(None)
-        return original(*args, **kwargs)
+        return context
 
-    torch.random.fork_rng = fork_rng
-    try:
+    with guarding_recomputation(count):
         for is_reentrant in (False, True):
             checkpoint(torch.sin, _three(), use_reentrant=is_reentrant, preserve_rng_state=False).backward()
-    finally:
-        torch.random.fork_rng = original
     return len(calls) == 2
 
 

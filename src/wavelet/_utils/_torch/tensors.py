@@ -19,6 +19,14 @@ _GUARDS_CONSTANT_POINTERS = hasattr(torch._C, "_set_storage_data_ptr_access_erro
 """Only torch's builds for CUDA can make the untyped ``const_data_ptr()`` raise too."""
 
 
+class EagerDispatchMode(TorchDispatchMode):
+    """A mode that is only entered while the compiler is off, so torch need not turn that off around each operator."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
+
+
 def sparse_parts(tensor: Tensor) -> list[Tensor]:
     """Return the indices and the values of a COO tensor, which need not be coalesced."""
     return [tensor._indices(), tensor._values()]

@@ -2,6 +2,7 @@
 
 Version 3 gave whole batches to the waves, and version 4 divides them. Version 5 adds the optional key "in_place".
 Version 6 adds the terms of the loss to each verdict of the gradient check; a verdict without them is checked again.
+Version 7 stores each refusal with its code, where earlier ones have only a text.
 """
 
 from __future__ import annotations
@@ -9,9 +10,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from wavelet._utils.formats.verdicts import with_coded_refusals
 from wavelet._utils.formats.versions import refuse_newer
 
-VERSION = 6
+VERSION = 7
 
 
 def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -24,7 +26,9 @@ def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
     refuse_newer("the engine's state", version, VERSION)
     if version == 3:
         state = _from_version_3(state)
-    return {**state, "version": VERSION} if version in (3, 4, 5) else state
+    if version in (5, 6):
+        state = with_coded_refusals(state)
+    return {**state, "version": VERSION} if version in (3, 4, 5, 6) else state
 
 
 def _from_version_3(old: dict[str, Any]) -> dict[str, Any]:

@@ -30,7 +30,8 @@ from wavelet.engine.common.options import LossFunction
 from wavelet.exchange import Exchange
 from wavelet.waves.loss import num_targets, split_result
 from wavelet.waves.microbatches.samples import Part
-from wavelet.waves.model_state import ABSENT, BufferSlots, Look, Slot, write
+from wavelet.waves.model_state import ABSENT, BufferSlots, Slot, write
+from wavelet.waves.snapshot import Snapshot
 
 
 @dataclass
@@ -104,7 +105,7 @@ class Forward:
         self._keeps_numbers = False  # whether forwards have changed more than running means
         self._found_buffers: dict[int, Tensor] | None = None  # of the batch, as its first part has found them
 
-    def begin_batch(self, num_parts: int, *, alone: bool) -> None:
+    def begin_batch(self, number: int, num_parts: int, *, alone: bool) -> None:
         """Prepare for the forwards of one batch's parts. ``alone`` means that it is the first batch of its update."""
         self._found = self._user_state.attributes.passed_on()
         self._is_divided, self._is_alone, self._parts_left = num_parts > 1, alone, num_parts
@@ -112,7 +113,7 @@ class Forward:
         self._found_buffers = None
         self._learnt_now = False
         if self.microbatching is not None:
-            self.microbatching.schedules.clear()
+            self.microbatching.begin_batch(number)
 
     def fail_batch(self) -> None:
         """Forget what was inferred from this batch, since a part has failed; the next batch is examined instead."""
@@ -270,7 +271,7 @@ class Forward:
     @contextmanager
     def _looking(self, replica: Replica) -> Iterator[None]:
         """Find what a forward changes besides buffers, and reject state that would diverge between the replicas."""
-        look, before = Look(replica.modules), kept(replica)
+        snapshot, before = Snapshot(replica.model.named_modules(), tensors=False), kept(replica)
         try:
             if self._num_waves == 1:
                 yield
@@ -279,9 +280,9 @@ class Forward:
                 with refuse_hidden_state(model), refuse_written_parameters(model), refuse_untied_buffers(model):
                     yield
         except BaseException:
-            write(look.changed(), replica.modules)
+            write(snapshot.changed_counters(), replica.modules)
             raise
-        changed = look.changed()
+        changed = snapshot.changed_counters()
         self._found = {**changed, **self._found}
         self._user_state.attributes.pass_on(changed)
         self._keeps_numbers |= kept(replica) != before

@@ -14,8 +14,7 @@ from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import tensors_in
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.waves.compiling import is_compiled
-
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+from wavelet.waves.snapshot import Snapshot
 
 
 @contextmanager
@@ -103,24 +102,8 @@ def _ties(model: nn.Module) -> set[tuple[str, str]]:
 
 def plain_values(model: nn.Module, kind: Any, but: Collection[nn.Module] = ()) -> Iterator[tuple[str, Any]]:
     """Named objects of a kind in plain attributes of modules, also in lists, tuples and dicts there."""
-    for prefix, module in model.named_modules():
-        if module in but:
-            continue
-        for attribute, value in module.__dict__.items():
-            if attribute not in _OF_EVERY_MODULE:
-                name = f"{prefix}.{attribute}" if prefix else attribute
-                yield from _values_in(name, value, kind)
-
-
-def _values_in(name: str, value: Any, kind: Any) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, kind):
-        yield name, value
-    elif isinstance(value, dict):
-        for key, item in value.items():
-            yield from _values_in(f"{name}[{key}]", item, kind)
-    elif isinstance(value, (list, tuple)):
-        for index, item in enumerate(value):
-            yield from _values_in(f"{name}[{index}]", item, kind)
+    modules = ((path, module) for path, module in model.named_modules() if module not in but)
+    return Snapshot(modules, tensors=False).plain_values(kind)
 
 
 class _Reads(TorchFunctionMode):

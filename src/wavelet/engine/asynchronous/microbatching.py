@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -16,19 +14,22 @@ from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.chooser import Chooser
-from wavelet.engine.synchronous.gradient import run_loss
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.updates import together
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 from wavelet.waves.loss import num_targets
-from wavelet.waves.microbatches.microbatch import Result, StaysWhole
+from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.outputs import merge_outputs
-from wavelet.waves.microbatches.splitter import Split
+from wavelet.waves.microbatches.retry import Retry, drop_frames, may_be_due_to_splitting
+from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
-from wavelet.waves.microbatches.verification import Retry, Verification, may_be_due_to_splitting
+from wavelet.waves.microbatches.verification import Verification
 from wavelet.waves.microbatches.weighting import all_shares, total_of, weighted
+from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import Turns
 
@@ -63,19 +64,24 @@ class Microbatching:
     def __init__(self, replicas: Sequence[Replica], device: Device, options: Options) -> None:
         self._device, self._options = device, options
         self._models = [Model(each.model, together(None), compile=False) for each in replicas]
-        self._choosers = [Chooser(model, device, options, 1) for model in self._models]
         self._verdicts: dict[str, Verdict] = {}
-        for chooser in self._choosers:
-            chooser.verdicts, chooser.can_repeat = self._verdicts, False
+        self._choosers = [Chooser(model, device, options, 1, self._verdicts) for model in self._models]
         self.splitters = [chooser.splitter for chooser in self._choosers]
         self.schedules: list[Schedule] = []
+        self._batch_number = 0
+
+    def begin_batch(self, number: int) -> None:
+        """Start the batch with this number, whose parts the next forwards run."""
+        self.schedules = []
+        self._batch_number = number
 
     def forward(self, wave: int, batch: Any) -> Evaluated:
         """Run the forwards. A split that fails or raises is undone, and the batch is checked again or runs whole."""
         model, chooser = self._models[wave], self._choosers[wave]
         random_state, retry = RandomState(self._device), Retry()
+        context = BatchContext(batch, model, self._options.tuning, self._batch_number, can_repeat=False)
         while True:
-            split, verdict = self._split(chooser, batch, retry)
+            split, verdict = self._split(chooser, context, retry)
             if split.is_whole:
                 evaluated = Evaluated(*run_loss(model, self._options, split.microbatches[0].batch))
                 break
@@ -90,13 +96,13 @@ class Microbatching:
                 verification.undo()
                 if isinstance(error, _OwnBackward) or model.communicates or not may_be_due_to_splitting(error):
                     raise
-                traceback.clear_frames(error.__traceback__)
+                drop_frames(error)
                 random_state.restore()
-                retry.after(error, split.verdict)
+                retry.after_split_failed(error, split.verdict)
         if verdict is not None:
-            verdict.count(was_split=split.verdict is not None)
-            if verdict.refusal and verdict.seen == len(self._models) and verdict.due != sys.maxsize:
-                verdict.due = verdict.seen  # each replica's first forward may have set something up
+            verdict.count_batch(was_split=split.verdict is not None)
+            if verdict.refusal and verdict.checks.num_batches == len(self._models) and not verdict.checks.is_over:
+                verdict.checks.check_next_batch()  # each replica's first forward may have set something up
         self.schedules.append(
             Schedule("serial", len(split.microbatches), trimmed=split.is_trimmed, reason=split.reason)
         )
@@ -122,13 +128,13 @@ class Microbatching:
         self._verdicts.clear()
         self._verdicts.update({kind: Verdict.from_state(each) for kind, each in state.items()})
 
-    def _split(self, chooser: Chooser, batch: Any, retry: Retry) -> tuple[Split, Verdict | None]:
-        if plain := chooser.shortcut(batch):
+    def _split(self, chooser: Chooser, context: BatchContext, retry: Retry) -> tuple[Split, Verdict | None]:
+        if plain := chooser.shortcut(context):
             return plain.split, None
-        request = chooser.split_request()
+        request = chooser.split_request(context)
         if isinstance(self._device, Cpu):  # this thread already has one wave's share
             request = replace(request, threads=torch.get_num_threads(), overlaps=False)
-        return chooser.split(batch, request, retry)
+        return chooser.split(context, request, retry)
 
     def _evaluate(self, model: Model, split: Split, verification: Verification) -> Evaluated:
         verdict, losses, weights, results = split.verdict, [], [], []
@@ -150,13 +156,13 @@ class Microbatching:
             results.append(result)
         shares = all_shares(results).get(split.weighting) if split.weighting else split.shares
         if shares is None and verdict is not None:
-            raise StaysWhole("the batch has no targets")
+            raise Refused(Code.NO_TARGETS, "the batch has no targets", scope=Scope.THIS_BATCH)
         terms = [
             weighted(loss.reshape(()), share)
             for loss, share in zip(losses, shares or split.shares, strict=True)
             if share
         ]
-        outputs = merge_outputs(results, verdict.outputs if verdict else None)
+        outputs = merge_outputs(results, verdict.evidence.outputs if verdict else None)
         targets = total_of([each.reported for each in results])
         return Evaluated(torch.stack(terms).sum(), total_of(weights), outputs, terms, targets)
 

@@ -9,7 +9,6 @@ lock already, and there it is only noted that the model recomputes.
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -19,33 +18,25 @@ import torch
 from torch import nn
 
 from wavelet._utils._torch.autograd import StopRecomputationError
+from wavelet._utils._torch.recomputation import guarding_recomputation
 from wavelet.engine.asynchronous.ordering import OrderedTurns
 
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
-_of_this_thread = threading.local()
-_plain_fork_rng: Callable[..., Any] = torch.random.fork_rng
 
 
-def guard_recomputation(recompute_lock: Callable[[], AbstractContextManager[None]]) -> None:
-    """Called once in a wave's thread: its recomputations hold ``recompute_lock()``."""
-    _of_this_thread.guard = lambda plain, forks: _guarded(recompute_lock, plain, forks=forks)
-    torch.random.fork_rng = _fork_rng
+def guard_recomputation(recompute_lock: Callable[[], AbstractContextManager[None]]) -> AbstractContextManager[None]:
+    """Surround the life of a wave's thread, whose recomputations then hold ``recompute_lock()``."""
+    return guarding_recomputation(lambda plain, forks: _guarded(recompute_lock, plain, forks=forks))
 
 
-@contextmanager
-def note_recomputation(turns: OrderedTurns) -> Iterator[None]:
-    """Wrap a backward in the caller's thread, and note in ``turns`` if it recomputes."""
+def note_recomputation(turns: OrderedTurns) -> AbstractContextManager[None]:
+    """Surround a backward in the caller's thread, and note in ``turns`` if it recomputes."""
 
     def note(plain: Any, forks: bool) -> Any:
         turns.recomputes = True
         return plain
 
-    _of_this_thread.guard = note
-    torch.random.fork_rng = _fork_rng
-    try:
-        yield
-    finally:
-        _of_this_thread.guard = None
+    return guarding_recomputation(note)
 
 
 def offer_between_blocks(turns: OrderedTurns, model: nn.Module) -> None:
@@ -78,26 +69,17 @@ def blocks_of(model: nn.Module) -> list[nn.Module]:
     return list(blocks.values())
 
 
-def _fork_rng(*args: Any, **kwargs: Any) -> Any:
-    plain = _plain_fork_rng(*args, **kwargs)
-    guard = getattr(_of_this_thread, "guard", None)
-    return plain if guard is None else guard(plain, bool(kwargs.get("enabled", True)))
-
-
 @contextmanager
 def _guarded(recompute_lock: Callable[[], AbstractContextManager[None]], plain: Any, *, forks: bool) -> Iterator[None]:
     with recompute_lock():
         others = (random.getstate(), numpy.random.get_state(legacy=True))
         drawn = None if forks else torch.get_rng_state()
-        guard, _of_this_thread.guard = _of_this_thread.guard, None  # not again inside
         try:
-            with plain:
+            with guarding_recomputation(None), plain:  # the lock is held, so not again inside
                 yield
         except StopRecomputationError:  # the checkpoint has all that it needs
             _refuse_draws(others, drawn)
             raise
-        finally:
-            _of_this_thread.guard = guard
         _refuse_draws(others, drawn)
 
 

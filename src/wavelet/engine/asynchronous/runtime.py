@@ -83,11 +83,10 @@ class ReplicaRuntime(Runtime):
             self._lifecycle.check_open()
             parts = self._division.parts_of(batch, self._rounds.parts_of_batch)
             self._lifecycle.run()
-            for splitter in self._splitters:
-                splitter.number = self._rounds.num_batches
             if (few := self._division.to_check(batch, parts)) is not None:
                 self._check_division(few)
-            self._forward.begin_batch(sum(part.samples != 0 for part in parts), alone=not self._rounds.is_open)
+            num_parts = sum(part.samples != 0 for part in parts)
+            self._forward.begin_batch(self._rounds.num_batches, num_parts, alone=not self._rounds.is_open)
             submitted: list[SubmittedPart] = []
             try:
                 for part in parts:

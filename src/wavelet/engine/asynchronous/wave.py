@@ -147,8 +147,8 @@ class Wave:
 
     def _run(self) -> None:
         self._device.enter_wave(self.index)
-        guard_recomputation(lambda: self._turns.recompute_lock(self._number()))
-        self._attempt(self._work_for_ever)
+        with guard_recomputation(lambda: self._turns.recompute_lock(self._number())):
+            self._attempt(self._work_for_ever)
 
     def _work_for_ever(self) -> None:
         while True:

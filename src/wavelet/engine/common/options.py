@@ -59,6 +59,10 @@ class Tuning:
         """Whether the user asked for them, which is the only case in which an asynchronous rule makes any."""
         return self.is_explicit and self.microbatches != 1
 
+    def is_on(self, option: str | None) -> bool:
+        """Return a switch of the fast path by its name, or for None the default that they all share."""
+        return self.skip or self.microbatches != 1 if option is None else bool(getattr(self, option))
+
     @classmethod
     def of(
         cls,

@@ -2,62 +2,87 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
-from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.accumulated import Accumulated
-from wavelet.engine.synchronous.gradient import GradientRequest
-from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.chooser import Chooser
+from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.ranks import RankSync
-from wavelet.engine.synchronous.runner import Runner
-from wavelet.engine.synchronous.sharded import ShardedRunner
+from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.engine.synchronous.sharded import Sharding
 from wavelet.waves.microbatches.rows import Rows
 
 
 class BatchWeight:
     """Weighs a batch by its samples, its tokens, or the ``"weight"`` that its loss returns.
 
+    Args:
+        context: of the batch.
+        chooser: knows what its loss may be a mean over.
+        ranks, sharding: the other ranks, under an exchange or under FSDP.
+        accumulated: the earlier batches of the update.
+        scale: the loss scale.
+        may_count_tokens: whether the ranks may be weighed by what their losses are means over, and not by samples.
+
     Attributes:
         value: the weight, which is final after the last forward; None if all batches count equally.
     """
 
     def __init__(
-        self, batch: Any, model: Model, runner: Runner, ranks: RankSync | None, accumulated: Accumulated
+        self,
+        context: BatchContext,
+        chooser: Chooser,
+        ranks: RankSync | None,
+        sharding: Sharding | None,
+        accumulated: Accumulated,
+        scale: float,
+        *,
+        may_count_tokens: bool,
     ) -> None:
-        self._batch, self._model, self._runner = batch, model, runner
-        self._ranks, self._accumulated = ranks, accumulated
-        self._samples: float | None = None
-        self.value: float | None = None
+        self._context = context
+        self._chooser = chooser
+        self._ranks = ranks
+        self._sharding = sharding
+        self._accumulated = accumulated
+        self._scale = scale
+        self._is_under_ddp = bool(context.model.wrappers)  # which takes the plain mean over the ranks
 
-    def gradient_request(self, options: Options, waves: int, accumulate: int, scale: float) -> GradientRequest:
-        """Return what the update wants of the batch's gradient under the loss scale ``scale``."""
-        has_others = accumulate > 1 or self._ranks is not None or self._model.is_sharded
-        if has_others and not self._model.wrappers:
-            rows = Rows.of(self._batch, options.tuning.split)
-            self.value = self._samples = None if isinstance(rows, str) else rows.size
-        is_as_released = self._runner.released is not None or waves == options.tuning.microbatches == 1
-        by_tokens = accumulate == 1 and self._samples is not None and not is_as_released
+        self._samples: int | None = None
+        has_other_batches = context.accumulates or ranks is not None or sharding is not None
+        if has_other_batches and not self._is_under_ddp and isinstance(context.rows, Rows):
+            self._samples = context.rows.size
+        self._counts_tokens = may_count_tokens and not context.accumulates and self._samples is not None
+        self.value: float | None = self._samples
+
+    def gradient_request(self, on_spoiled: Callable[[BaseException], None]) -> GradientRequest:
+        """Return what the update wants of the batch's gradient."""
         return GradientRequest(
-            lambda given, targets: self._factor(scale, given, targets, by_tokens=by_tokens),
-            scale * self._accumulated.relative(self._samples),
-            scales_own=scale != 1 or self._accumulated.count > 0,
-            counts_targets=by_tokens,
+            self._factor,
+            estimate=self._scale * self._accumulated.relative(self._samples),
+            scales_own=self._scale != 1 or self._accumulated.count > 0,
+            counts_targets=self._counts_tokens,
+            on_spoiled=on_spoiled,
         )
 
-    def _factor(self, scale: float, given: float | None, targets: float | None, *, by_tokens: bool) -> float:
-        if given is not None and self._model.wrappers:
+    def _factor(self, returned: float | None, targets: float | None) -> float:
+        """Settle the weight, given the one that the loss has ``returned``, and return the gradient's factor."""
+        if returned is not None and self._is_under_ddp:
             warn(
                 "the loss returns 'weight', but under DistributedDataParallel all ranks and accumulated batches "
                 "count equally. To weigh them, give the engine the unwrapped model.",
                 TrainingWarning,
             )
-        own = self.value = self._samples if given is None or self._model.wrappers else given
+        weight = self._samples if returned is None or self._is_under_ddp else returned
         counts = {}
-        if by_tokens and given is None:
-            counts = self._runner.chooser.counts(self._batch, int(self._samples or 0), targets)
-        if isinstance(self._runner, ShardedRunner) and own is not None:  # FSDP takes the plain mean over the ranks
-            own, self.value = self._runner.weigh(own, counts)
+        if self._counts_tokens and returned is None:
+            counts = self._chooser.counts(self._context, self._samples or 0, targets)
+
+        self.value = weight
+        relative_to_ranks = 1.0
+        if self._sharding is not None and weight is not None:  # FSDP takes the plain mean over the ranks
+            weight, self.value = self._sharding.weigh(weight, counts)
+            relative_to_ranks = weight / self.value if self.value else 1.0
         if self._ranks is not None:
-            self._ranks.share, self._ranks.counts = self._accumulated.share(self.value), counts
-        return scale * self._accumulated.relative(self.value) * ((own or 0.0) / self.value if self.value else 1.0)
+            self._ranks.weigh(self._accumulated.share(self.value), counts)
+        return self._scale * self._accumulated.relative(self.value) * relative_to_ranks

@@ -1,11 +1,17 @@
-"""Choosing the microbatches and the schedule of each batch, from the model, the batch and the number of threads."""
+"""Choosing the microbatches, the fast path and the schedule of each batch.
+
+The decisions come in that order, and each may run a check. None reads a clock: they follow from the model, the batch
+and the number of threads. For example, MiniLM with two threads and a batch of shape (32, 48) may get four trimmed
+microbatches, skipping with the fast dropout, and tick-tock.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -13,271 +19,261 @@ from wavelet._utils._torch import self_tests
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.inside.modules import Inside
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.fast_paths import FastPaths, is_lasting
+from wavelet.engine.synchronous.loss import is_autocast
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.rewriter import LASTING, Rewriter, is_autocast
+from wavelet.engine.synchronous.shortcuts import MAX_KINDS, Shortcuts
 from wavelet.exchange.counts import REPORTED
 from wavelet.waves import schedules
-from wavelet.waves.graph import Graph
+from wavelet.waves.checks.outside_ddp import CALLS_DDP
 from wavelet.waves.microbatches import cost, weighting
-from wavelet.waves.microbatches.check import elements_of
-from wavelet.waves.microbatches.outside_ddp import CALLS_DDP
-from wavelet.waves.microbatches.padding import padding_ids_of
-from wavelet.waves.microbatches.rows import Rows, structure_of
-from wavelet.waves.microbatches.splitter import NOT_FASTER, TOO_SMALL, Split, SplitRequest, Splitter
+from wavelet.waves.microbatches.microbatch import elements_of
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.rows import Rows
+from wavelet.waves.microbatches.split import Split, SplitRequest
+from wavelet.waves.microbatches.splitter import Splitter
 from wavelet.waves.microbatches.verdict import Verdict
-from wavelet.waves.microbatches.verification import Retry
+from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.builders import Tail
-from wavelet.waves.skipping.fast_path import FastPath, SkipVerdict
-from wavelet.waves.skipping.ledger import TOKENS
-from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Watcher
-from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
+from wavelet.waves.skipping.fast_path import FastPath
 
-_ON_GPU = "a GPU keeps batches whole, so that its kernels stay large"
-_CASTS = "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
-_SHORTCUT_BATCHES = 64
-MAX_KINDS = 64
-"""Kinds of batch that are checked. A batch that carries a unique string would otherwise be checked every time."""
-
-
-def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
-    return nullcontext(Watcher())
-
-
-class BatchChoice(NamedTuple):
-    """How one batch will run.
-
-    Args:
-        split: its microbatches.
-        schedule: their order.
-        verdict: what is known about batches of its kind, unless nothing needs to be.
-        watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
-        prepare: called before each forward.
-        fast: how its operators are rewritten, if they are.
-        inside: how modules run as microbatches under its whole loss, if any do.
-    """
-
-    split: Split
-    schedule: Schedule
-    verdict: Verdict | None = None
-    watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
-    prepare: Callable[[], None] | None = None
-    fast: FastPath | None = None
-    inside: Inside | None = None
+_NOT_WANTED = Refusal(Code.NOT_WANTED, "the options ask for whole batches")
+_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
+_CASTS = Refusal(
+    Code.MORE_MEMORY, "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
+)
+_COMPILED = Refusal(Code.COMPILED, "the model is compiled, and microbatches of new shapes would compile it again")
+_TOO_MANY_KINDS = Refusal(
+    Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches have been checked"
+)
+_ABOUT_AS_LARGE = 0.8
+"""A last microbatch of at least this part of the one before it ends its forward when that one's backward ends."""
 
 
 class Chooser:
     """Makes a `BatchChoice` for each batch.
 
+    Args:
+        model, device, options, waves: the engine's.
+        verdicts: to share with other choosers, if there are any.
+
     Attributes:
-        verdicts: for each kind of batch, which is its structure together with the model's modes.
-        shortcuts: for a structure, how many more batches up to how many elements run as in the plain loop, and why.
-        overlapped_bytes: returns how much the ranks can send during the last backward of the current batch.
-        can_repeat: whether a batch can be repeated, or its gradient corrected, after its last backward.
+        verdicts: about splitting, for each kind of batch.
+        splitter, fast_paths: run the checks.
+        passes_ddp_late: whether DDP is called only after the forwards, so that those can be repeated.
     """
 
-    def __init__(self, model: Model, device: Device, options: Options, waves: int) -> None:
-        self._model, self._options, self._waves = model, options, waves
+    def __init__(
+        self, model: Model, device: Device, options: Options, waves: int, verdicts: dict[str, Verdict] | None = None
+    ) -> None:
+        self._model = model
+        self._options = options
+        self._waves = waves
         self._is_cpu = isinstance(device, Cpu)
-        # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
-        is_free = options.tuning.microbatches == "auto" and options.request is None
-        self.may_join = is_free and self._is_cpu
-        # DDP is passed only after the forwards of microbatches and of the fast path, so that they can be repeated.
-        tuning = options.tuning
-        is_tuned = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or tuning.channels_last)
-        self.passes_ddp_late = is_free or (is_tuned and options.request is None)
+        self._shortcuts = Shortcuts()
+        self.verdicts = {} if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others)
-        self.rewriter = Rewriter(model, device, options)
-        self.verdicts: dict[str, Verdict] = {}
-        self.shortcuts: dict[str, tuple[int, int, str]] = {}
-        self.overlapped_bytes: Callable[[], int] = int
-        self.can_repeat = not model.wrappers
+        self.fast_paths = FastPaths(model, device, options)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return what the checks have found, which decides how later batches run."""
-        return {
-            "verdicts": {kind: each.state_dict() for kind, each in self.verdicts.items()},
-            "skipping": {kind: each.state_dict() for kind, each in self.rewriter.skipper.verdicts.items()},
-            "shortcuts": dict(self.shortcuts),
-        }
+        tuning = options.tuning
+        has_budget = options.request is not None
+        # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
+        may_fill_memory = tuning.microbatches == "auto" and not has_budget
+        has_only_fast_path = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or tuning.channels_last)
+        self._may_join = may_fill_memory and self._is_cpu
+        self._takes_shortcuts = tuning.microbatches in ("auto", 1) and not has_budget
+        self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned, of which earlier releases saved only a part."""
-        self.verdicts = {kind: Verdict.from_state(each) for kind, each in state["verdicts"].items()}
-        skipping = state.get("skipping", {})
-        self.rewriter.skipper.verdicts = {kind: SkipVerdict.from_state(each) for kind, each in skipping.items()}
-        self.shortcuts = dict(state.get("shortcuts", {}))
+    def shortcut(self, context: BatchContext) -> BatchChoice | None:
+        """Return the plain loop's way if the batch needs no closer look."""
+        refusal = self._shortcuts.take(context) if self._takes_shortcuts else None
+        return None if refusal is None else BatchChoice.plain(context.batch, refusal)
 
-    def shortcut(self, batch: Any) -> BatchChoice | None:
-        """Return the plain loop's way if the batch needs no closer look, which would cost a small model too much."""
-        if self._options.tuning.microbatches not in ("auto", 1) or self._options.request is not None:
-            return None
-        elements, reason = elements_of(batch), TOO_SMALL
-        if not cost.is_tiny(self._model.size, elements):
-            known = self.shortcuts.get(key := str(structure_of(batch)))
-            if known is None or not known[0] or elements > known[1]:
-                return None
-            left, largest, reason = known
-            self.shortcuts[key] = left - 1, largest, reason
-        return BatchChoice(Split.whole(batch, reason), schedules.serial(1, torch.get_num_threads()))
+    def choose(self, context: BatchContext, retry: Retry) -> BatchChoice:
+        """Choose for a batch without a budget, given what its earlier attempts have given up."""
+        request = self.split_request(context)
+        split, verdict = self.split(context, request, retry)
+        if self._has_guessed_skipping(context, split, retry):
+            self.fast_paths.check(context, split, retry)
+            split, verdict = self.split(context, request, retry)
+        split, fast, unskipped = self.fast_path(context, split, verdict, retry)
 
-    def choose(self, batch: Any, retry: Retry) -> BatchChoice:
-        """Choose for a batch, given what its earlier attempts have shown."""
-        split, verdict = self.split(batch, self.split_request(), retry)
-        if self._first_skipping_check(batch, split, retry):
-            split, verdict = self.split(batch, self.split_request(), retry)  # now that the gain from skipping is known
-        # Other reasons depend on the data of one batch, or on a check that must be repeated.
-        lasts = verdict is None or not verdict.due or split.reason in (TOO_SMALL, NOT_FASTER)
-        fast, unskipped = self.rewrite(batch, split, verdict, retry)
+        split = split._replace(overlapped_bytes=context.overlapped_bytes)
         # After an error the batch runs in one wave, as it does without a verdict.
         schedule = self.schedule(split, verdict if retry.cause is None else None)
-        lasts &= not (retry.refusal or retry.without) and fast is None and unskipped in LASTING
-        if split.is_whole and schedule.waves == 1 and lasts and len(self.shortcuts) < MAX_KINDS:
-            self.shortcuts[str(structure_of(batch))] = _SHORTCUT_BATCHES, elements_of(batch), split.reason
+        schedules.validate(schedule, microbatches=len(split.microbatches))
+
+        is_plain = fast is None and schedule.waves == 1 and not retry.refusals
+        if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(unskipped):
+            self._shortcuts.add(context, split.refusal._replace(text=split.reason))
         return BatchChoice(split, schedule, verdict, fast=fast)
 
-    def rewrite(
-        self,
-        batch: Any,
-        split: Split,
-        verdict: Verdict | None,
-        retry: Retry,
-        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
-    ) -> tuple[FastPath | None, str]:
-        """Return a batch's fast path, and why that skips nothing, which is added to the reason of ``split``."""
-        fast, reason = None, retry.without.get(TOKENS, "")
-        if verdict is not None:
-            with self._model.without_ddp():
-                fast, reason = self.rewriter.choose(self.kind(batch), batch, split, retry, self.splitter.number, saving)
-        if reason and reason != split.reason:
-            split.reason += (
-                f"; {'all tokens are computed' if split.is_whole else 'nothing is skipped'} because {reason}"
-            )
-        return fast, reason
-
-    def split_request(self) -> SplitRequest:
-        """Return how the options and the device want batches to be split."""
-        tuning, threads = self._options.tuning, torch.get_num_threads()
+    def split_request(self, context: BatchContext) -> SplitRequest:
+        """Return how the options and the device want a batch to be split."""
+        tuning = self._options.tuning
+        threads = torch.get_num_threads()
         return SplitRequest(
             count=None if tuning.microbatches == "auto" else tuning.microbatches,
             min_count=1,
             trim=tuning.trim,
             threads=max(1, threads // 2),
             overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
-            padding_ids=padding_ids_of(self._model.modules),
-            can_repeat=self.can_repeat,
+            padding_ids=context.padding_ids,
+            can_repeat=context.can_repeat,
             is_on_gpu=not self._is_cpu,
+            batch_number=context.number,
         )
 
-    def kind(self, batch: Any) -> str:
-        """Return the key of a batch in `verdicts`."""
-        return f"{structure_of(batch):08x}{self._model.modes():08x}"
+    def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
+        """Split a batch as far as that is known to be right, or as the user has asked.
 
-    def split(self, batch: Any, split_request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
-        """Split a batch as far as that is known to be right, or as the user has asked."""
+        Returns:
+            The split, and the verdict on this kind of batch. That is None if no check of any feature may run.
+        """
+        batch = context.batch
         if self._model.calls_outside_ddp():
             return Split.whole(batch, CALLS_DDP), None
-        plain, kind = self._model.needs_plain_backward(may_join=self.passes_ddp_late), self.kind(batch)
-        if not split_request.count and self._model.is_compiled():
-            plain = plain or "the model is compiled, and microbatches of new shapes would compile it again"
-        if kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
-            plain = plain or f"more than {MAX_KINDS} differently structured batches have been checked"
-        verdict = None if plain else self.verdicts.setdefault(kind, Verdict())
-        if retry.is_final:
-            return Split.whole(batch, retry.refusal), verdict
-        refusal = plain or retry.refusal or self._model.batch_norm() or self_tests.obstacle(self_tests.MICROBATCHES)
-        if split_request.count is None and split_request.room is None and verdict is not None:
-            is_cast = bool(self._model.wrappers) and self._casts_weights(verdict)
-            refusal = refusal or (_ON_GPU if split_request.is_on_gpu else _CASTS if is_cast else "")
-        refusal = "the options ask for whole batches" if split_request.count == 1 else refusal
-        if refusal and split_request.count in (None, 1):
+        refusal = self._against_checks(context, request)
+        verdict = None if refusal else self._verdict_on(context)
+        if retry.must_stay_whole:
+            return Split.whole(batch, retry.refusals[Feature.SPLIT]), verdict
+        if request.count == 1:
+            return Split.whole(batch, _NOT_WANTED), verdict
+        if verdict is not None:
+            refusal = self._against_splitting(request, verdict, retry)
+        if refusal and request.count is None:
             return Split.whole(batch, refusal), verdict
-        rows = Rows.of(batch, self._options.tuning.split)
-        if isinstance(rows, str):
-            if split_request.count:
-                raise ValueError(f"microbatches={split_request.count} was asked for, but {rows}.")
+
+        rows = context.rows
+        if isinstance(rows, Refusal):
+            if request.count:
+                raise ValueError(f"microbatches={request.count} was asked for, but {rows.text}.")
             return Split.whole(batch, rows), verdict
-        split_request.skipping = self.rewriter.time_per_token(kind, retry)
-        with self._model.without_ddp():
-            split = (
-                Split.whole(batch, refusal)
-                if refusal or verdict is None
-                else self.splitter.split(rows, verdict, split_request)
-            )
+        if refusal:
+            split = Split.whole(batch, refusal)
+        else:
+            assert verdict is not None
+            split = self.checked_split(context, verdict, request, retry)
+
+        # A first check may just have shown either of these.
         if split.verdict is not None and self._model.wrappers and self._casts_weights(split.verdict):
-            return Split.whole(batch, _CASTS), verdict  # as this first check has shown
-        if self._model.calls_outside_ddp():  # as the check has just found
+            return Split.whole(batch, _CASTS), verdict
+        if self._model.calls_outside_ddp():
             return Split.whole(batch, CALLS_DDP), None
-        return self._forced(
-            rows, split_request.count, split
-        ) if split_request.count and split.is_whole else split, verdict
+
+        if request.count and split.is_whole:
+            split = self._forced(rows, request.count, split)
+        return split, verdict
+
+    def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
+        """Split a batch against which nothing speaks but, perhaps, the gradient check."""
+        assert isinstance(context.rows, Rows)
+        request = replace(request, skipping=self.fast_paths.time_per_token(context, retry))
+        with self._model.without_ddp():
+            return self.splitter.split(context.rows, verdict, request)
+
+    def fast_path(
+        self,
+        context: BatchContext,
+        split: Split,
+        verdict: Verdict | None,
+        retry: Retry,
+        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    ) -> tuple[Split, FastPath | None, Refusal | None]:
+        """Return ``split`` with any reason against skipping added to its own, the fast path, and that refusal."""
+        if verdict is None:
+            fast, unskipped = None, retry.refusals.get(Feature.TOKENS)
+        else:
+            fast, unskipped = self.fast_paths.choose(context, split, retry, saving)
+        if unskipped is not None and not unskipped.repeats(split.refusal):
+            consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
+            split = split.with_note(f"{consequence} because {unskipped.text}")
+        return split, fast, unskipped
 
     def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
         """Choose the order; ``shares_work`` says whether weight gradients may wait for the other wave."""
-        count, threads = len(split.microbatches), torch.get_num_threads()
-        waves = min(self._waves, threads) if self._is_cpu else 1  # on one stream a second wave overlaps nothing
-        widens = self._options.tuning.all_threads
+        count = len(split.microbatches)
+        threads = torch.get_num_threads()
+        waves = self._num_waves()
+        may_overlap = count > 1 and split.verdict is not None  # a forced split may do anything in its forwards
         if self._model.wrappers:  # DDP reduces in one backward, which must be autograd's own
-            is_joined = count > 1 and split.verdict is not None
-            return schedules.layer_by_layer(count, count, threads) if is_joined else schedules.serial(count, threads)
-        if (joined := self._num_joined(split)) > 1:
-            chosen = schedules.layer_by_layer(count, min(count, joined + -joined % waves), threads, waves)
-        elif waves > 1 and count > 1 and split.verdict is not None:
-            tail: Tail = "shared" if shares_work else "unchanged"
-            if self._model.is_mostly_frozen():  # there are hardly any weight gradients to share
-                before, last = (elements_of(each.batch) for each in split.microbatches[-2:])
-                tail = "alone" if widens and last >= 0.8 * before else "unchanged"  # a smaller one would wait too long
-            chosen = schedules.tick_tock(count, threads, waves, tail)
-        elif (
-            waves > 1
-            and count == 1
-            and shares_work
-            and verdict
-            and not verdict.obstacle
-            and not self._model.is_mostly_frozen()
-        ):
+            return schedules.layer_by_layer(count, count, threads) if may_overlap else schedules.serial(count, threads)
+        joined = self._num_joined(split)
+        if joined > 1:
+            for_equal_waves = math.ceil(joined / waves) * waves
+            chosen = schedules.layer_by_layer(count, min(count, for_equal_waves), threads, waves)
+        elif waves > 1 and may_overlap:
+            chosen = schedules.tick_tock(count, threads, waves, self._tail(split, shares_work=shares_work))
+        elif waves > 1 and count == 1 and shares_work and self._may_split_backward(verdict):
             chosen = schedules.split_backward(threads)
         else:
             return schedules.serial(count, threads)
-        if widens:
-            return chosen
-        share = min(action.threads for action in chosen.actions)
-        return replace(chosen, actions=tuple(action._replace(threads=share) for action in chosen.actions))
+        return self._with_allowed_threads(chosen)
 
-    def counts(self, batch: Any, samples: int, targets: float | None) -> dict[str, float]:
+    def counts(self, context: BatchContext, samples: int, targets: float | None) -> dict[str, float]:
         """Return what a batch's loss may be a mean over; ``targets`` are those of its cross-entropy, if it is one."""
-        found = {} if targets is None else {REPORTED: targets}
-        verdict = self.verdicts.get(self.kind(batch)) if self.verdicts else None
-        if verdict is None or not verdict.weightings:
-            return found
-        found |= weighting.count(batch, samples, padding_ids_of(self._model.modules))
-        return {name: each for name, each in found.items() if name in verdict.weightings}
+        counts = {} if targets is None else {REPORTED: targets}
+        verdict = self.verdicts.get(context.kind) if self.verdicts else None  # a tiny model never needs the kind
+        if verdict is None or not verdict.evidence.weightings:
+            return counts
+        counts |= weighting.count(context.batch, samples, context.padding_ids)
+        return {name: count for name, count in counts.items() if name in verdict.evidence.weightings}
 
-    def _first_skipping_check(self, batch: Any, split: Split, retry: Retry) -> bool:
-        """Run it if the microbatches were chosen on a guess of its result, and return whether it ran."""
-        may_split = split.verdict is not None or split.reason == NOT_FASTER
-        if not may_split or self.rewriter.time_per_token(kind := self.kind(batch), retry) != 0:
-            return False
-        with self._model.without_ddp():
-            self.rewriter.skipper.check(self.rewriter.request(kind, batch, split, retry, self.splitter.number))
-        return True
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the checks have found, which decides how later batches run."""
+        return {
+            "verdicts": {kind: verdict.state_dict() for kind, verdict in self.verdicts.items()},
+            "skipping": self.fast_paths.state_dict(),
+            "shortcuts": self._shortcuts.state_dict(),
+        }
 
-    def _num_joined(self, split: Split) -> int:
-        if not self.may_join or split.verdict is None or split.verdict.cost is None:
-            return 1
-        if self._casts_weights(split.verdict):
-            return 1
-        works = [elements_of(each.batch) * split.verdict.cost.per_element for each in split.microbatches]
-        return cost.num_joined(works, self.overlapped_bytes(), torch.get_num_threads())
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned, of which earlier releases saved only a part."""
+        self.verdicts = {kind: Verdict.from_state(stored) for kind, stored in state["verdicts"].items()}
+        self.fast_paths.load_state_dict(state.get("skipping", {}))
+        self._shortcuts.load_state_dict(state.get("shortcuts", {}))
 
-    def _casts_weights(self, verdict: Verdict) -> bool:
-        """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
-        return is_autocast(self._model, self._options) or bool(verdict.cost and verdict.cost.casts_weights)
+    def _verdict_on(self, context: BatchContext) -> Verdict:
+        if context.kind not in self.verdicts:
+            self.verdicts[context.kind] = Verdict()
+        return self.verdicts[context.kind]
+
+    def _against_checks(self, context: BatchContext, request: SplitRequest) -> Refusal | None:
+        """Return why the batch may have no feature that needs a check, if it may have none."""
+        if refusal := self._model.needs_plain_backward(may_join=self.passes_ddp_late):
+            return refusal
+        if self._model.is_compiled() and not request.count:
+            return _COMPILED
+        if context.kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
+            return _TOO_MANY_KINDS
+        return None
+
+    def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
+        """Return why the batch is not split whatever a check would show, if it is not."""
+        if refusal := retry.refusals.get(Feature.SPLIT):
+            return refusal
+        if refusal := self._model.batch_norm():
+            return refusal
+        if reason := self_tests.obstacle(self_tests.MICROBATCHES):
+            return Refusal(Code.TORCH_INTERFACE, reason)
+        if request.count or request.limit:  # the user or a budget wants microbatches even where they are slower
+            return None
+        if request.is_on_gpu:
+            return _ON_GPU
+        return _CASTS if self._model.wrappers and self._casts_weights(verdict) else None
+
+    def _has_guessed_skipping(self, context: BatchContext, split: Split, retry: Retry) -> bool:
+        """Whether the cost model has chosen the microbatches before any check has shown what skipping saves."""
+        has_asked_cost_model = split.verdict is not None or split.is_whole_because(Code.NOT_FASTER)
+        return has_asked_cost_model and self.fast_paths.time_per_token(context, retry) == 0
 
     def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
-        possible = min(count, rows.size // (2 if self._model.batch_norm() else 1))
+        """Split a batch that would stay whole, because the user has asked for ``count`` microbatches."""
+        min_rows = 2 if self._model.batch_norm() else 1  # it raises on one sample
+        possible = min(count, rows.size // min_rows)
         if possible < count and self._model.communicates:
             raise ValueError(
                 f"microbatches={count} needs a larger batch than {rows.size} samples, since every rank must run as "
@@ -290,16 +286,47 @@ class Chooser:
             f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
             ScheduleWarning,
         )
-        return Split.unchecked(rows, [each.tolist() for each in torch.arange(rows.size).tensor_split(possible)], reason)
+        groups = [group.tolist() for group in torch.arange(rows.size).tensor_split(possible)]
+        return Split.unchecked(rows, groups, reason)
+
+    def _num_waves(self) -> int:
+        return min(self._waves, torch.get_num_threads()) if self._is_cpu else 1  # one stream overlaps nothing
+
+    def _tail(self, split: Split, *, shares_work: bool) -> Tail:
+        """Choose how the last backward of tick-tock uses the threads that become idle."""
+        if not self._model.is_mostly_frozen():
+            return "shared" if shares_work else "unchanged"
+        # There are hardly any weight gradients to share. Taking all threads pays unless it means a long wait.
+        previous, last = (elements_of(microbatch.batch) for microbatch in split.microbatches[-2:])
+        return "alone" if self._options.tuning.all_threads and last >= _ABOUT_AS_LARGE * previous else "unchanged"
+
+    def _may_split_backward(self, verdict: Verdict | None) -> bool:
+        return verdict is not None and verdict.obstacle is None and not self._model.is_mostly_frozen()
+
+    def _num_joined(self, split: Split) -> int:
+        """Return how many microbatches the last backward must take together to hide what the ranks send."""
+        verdict = split.verdict
+        if not self._may_join or verdict is None or verdict.evidence.cost is None or self._casts_weights(verdict):
+            return 1
+        per_element = verdict.evidence.cost.per_element
+        works = [elements_of(microbatch.batch) * per_element for microbatch in split.microbatches]
+        return cost.num_joined(works, split.overlapped_bytes, torch.get_num_threads())
+
+    def _with_allowed_threads(self, schedule: Schedule) -> Schedule:
+        """Under ``all_threads=False`` an action that runs alone takes no more threads than the others."""
+        if self._options.tuning.all_threads:
+            return schedule
+        share = min(action.threads for action in schedule.actions)
+        return replace(schedule, actions=tuple(action._replace(threads=share) for action in schedule.actions))
+
+    def _casts_weights(self, verdict: Verdict) -> bool:
+        """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
+        measured = verdict.evidence.cost
+        return is_autocast(self._model, self._options) or (measured is not None and measured.casts_weights)
 
 
-def obstacle_to_split_backward(graph: Graph) -> str:
-    """Say why a second wave should not compute this graph's weight gradients; empty if it should.
-
-    Large matrix products already use all threads well. Convolutions do not.
-    """
-    weights = find_weight_gradients(graph)
-    work = sum(each.flops() for each in weights if isinstance(each, Convolution))
-    if 2 * work <= sum(each.flops() for each in weights) or not cost.is_large(work, torch.get_num_threads()):
-        return "a second wave would have too little to do"
-    return graph.obstacle()
+def _will_stay_whole(split: Split, verdict: Verdict | None) -> bool:
+    """Whether the reason against splitting depends neither on one batch's data nor on a check that will be repeated."""
+    if verdict is None or not verdict.checks.has_run:
+        return True
+    return split.is_whole_because(Code.TOO_SMALL, Code.NOT_FASTER)

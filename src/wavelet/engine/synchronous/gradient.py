@@ -1,85 +1,63 @@
-"""The gradient of one batch: the forwards of its microbatches, their weights, and undoing them after an error."""
+"""The gradient of one attempt at a batch: the work that the executor runs.
+
+1. An attempt that may fail sets the earlier gradients aside, so that abandoning it loses only this batch. Any other
+   adds to them directly, as the plain loop does.
+2. Forwards that may have to be repeated bypass DDP. It is called once afterwards, on the loss of all of them.
+3. Once other ranks have begun to get the gradient, the attempt can no longer simply be repeated.
+
+For example, under DDP four microbatches run their forwards without it. `BatchGradient.last_loss` passes the sum of
+their weighted losses through DDP, and one backward then reduces the gradient while it is computed.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.wrappers import pass_through_ddp
-from wavelet._utils.blame import delegate
-from wavelet.devices import map_tensors, move
-from wavelet.devices.device import autocasting
-from wavelet.devices.gradients import add_, multiply_
+from wavelet.devices import move
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.chooser import BatchChoice, obstacle_to_split_backward
-from wavelet.engine.synchronous.inside.modules import ADDED, Replan
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.earlier import EarlierGradients
+from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.peers import Peers
+from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.engine.synchronous.shares import Shares
+from wavelet.engine.synchronous.verifier import Verifier
 from wavelet.exchange.counts import REPORTED
 from wavelet.waves.executor import Forwarded
 from wavelet.waves.graph import Graph
-from wavelet.waves.loss import num_targets, split_result
-from wavelet.waves.microbatches.microbatch import Result, StaysWhole
-from wavelet.waves.microbatches.outputs import merge_outputs
-from wavelet.waves.microbatches.verification import Verification
-from wavelet.waves.microbatches.weighting import count_of, total_of, weighted
-from wavelet.waves.skipping.channels import as_written
-from wavelet.waves.skipping.ledger import CHANNELS_LAST, NotRewritten
+from wavelet.waves.loss import num_targets
+from wavelet.waves.microbatches import cost
+from wavelet.waves.microbatches.microbatch import Microbatch, Result
+from wavelet.waves.microbatches.weighting import weighted
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 from wavelet.waves.turns import Turns
+from wavelet.waves.watcher import Watcher
+from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
 
-
-@dataclass
-class GradientRequest:
-    """What the caller wants of a batch's gradient.
-
-    Args:
-        factor: returns what the gradient is multiplied by, given the ``"weight"`` that the loss function returned for
-            the batch and the number of its cross-entropy's targets. Either may be None. It is called after the last
-            forward.
-        estimate: of that factor. If it is right, no further pass over the gradient is needed.
-        scales_own: whether the factor also applies to what the loss function leaves in ``.grad`` by itself.
-        last_backward: surrounds the last backward.
-        on_complete: as for `wavelet.waves.executor.Work`.
-        counts_targets: whether ``factor`` needs the targets of a whole batch too.
-        inspect: called with the loss before the last backward.
-        sends: whether other ranks get the gradient from the last backward on.
-        agree: under FSDP, takes why this rank's attempt has failed, and returns why any rank's has.
-        is_local: whether DDP is left out altogether.
-        multiplier: a further factor, which stays on the GPU.
-        announce: takes the alarms after the last backward, and whether the attempt is known to have failed.
-    """
-
-    factor: Callable[[float | None, float | None], float]
-    estimate: float
-    scales_own: bool = False
-    last_backward: Callable[[BatchGradient], AbstractContextManager[Any]] = nullcontext
-    on_complete: Callable[[Tensor], None] | None = None
-    counts_targets: bool = False
-    inspect: Callable[[Tensor], None] | None = None
-    sends: bool = False
-    agree: Callable[[str], str] | None = None
-    is_local: bool = False
-    multiplier: Tensor | None = None
-    announce: Callable[[Alarms, bool], None] | None = None
+_FREEZES = Refusal(Code.CHANGES_STATE, "the forward freezes trained parameters for a while", Feature.SECOND_WAVE)
+_LITTLE_TO_DO = Refusal(Code.NOT_FASTER, "a second wave would have too little to do", Feature.SECOND_WAVE)
 
 
 class BatchGradient:
-    """The work that the executor runs for one batch.
+    """Implements `wavelet.waves.executor.Work`.
 
-    While microbatches accumulate, the earlier gradients are set aside, so that an error loses only this batch. A
-    whole batch adds to them directly, as the plain loop does, unless it skips tokens, is ``recoverable``, or
-    ``is_repeated`` after an attempt that failed.
+    Args:
+        model, options: the engine's.
+        choice, request, peers: of the attempt.
+        is_repeated: whether an earlier attempt at this batch has failed.
 
     Attributes:
+        shares: has the loss, the outputs and the factor of the whole batch, after the last forward.
         is_spoiled: whether a backward has begun to add to the earlier gradients.
-        is_shared: whether other ranks have begun to get the gradient, so that the batch cannot be repeated.
-        factor: what the gradient is multiplied by, after the last forward.
+        is_shared: whether other ranks have begun to get the gradient.
     """
 
     def __init__(
@@ -88,248 +66,176 @@ class BatchGradient:
         options: Options,
         choice: BatchChoice,
         request: GradientRequest,
+        peers: Peers,
         *,
-        recoverable: bool = False,
         is_repeated: bool = False,
     ) -> None:
-        self._model, self._options = model, options
-        self._choice, self._split, self._request = choice, choice.split, request
-        self.on_complete = request.on_complete
-        fast, is_rehearsed = choice.fast, choice.split.verdict is not None
-        skips = fast is not None and fast.skips
-        self.direct = (choice.schedule.waves > 1 or is_rehearsed or skips) and not model.communicates
-        self._bypasses_ddp = is_rehearsed or fast is not None or request.is_local
-        # In each microbatch's backward.
-        self._communicates = bool(model.sharded_modules() if self._bypasses_ddp else model.communicates)
-        self._skipped: list[tuple[nn.Module, bool]] = []
-        self.is_spoiled, self.is_shared, self.factor = False, self._communicates, 0.0
-        self._verification: Verification | None = None
-        self._alarms = Alarms() if fast is None else fast.ledger.alarms
-        may_fail = recoverable or skips or not self._split.is_whole
-        if may_fail or fast is not None or self.direct:
-            self._verification = Verification(
-                model.module,
-                list(model.others.values()),
-                self._split.verdict,
-                is_compiled=model.is_compiled(),
-                loss=options.loss,
-                covers_model=fast is not None or choice.inside is not None,
-                alarms=self._alarms,
-            )
-        self.outputs: Mapping[str, Any] = {}
-        self._is_recoverable = recoverable
+        self._model = model
+        self._options = options
+        self._choice = choice
+        self._split = choice.split
+        self._request = request
+        self._peers = peers
+        self._has_budget = options.request is not None
+        is_rewritten = choice.fast is not None
+        changes_bits = choice.schedule.waves > 1 or choice.is_checked_split or choice.skips
+        may_fail = self._has_budget or choice.skips or not choice.split.is_whole
+
+        self.direct = changes_bits and not model.communicates
+        self.on_complete = peers.on_complete()
+        self._bypasses_ddp = choice.is_checked_split or is_rewritten or peers.is_local
+        self._bypassed: list[tuple[nn.Module, bool]] = []
+        self._reduces_each_backward = bool(model.sharded_modules()) if self._bypasses_ddp else model.communicates
+        self.is_shared = self._reduces_each_backward
+        self.is_spoiled = False
+
+        self.shares = Shares(choice.split, request, is_averaged_at_once=self._reduces_each_backward)
+        self._verifier = Verifier(model, options, choice) if may_fail or is_rewritten or self.direct else None
+        self._earlier = EarlierGradients()
         self._keeps_apart = may_fail or (is_repeated and not model.communicates)
-        self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}
-        self._results: list[Result] = []
-        self._given: list[float | None] = []
-        self._shares: list[float] = []
-        self._unit, self._correction = 0.0, 1.0
         if self._keeps_apart or request.scales_own:
-            self._set_aside(model.parameters)
+            self._earlier.set_aside(model.parameters)
 
     def forward(self, index: int, turns: Turns) -> Forwarded:
-        """Run the forward of a microbatch.
-
-        Raises:
-            Unchecked: the loss has done something that the check has not seen.
-        """
-        microbatch, split = self._split.microbatches[index], self._split
-        is_rehearsed, fast = split.verdict is not None, self._choice.fast
+        """Run the forward of a microbatch. Raises `Refused` if the loss has done something that no check has seen."""
+        split, choice = self._split, self._choice
+        microbatch = split.microbatches[index]
         is_last = index == len(split.microbatches) - 1
+        is_forced = not split.is_whole and not choice.is_checked_split
         if not split.is_whole:
             torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
-        own = {} if split.is_whole or is_rehearsed else self._take()
-        if self._choice.prepare is not None:
-            self._choice.prepare()
-        # A loss function may change its batch, as by popping the labels, and a retry needs it as it was.
-        batch = move(microbatch.batch, None, copy=True) if self._is_recoverable or fast else microbatch.batch
-        self._skipped.clear()
-        calls = None if self._request.is_local else self._skipped
-        bypass = self._model.without_ddp(calls) if self._bypasses_ddp else nullcontext()
-        watched = nullcontext() if self._verification is None else self._verification.forward()
-        with (
-            self._choice.watch(index, turns) as watcher,
-            bypass,
-            watched,
-            inside.forward(fast) if (inside := self._choice.inside) else nullcontext(),
-            fast.forward(batch) if fast else nullcontext(),
-        ):
-            loss, given, outputs = run_loss(self._model, self._options, batch)
-        if fast is not None and CHANNELS_LAST in fast.ledger.used:
-            outputs = map_tensors(outputs, as_written)
-        is_counted = given is None and (split.weighting == REPORTED or self._request.counts_targets)
-        reported = num_targets(loss, scaled=split.weighting == REPORTED, waits=True) if is_counted else given
-        if given is None and reported and not split.counts_targets:
-            reported = len(microbatch.rows)
-        result = Result(microbatch, loss.detach(), reported, outputs)
-        graph = (
-            None if split.is_whole and not (self.direct or self.on_complete or (fast and fast.skips)) else Graph(loss)
-        )
-        if fast is not None and fast.skips and graph is not None and self._verification is not None:
-            if split.is_whole:
-                with fast.verifying():
-                    self._verification.require_same_buffers(fast.ledger.note)
-            fast.before_backward(graph, is_whole=split.is_whole, added=ADDED if inside else frozenset())
-            self._set_aside(graph.leaves.values())
-        if is_rehearsed and graph is not None and self._verification is not None:
-            added = fast.added_operators if fast else set()
-            result = self._verification.after_forward(result, loss, graph, is_last=is_last, added=added)
-        self._results.append(result)
-        self._given.append(given)
-        if split.is_whole:
-            self._shares, self.outputs, factor = [1.0], outputs, self._request.factor(given, reported)
-            self.factor = factor
-        else:
+        partial = self._earlier.take_partial() if is_forced else {}
+
+        loss, weight, outputs, watcher = self._run_loss(microbatch.batch, index, turns)
+        result = Result(microbatch, loss.detach(), self._reported(microbatch, loss, weight), outputs)
+        may_be_abandoned = choice.skips or not split.is_whole
+        graph = Graph(loss) if may_be_abandoned or self.direct or self.on_complete else None
+        if may_be_abandoned:
             assert graph is not None
-            self._set_aside(graph.leaves.values())
-            factor = self._weigh(index, result)
-        if not is_rehearsed and self._aside:
-            self._scale_own(factor if self._request.scales_own or not split.is_whole else None, own)
-        # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
-        is_only_chance = is_last and not any(self._shares[:-1])
-        if not factor and not self._communicates and not (self._model.is_sharded and is_only_chance):
+            assert self._verifier is not None
+            result = self._verifier.after_forward(result, loss, graph, is_last=is_last)
+            self._earlier.set_aside(graph.leaves.values())  # the loss may train tensors outside the model
+        factor = self.shares.add(result, weight)
+
+        # A check would have refused a backward inside the loss, but any other forward may have run one.
+        if is_forced or (split.is_whole and self._request.scales_own):
+            self._earlier.scale_own(factor, self._request.multiplier, partial)
+        if not factor and not self._needs_backward_of_zero(is_last=is_last):
             return Forwarded(None, None, watcher)
-        return Forwarded(self._scaled(loss, factor), graph, watcher, self._obstacle(graph))
+        return Forwarded(self._scaled(loss, factor), graph, watcher, self._against_second_wave(graph))
 
     def last_loss(self, loss: Tensor) -> Tensor:
         """Return what the last backward starts from. DDP sees the joined microbatches here, as one forward."""
-        if self._request.inspect is not None:
-            self._request.inspect(loss)
-        self.is_shared |= bool(self._model.wrappers) and not self._request.is_local
-        if self._skipped:  # DDP reduces all of .grad during the backward, so it must be final by then
-            loss, self._keeps_apart = loss * self._correction, False
-            self.discard()
-        for wrapper, has_gradients in self._skipped:
-            with torch.set_grad_enabled(has_gradients):
+        self._peers.inspect(loss)
+        if self._model.wrappers and not self._peers.is_local:
+            self.is_shared = True
+        if self._bypassed:  # DDP reduces all of .grad during the backward, so it must be final by then
+            loss = loss * self.shares.correction
+            self._keeps_apart = False
+            self._earlier.put_back()
+        for wrapper, had_gradients in self._bypassed:
+            with torch.set_grad_enabled(had_gradients):
                 passed = pass_through_ddp(wrapper, loss)
-            loss = passed if has_gradients else loss
+            if had_gradients:
+                loss = passed
         return loss
 
     def last_backward(self) -> AbstractContextManager[Any]:
         """Surround the last backward. Under a budget nothing is sent before it has succeeded."""
-        self.is_shared |= self._request.sends and not self._is_recoverable
+        if self._peers.sends and not self._has_budget:
+            self.is_shared = True
         # DDP averages what .grad holds, which must include what was accumulated under no_sync().
-        if not self._keeps_apart or (self._communicates and self._model.wrappers):
+        is_reduced_by_ddp = self._reduces_each_backward and bool(self._model.wrappers)
+        if is_reduced_by_ddp or not self._keeps_apart:
             self.complete()
             self.is_spoiled = True
-        return self._request.last_backward(self)
+        return self._peers.last_backward(self.complete)
 
-    def verify(self, *, can_correct: bool) -> None:
-        """Raise `Unchecked` if the backwards have shown that the gradient is wrong.
-
-        ``can_correct`` says whether that can be mended even if other ranks have the gradient.
-        """
-        fast, inside, agree = self._choice.fast, self._choice.inside, self._request.agree
-        if self._verification is not None:
-            self._verification.watch_leaks()
-        if self._request.announce is not None:
-            self._request.announce(self._alarms, bool(fast and fast.ledger.failure))
-        self._alarms.read()
-        unskipped = fast.ledger.failure[0] if fast and fast.ledger.failure else ""
-        if agree is not None and (reason := agree(unskipped or (inside.failure if inside else ""))):
-            self.is_shared = False  # all ranks repeat it; under a budget each in its own way
-            raise NotRewritten(reason) if unskipped or not self._is_recoverable else Replan(reason)
-        if fast is not None:
-            fast.ledger.verify()
-        if inside is not None:
-            inside.verify()
-        if self._verification is not None:
-            self._verification.after_backwards(can_repeat=can_correct or not (self.is_shared or self._request.sends))
-
-    def undo(self) -> None:
-        """Abandon the attempt."""
-        self.discard()
-        if self._verification is not None:
-            self._verification.undo()
+    def verify(self) -> None:
+        """Raise `Refused` if the backwards have shown, on any rank that must repeat it too, that the batch is wrong."""
+        verifier, peers = self._verifier, self._peers
+        alarms = Alarms() if verifier is None else verifier.alarms
+        if verifier is not None:
+            verifier.end_backwards()
+        peers.announce(alarms, has_failed=self._noted_failure() is not None)
+        alarms.read()
+        if refusal := peers.failure_of_any(self._noted_failure()):
+            self.is_shared = False  # all ranks abandon this gradient together
+            raise Refused(*refusal)
+        if verifier is not None:
+            verifier.after_backwards(can_repeat=peers.can_correct or not (self.is_shared or peers.sends))
 
     def complete(self, tensors: Iterable[Tensor] | None = None) -> None:
         """Bring this batch's gradients to their final scale and add them to the earlier ones; by default all."""
-        keys = list(self._aside) if tensors is None else [id(each) for each in tensors if id(each) in self._aside]
-        if keys:
-            entries = [self._aside.pop(key) for key in keys]
-            _merge(entries, self._correction)
+        self._earlier.merge(self.shares.correction, tensors)
 
-    def discard(self) -> None:
-        """Drop this batch's partial gradient, and put the earlier ones back."""
-        for tensor, earlier in self._aside.values():
-            tensor.grad = earlier
-        self._aside.clear()
+    def undo(self) -> None:
+        """Drop what is not complete of the gradient, and restore the modules."""
+        self._earlier.put_back()
+        if self._verifier is not None:
+            self._verifier.undo()
 
-    def loss(self) -> Tensor:
-        """Return the loss of the whole batch."""
-        if self._split.is_whole:
-            return self._results[0].loss
-        terms = [
-            each.loss.reshape(()) * share for each, share in zip(self._results, self._shares, strict=True) if share
-        ]
-        return torch.stack(terms).sum() if terms else self._results[0].loss
+    def _run_loss(
+        self, batch: Any, index: int, turns: Turns
+    ) -> tuple[Tensor, float | None, Mapping[str, Any], Watcher]:
+        """Call the loss function inside all of the attempt's features."""
+        choice, fast, inside = self._choice, self._choice.fast, self._choice.inside
+        if choice.prepare is not None:
+            choice.prepare()
+        if self._has_budget or fast is not None:
+            # A loss function may change its batch, as by popping the labels, and a repeat needs it as it was.
+            batch = move(batch, None, copy=True)
+        self._bypassed.clear()
+        bypassed = None if self._peers.is_local else self._bypassed
+        with (
+            choice.watch(index, turns) as watcher,
+            self._model.without_ddp(bypassed) if self._bypasses_ddp else nullcontext(),
+            nullcontext() if self._verifier is None else self._verifier.forward(),
+            nullcontext() if inside is None else inside.forward(fast),
+            nullcontext() if fast is None else fast.forward(batch),
+        ):
+            loss, weight, outputs = run_loss(self._model, self._options, batch)
+        return loss, weight, outputs if fast is None else fast.plain_outputs(outputs), watcher
+
+    def _reported(self, microbatch: Microbatch, loss: Tensor, weight: float | None) -> float | None:
+        """Return how much a forward says that it counts: its ``"weight"``, or the targets of its cross-entropy."""
+        weighs_microbatches = self._split.weighting == REPORTED
+        if weight is not None or not (weighs_microbatches or self._request.counts_targets):
+            return weight
+        targets = num_targets(loss, scaled=weighs_microbatches, waits=True)
+        return len(microbatch.rows) if targets and not self._split.counts_targets else targets
+
+    def _needs_backward_of_zero(self, *, is_last: bool) -> bool:
+        """Whether a microbatch that counts for nothing must still run its backward, for the other ranks' sake."""
+        if self._reduces_each_backward:
+            return True
+        # FSDP reduces only the gradients that exist, so a rank with nothing to learn from must still make zeros.
+        return self._model.is_sharded and is_last and not self.shares.has_earlier_share()
 
     def _scaled(self, loss: Tensor, factor: float) -> Tensor:
-        loss, multiplier = loss if factor == 1 else weighted(loss, factor), self._request.multiplier
+        if factor != 1:
+            loss = weighted(loss, factor)
+        multiplier = self._request.multiplier
         return loss if multiplier is None else weighted(loss, multiplier.to(loss.device))
 
-    def _weigh(self, index: int, result: Result) -> float:
-        """Return the factor of a microbatch's loss. Counts that the loss reports are known only one by one."""
-        split, estimate = self._split, self._request.estimate or 1.0
-        share = split.shares[index]
-        if self._communicates:  # what the ranks have already averaged cannot be corrected by one of them
-            self._shares.append(share)
-            self.outputs = merge_outputs(self._results, None)
-            return share * self._request.factor(None, None)
-        if split.weighting and (count := count_of(result, split.weighting)) is not None:
-            self._unit = self._unit or count / (share or 1.0)
-            share = count / self._unit if count else 0.0
-        self._shares.append(share)
-        if index == len(split.microbatches) - 1:
-            total = sum(self._shares) if split.weighting else 1.0
-            if not total and split.verdict is not None:
-                raise StaysWhole("the batch has no targets")
-            self._shares = [each / (total or 1.0) for each in self._shares]
-            self.outputs = merge_outputs(self._results, split.verdict.outputs if split.verdict else None)
-            weight, targets = total_of(self._given), total_of([each.reported for each in self._results])
-            self.factor = self._request.factor(weight, targets)
-            self._correction = self.factor / (estimate * (total or 1.0))
-        return share * estimate
+    def _noted_failure(self) -> Refusal | None:
+        return None if self._verifier is None else self._verifier.noted_failure()
 
-    def _obstacle(self, graph: Graph | None) -> str:
+    def _against_second_wave(self, graph: Graph | None) -> Refusal | None:
+        """Return why the rest of the batch must run in one wave although the schedule has more, if it must."""
         if graph is None or self._choice.schedule.waves == 1:
-            return ""
-        if self._split.verdict is not None and self._split.verdict.freezes:
-            return "the forward freezes trained parameters for a while"
-        return graph.obstacle() if len(self._split.microbatches) > 1 else obstacle_to_split_backward(graph)
-
-    def _set_aside(self, tensors: Iterable[Tensor]) -> None:
-        for tensor in tensors:
-            if id(tensor) not in self._aside:
-                self._aside[id(tensor)], tensor.grad = (tensor, tensor.grad), None
-
-    def _take(self) -> dict[int, Tensor | None]:
-        taken = {}
-        for key, (tensor, _) in self._aside.items():
-            taken[key], tensor.grad = tensor.grad, None
-        return taken
-
-    def _scale_own(self, factor: float | None, taken: dict[int, Tensor | None]) -> None:
-        """Weigh what the loss function has left in ``.grad`` by a backward of its own, as its loss is weighed."""
-        if factor is not None and self._request.multiplier is not None:
-            for gradient in (tensor.grad for tensor, _ in self._aside.values() if tensor.grad is not None):
-                gradient.mul_(self._request.multiplier.to(gradient.device))
-        entries = [(tensor, taken.get(key)) for key, (tensor, _) in self._aside.items()]
-        _merge(entries, 1.0 if factor is None else factor)
+            return None
+        verdict = self._split.verdict
+        if verdict is not None and verdict.evidence.freezes:  # a backward beside that forward would skip them
+            return _FREEZES
+        if len(self._split.microbatches) == 1 and not _gains_from_split_backward(graph):
+            return _LITTLE_TO_DO
+        return graph.obstacle()
 
 
-def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
-    """Call the loss function on the model's device, compiled and under autocast if the options say so."""
-    with model.compiled(), autocasting(model.device, options.autocast):
-        return split_result(delegate(options.loss, model.module, move(batch, model.device)))
-
-
-@torch.no_grad()
-def _merge(entries: Sequence[tuple[Tensor, Tensor | None]], factor: float) -> None:
-    """For each tensor and its earlier gradient, make ``.grad`` that gradient plus ``factor`` times itself."""
-    new, total = [tensor.grad for tensor, _ in entries], [earlier for _, earlier in entries]
-    if not math.isclose(factor, 1.0, rel_tol=1e-9):
-        multiply_(new, factor)
-    add_(total, new)
-    for (tensor, _), gradient in zip(entries, total, strict=True):
-        tensor.grad = gradient
+def _gains_from_split_backward(graph: Graph) -> bool:
+    """Whether most weight gradients are those of large convolutions. Matrix products already use all threads well."""
+    weights = find_weight_gradients(graph)
+    of_convolutions = sum(weight.flops() for weight in weights if isinstance(weight, Convolution))
+    is_most = 2 * of_convolutions > sum(weight.flops() for weight in weights)
+    return is_most and cost.is_large(of_convolutions, torch.get_num_threads())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
@@ -17,11 +17,16 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.autograd import has_gradient_hooks
 from wavelet._utils._torch.modules import BatchNorm, has_backward_hooks
 from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_ddp
+from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import compiled_forward, has_compiled_parts
 from wavelet.waves.model_state import BufferSlots
+from wavelet.waves.refusal import Code, Refusal
+
+_MOSTLY_FROZEN = 0.25
+"""With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
 
 
 class Model:
@@ -40,94 +45,74 @@ class Model:
     """
 
     def __init__(self, module: nn.Module, optimizer: Optimizer, *, compile: bool) -> None:
-        self.module, self._optimizer = module, optimizer
+        self.module = module
+        self._optimizer = optimizer
+        self._is_gathered = False
         self.ever_trained: set[int] = set()
         self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
-        self.is_sharded, self._is_gathered = is_sharded(module), False
+        self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.refresh()
-        if not any(each.requires_grad for each in self.parameters):
+        if not any(parameter.requires_grad for parameter in self.parameters):
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
-        for name, each in module.named_parameters():
-            if each.is_meta and each.requires_grad:
+        for name, parameter in module.named_parameters():
+            if parameter.is_meta and parameter.requires_grad:
                 raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
-        self.device = next(each.device for each in self.parameters if not each.is_meta)
+        self.device = next(parameter.device for parameter in self.parameters if not parameter.is_meta)
         self.wrappers = ddp_modules(module)
         self._compiled = compiled_forward(module, release_lock=False) if compile else None
 
     @property
     def communicates(self) -> bool:
         """Whether DDP, FSDP or tensor parallelism calls collectives in each backward."""
-        return (self.is_sharded and not self._is_gathered) or bool(self.wrappers) or self.is_tensor_parallel
+        return self._is_gathering or bool(self.wrappers) or self.is_tensor_parallel
+
+    @property
+    def _is_gathering(self) -> bool:
+        return self.is_sharded and not self._is_gathered
 
     def refresh(self) -> None:
         """Follow what the user has added or replaced."""
-        if self.is_sharded and not self._is_gathered:
+        if self._is_gathering:
             reshard(self.module)  # after an evaluation it still shows the gathered parameters
         self.modules = list(self.module.modules())
         self._optimized = self._optimized_ids()
         self._has_compiled_parts: bool | None = None
-        optimized = (
-            each
-            for group in self._optimizer.param_groups
-            for each in group["params"]
-            if not (self._is_gathered and hasattr(each, "device_mesh"))
-        )
-        self.parameters: list[nn.Parameter] = list(
-            {id(each): each for each in (*self.module.parameters(), *optimized)}.values()
-        )
-        self.ever_trained.update(id(each) for each in self.parameters if each.requires_grad)
-        self.buffers = BufferSlots(self.module)
-        self.has_tokens = any(isinstance(each, nn.Embedding) for each in self.modules)
-        self.is_lazy = any(map(is_lazy, self.parameters))
-        self.size = sum(each.numel() for each in self.parameters if not is_lazy(each))
 
-    def sharded_modules(self) -> list[nn.Module]:
-        """Return the modules whose weights FSDP gathers during a forward."""
-        is_gathering = self.is_sharded and not self._is_gathered
-        return [each for each in self.modules if is_fsdp_module(each)] if is_gathering else []
+        optimized = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+        if self._is_gathered:  # the optimizer still has the shards
+            optimized = [parameter for parameter in optimized if not hasattr(parameter, "device_mesh")]
+        by_id = {id(parameter): parameter for parameter in (*self.module.parameters(), *optimized)}
+        self.parameters: list[nn.Parameter] = list(by_id.values())
+        self.ever_trained.update(id(parameter) for parameter in self.parameters if parameter.requires_grad)
+
+        self.buffers = BufferSlots(self.module)
+        self.has_tokens = any(isinstance(module, nn.Embedding) for module in self.modules)
+        self.is_lazy = any(map(is_lazy, self.parameters))
+        self.size = sum(parameter.numel() for parameter in self.parameters if not is_lazy(parameter))
 
     def is_stale(self) -> bool:
         """Whether the optimizer has other parameters than at the last `refresh`."""
         return self.is_lazy or self._optimized != self._optimized_ids()
 
+    def note_outside(self, module: nn.Module) -> None:
+        """Remember that the loss calls a module outside the model."""
+        self.others[id(module)] = module
+
+    def sharded_modules(self) -> list[nn.Module]:
+        """Return the modules whose weights FSDP gathers during a forward."""
+        return list(filter(is_fsdp_module, self.modules)) if self._is_gathering else []
+
     def modes(self) -> int:
         """Return a checksum of which modules are in training mode and which parameters are trained."""
-        return zlib.crc32(
-            bytes([*(each.training for each in self.modules), *(each.requires_grad for each in self.parameters)])
-        )
+        training = [module.training for module in self.modules]
+        trained = [parameter.requires_grad for parameter in self.parameters]
+        return zlib.crc32(bytes(training + trained))
 
     def is_mostly_frozen(self) -> bool:
         """Whether a backward computes few weight gradients, as with LoRA."""
-        return 4 * sum(each.numel() for each in self.parameters if each.requires_grad) < self.size
-
-    def has_plain_ddp(self) -> bool:
-        """Whether one DDP module synchronizes it, and can be passed after the forward."""
-        return not self.is_sharded and len(self.wrappers) == 1 and is_plain_ddp(self.wrappers[0])
-
-    def calls_outside_ddp(self) -> bool:
-        """Whether the loss is known to call a DDP module that is no part of the model."""
-        return any(isinstance(each, nn.parallel.DistributedDataParallel) for each in self.others.values())
-
-    def needs_plain_backward(self, *, may_join: bool = False) -> str:
-        """Say why batches must run whole; empty if they need not. With ``may_join`` one backward may take them all."""
-        if self.is_tensor_parallel:
-            return "the model is tensor-parallel, so all ranks must run the same forward and backward"
-        if self.communicates and not (may_join and self.has_plain_ddp()):
-            return f"{'FSDP' if self.is_sharded else 'DistributedDataParallel'} communicates during the backward"
-        return self.needs_own_backward()
-
-    def needs_own_backward(self) -> str:
-        """Say what else than communication needs the plain loop's backward; empty if nothing does."""
-        if self.is_lazy:
-            return "the model has lazy parameters"
-        if self.device.type not in ("cpu", "cuda") or any(each.device != self.device for each in self.parameters):
-            return "waves need the whole model on the CPU or on one CUDA device"
-        if any(map(has_gradient_hooks, self.parameters)):
-            return "a parameter has a gradient hook, which expects the whole gradient"
-        if any(map(has_backward_hooks, self.modules)):
-            return "a module has a backward hook, which expects the whole batch"
-        return ""
+        trained = sum(parameter.numel() for parameter in self.parameters if parameter.requires_grad)
+        return trained < _MOSTLY_FROZEN * self.size
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""
@@ -135,24 +120,48 @@ class Model:
             self._has_compiled_parts = has_compiled_parts(self.module)
         return self._compiled is not None or self._has_compiled_parts
 
-    def batch_norm(self) -> str:
-        """Name a BatchNorm layer that is in training mode; empty without one."""
-        found = next((each for each in self.modules if isinstance(each, BatchNorm) and each.training), None)
-        if found is None:
-            return ""
-        return (
-            f"BatchNorm in {next(name for name, each in self.module.named_modules() if each is found)!r} uses the "
-            "statistics of the whole batch"
-        )
+    def has_plain_ddp(self) -> bool:
+        """Whether one DDP module synchronizes it, and can be passed after the forward."""
+        return not self.is_sharded and len(self.wrappers) == 1 and is_plain_ddp(self.wrappers[0])
 
-    @contextmanager
-    def compiled(self) -> Iterator[None]:
+    def calls_outside_ddp(self) -> bool:
+        """Whether the loss is known to call a DDP module that is no part of the model."""
+        return any(isinstance(module, nn.parallel.DistributedDataParallel) for module in self.others.values())
+
+    def needs_plain_backward(self, *, may_join: bool = False) -> Refusal | None:
+        """Return why batches must run whole, if they must. With ``may_join`` one backward may take all microbatches."""
+        if self.is_tensor_parallel:
+            text = "the model is tensor-parallel, so all ranks must run the same forward and backward"
+            return Refusal(Code.COMMUNICATES, text)
+        if self.communicates and not (may_join and self.has_plain_ddp()):
+            wrapper = "FSDP" if self.is_sharded else "DistributedDataParallel"
+            return Refusal(Code.COMMUNICATES, f"{wrapper} communicates during the backward")
+        return self.needs_own_backward()
+
+    def needs_own_backward(self) -> Refusal | None:
+        """Return what else than communication needs the plain loop's backward, if anything does."""
+        if self.is_lazy:
+            return Refusal(Code.LAZY_PARAMETERS, "the model has lazy parameters")
+        is_on_one_device = all(parameter.device == self.device for parameter in self.parameters)
+        if not is_on_one_device or self.device.type not in ("cpu", "cuda"):
+            return Refusal(Code.SEVERAL_DEVICES, "waves need the whole model on the CPU or on one CUDA device")
+        if any(map(has_gradient_hooks, self.parameters)):
+            return Refusal(Code.HOOK, "a parameter has a gradient hook, which expects the whole gradient")
+        if any(map(has_backward_hooks, self.modules)):
+            return Refusal(Code.HOOK, "a module has a backward hook, which expects the whole batch")
+        return None
+
+    def batch_norm(self) -> Refusal | None:
+        """Return a refusal that names a BatchNorm layer in training mode, if there is one."""
+        for layer in self.modules:
+            if isinstance(layer, BatchNorm) and layer.training:
+                name = next(name for name, module in self.module.named_modules() if module is layer)
+                return Refusal(Code.BATCH_STATISTICS, f"BatchNorm in {name!r} uses the statistics of the whole batch")
+        return None
+
+    def compiled(self) -> AbstractContextManager[None]:
         """Give the model its compiled forward, under ``compile=True``. Outside, it can be copied and pickled."""
-        if self._compiled is None:
-            yield
-            return
-        with replaced_attributes(self.module, forward=self._compiled):
-            yield
+        return nullcontext() if self._compiled is None else replaced_attributes(self.module, forward=self._compiled)
 
     @contextmanager
     def gathered(self) -> Iterator[None]:
@@ -167,42 +176,30 @@ class Model:
             self.refresh()
 
     @contextmanager
-    def without_ddp(self, skipped: list[tuple[nn.Module, bool]] | None = None) -> Iterator[None]:
-        """Let each call of a DDP module go straight to what it wraps, and note it with its grad mode in ``skipped``."""
+    def without_ddp(self, bypassed: list[tuple[nn.Module, bool]] | None = None) -> Iterator[None]:
+        """Let each call of a DDP module go straight to what it wraps. Note it and its grad mode in ``bypassed``."""
 
         def forward(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if skipped is not None:
-                skipped.append((wrapper, torch.is_grad_enabled()))
+            if bypassed is not None:
+                bypassed.append((wrapper, torch.is_grad_enabled()))
             return delegate(wrapper.module, *args, **kwargs)
 
         with ExitStack() as stack:
-            for each in self.wrappers:
-                stack.enter_context(replaced_attributes(each, forward=partial(forward, each)))
+            for wrapper in self.wrappers:
+                stack.enter_context(replaced_attributes(wrapper, forward=partial(forward, wrapper)))
             yield
 
     def _optimized_ids(self) -> list[int]:
-        return [id(each) for group in self._optimizer.param_groups for each in group["params"]]
+        return [id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]]
 
 
 def ddp_modules(model: nn.Module) -> list[nn.parallel.DistributedDataParallel]:
     """Return the parts of a model that DDP wraps."""
-    return [each for each in model.modules() if isinstance(each, nn.parallel.DistributedDataParallel)]
+    return [module for module in model.modules() if isinstance(module, nn.parallel.DistributedDataParallel)]
 
 
 def is_covered_by_ddp(model: nn.Module) -> bool:
     """Whether DDP synchronizes every trained parameter."""
-    wrapped = {id(each) for wrapper in ddp_modules(model) for each in wrapper.parameters()}
-    return bool(wrapped) and all(id(each) in wrapped for each in model.parameters() if each.requires_grad)
-
-
-@contextmanager
-def replaced_attributes(owner: object, /, **values: Any) -> Iterator[None]:
-    """Give an object other attributes for a while."""
-    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
-    vars(owner).update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            vars(owner).pop(name, None)
-        vars(owner).update(before)
+    wrapped = {id(parameter) for wrapper in ddp_modules(model) for parameter in wrapper.parameters()}
+    trained = (parameter for parameter in model.parameters() if parameter.requires_grad)
+    return bool(wrapped) and all(id(parameter) in wrapped for parameter in trained)

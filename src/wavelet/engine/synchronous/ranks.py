@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -13,8 +13,8 @@ from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.fingerprint import fingerprints
 from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
 from wavelet.engine.synchronous.correction import add_gradients
-from wavelet.engine.synchronous.gradient import BatchGradient
 from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.peers import Peers
 from wavelet.engine.updates import Numbers, changed_entries, read_hyper_parameters
 from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
 from wavelet.exchange.sync.rows import embeddings_of
@@ -25,13 +25,6 @@ class RankSync(ExchangeRuntime):
     """Drives the exchange through each update, and answers its calls as an `ExchangeRuntime`.
 
     Every update belongs to the last wave, as it does in saved states.
-
-    Attributes:
-        inverse_scale: what gradients are multiplied by to undo the loss scale.
-        share: how much this rank's gradient counts, once the last forward of an update has run.
-        counts: what the loss of its batch may be a mean over, if that is to replace the share.
-        embeddings: the indexes of the parameters that are sent by rows.
-        num_batches: so far, which other ranks are told if they wait for this one.
     """
 
     num_trajectories = 1
@@ -60,15 +53,15 @@ class RankSync(ExchangeRuntime):
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
-        self._gradient: BatchGradient | None = None  # only during the last backward
+        self._complete: Callable[[Iterable[Tensor]], None] | None = None  # only during the last backward
         self._sent_indexes: set[int] = set()  # of the gradients that the exchange has taken for this update
         self._correction: Gradients | None = None
 
-        self.inverse_scale = 1.0
-        self.share = Share()
-        self.num_batches = 0
-        self.counts: dict[str, float] = {}
-        self.embeddings = embeddings_of(model.module)
+        self._inverse_scale = 1.0
+        self._share = Share()
+        self._num_batches = 0
+        self._counts: dict[str, float] = {}
+        self._embeddings = embeddings_of(model.module)  # the indexes of the parameters that are sent by rows
 
         # `ExchangeRuntime` documents these.
         self.buffers = model.buffers.values()
@@ -92,8 +85,25 @@ class RankSync(ExchangeRuntime):
         return sum(
             parameter.nbytes
             for index, parameter in enumerate(self._parameters)
-            if parameter.requires_grad and index not in self.embeddings
+            if parameter.requires_grad and index not in self._embeddings
         )
+
+    def weigh(self, share: Share, counts: dict[str, float] | None = None) -> None:
+        """Say how much this rank's gradient counts, and what the loss of its batch may be a mean over."""
+        self._share = share
+        self._counts = counts or {}
+
+    def unscale_by(self, inverse_scale: float) -> None:
+        """Say what gradients are multiplied by to undo the loss scale."""
+        self._inverse_scale = inverse_scale
+
+    def count_batches(self, num_batches: int) -> None:
+        """Say how many batches have run, which other ranks are told if they wait for this one."""
+        self._num_batches = num_batches
+
+    def send_embeddings_whole(self) -> None:
+        """Do as earlier releases did. Sending by rows makes other buckets, which sum in another order."""
+        self._embeddings = []
 
     def check(self) -> None:
         """Raise the failure of another rank."""
@@ -109,13 +119,13 @@ class RankSync(ExchangeRuntime):
         if list(map(id, self._model.parameters)) != list(self._indexes):
             raise ValueError("the model's parameters have changed since the ranks met: make a new engine.")
         groups = read_hyper_parameters(self._optimizer)
-        self.counts = {}
+        self._counts = {}
         if len(groups) != self._num_groups:
             self._numbers = Numbers(groups, self._numbers.room)
             self._num_groups = len(groups)
         rate = max((float(group.get("lr") or 0.0) for group in groups), default=0.0)
         numbers = self._numbers.read(groups)
-        batch_count = self._exchange.begins(self._wave, self.num_batches, count, numbers, rate, trained)
+        batch_count = self._exchange.begins(self._wave, self._num_batches, count, numbers, rate, trained)
         if batch_count.must_be_known:
             self._wait_for_total(batch_count)
         return batch_count
@@ -144,14 +154,14 @@ class RankSync(ExchangeRuntime):
         self._exchange.after_forward(self._wave, batch)
 
     @contextmanager
-    def last_backward(self, gradient: BatchGradient) -> Iterator[None]:
-        """Surround the last backward before an update."""
-        self._gradient = gradient
+    def last_backward(self, complete: Callable[[Iterable[Tensor]], None]) -> Iterator[None]:
+        """Surround the last backward before an update. ``complete`` makes some parameters' gradients final."""
+        self._complete = complete
         try:
             with self._exchange.backward(self._wave):
                 yield
         finally:
-            self._gradient = None
+            self._complete = None
 
     def correct(self, correction: Gradients) -> None:
         """Add to this rank's gradient. What belongs to parts that have been sent follows them in `finish`."""
@@ -163,7 +173,7 @@ class RankSync(ExchangeRuntime):
 
     def finish(self) -> float:
         """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
-        total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self.share)
+        total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self._share)
         give_gradients(self._parameters, total)
         self._sent_indexes = set()
         self._correction = None
@@ -224,12 +234,12 @@ class RankSync(ExchangeRuntime):
 
     def round_share(self, wave: int, number: int) -> Share | None:
         # Under a budget nothing is sent before the backward has succeeded, so that it can be repeated.
-        return None if self._bounded else self.share
+        return None if self._bounded else self._share
 
     def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
-        assert self._gradient is not None
+        assert self._complete is not None
         parameters = [self._parameters[index] for index in indexes]
-        self._gradient.complete(parameters)
+        self._complete(parameters)
         self._sent_indexes.update(indexes)
         return take_gradients(parameters)
 
@@ -237,11 +247,11 @@ class RankSync(ExchangeRuntime):
         """Do nothing, because this runtime makes no predictions."""
 
     def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
-        if self.inverse_scale != 1:
-            multiply_(list(gradients), self.inverse_scale)
+        if self._inverse_scale != 1:
+            multiply_(list(gradients), self._inverse_scale)
 
     def inverse_loss_scale(self, wave: int) -> float:
-        return self.inverse_scale
+        return self._inverse_scale
 
     def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
         return nullcontext()
@@ -258,21 +268,21 @@ class RankSync(ExchangeRuntime):
             self._listener = listener
 
     def loss_counts(self) -> Mapping[str, float]:
-        return self.counts
+        return self._counts
 
     def embedding_indexes(self) -> Sequence[int]:
-        return self.embeddings
+        return self._embeddings
 
     def pending_correction(self) -> Gradients | None:
         return self._correction if self.offers_corrections else None
 
     def _wait_for_total(self, batch_count: Count) -> int:
         """Wait until it is known how many batches all ranks give to an update, and return that."""
-        self.wait_until(self.num_batches, lambda: batch_count.known)
+        self.wait_until(self._num_batches, lambda: batch_count.known)
         return batch_count.total
 
     def _describe(self) -> dict[str, Any]:
-        return {"batches": self.num_batches, "doing": f"after submitting {self.num_batches} batches"}
+        return {"batches": self._num_batches, "doing": f"after submitting {self._num_batches} batches"}
 
     def _describe_wait(self) -> str:
         return "this rank waits for the others"
@@ -283,3 +293,35 @@ class RankSync(ExchangeRuntime):
             return
         if id(parameter) in self._indexes and parameter.grad is not None:
             self._listener(self._indexes[id(parameter)])
+
+
+class ExchangePeers(Peers):
+    """The ranks of an exchange, for one batch. They get its gradient if it ``sends``."""
+
+    def __init__(self, ranks: RankSync, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> None:
+        super().__init__(on_begin)
+        self._ranks = ranks
+        self._batch = batch
+        self._has_begun = False
+        self._has_reported_forward = False
+        self.sends = sends
+        self.can_correct = ranks.offers_corrections
+
+    def begin(self) -> None:
+        super().begin()
+        if not self._has_begun:
+            self._has_begun = True
+            self._ranks.before_forward()
+
+    def on_complete(self) -> Callable[[Tensor], None] | None:
+        return self._ranks.on_complete if self.sends else None
+
+    def last_backward(self, complete: Callable[[Iterable[Tensor]], None]) -> AbstractContextManager[Any]:
+        if not self._has_reported_forward:  # a batch that is repeated counts once
+            self._has_reported_forward = True
+            self._ranks.after_forward(self._batch)
+        return self._ranks.last_backward(complete) if self.sends else nullcontext()
+
+    def finish(self, correction: Gradients | None) -> None:
+        if correction is not None:
+            self._ranks.correct(correction)

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from wavelet._utils._torch.modules import BatchNorm
-from wavelet.engine.synchronous.chooser import BatchChoice
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves import schedules
 from wavelet.waves.microbatches.rows import Rows
 from wavelet.waves.microbatches.samples import shared_out
-from wavelet.waves.microbatches.splitter import Split
+from wavelet.waves.microbatches.split import Split
 from wavelet.waves.model_state import ABSENT, write
+from wavelet.waves.refusal import Code, Refusal
 
-_REASON = "the loaded state comes from an earlier release, and keeps its way of splitting"
+_AS_RELEASED = Refusal(
+    Code.NOT_WANTED, "the loaded state comes from an earlier release, and keeps its way of splitting"
+)
 
 
 @dataclass
@@ -36,29 +41,56 @@ class ReleasedSplit:
 
     @classmethod
     def of(cls, state: dict[str, Any]) -> ReleasedSplit:
-        """Read it from a state of those versions."""
-        per_batch, per_sample = state.get("counts") or ((), ())
-        slots = {(index, name) for index, name, _ in state.get("attributes", ())} - {*map(tuple, per_sample)}
-        return cls(-state["accumulate"] % state["waves"] + 1, state["accumulate"] == 1, list(per_batch), sorted(slots))
+        """Read it from an engine's state of those versions."""
+        buffers_per_batch, attributes_per_sample = state.get("counts") or ((), ())
+        attributes = {(index, name) for index, name, _ in state.get("attributes", ())}
+        idle_waves = -state["accumulate"] % state["waves"]
+        return cls(
+            count=idle_waves + 1,
+            by_targets=state["accumulate"] == 1,
+            buffers=list(buffers_per_batch),
+            attributes=sorted(attributes - set(map(tuple, attributes_per_sample))),
+        )
 
-    def choose(self, model: Model, batch: Any, *, is_last: bool) -> BatchChoice:
-        """Choose for a batch; ``is_last`` says whether an update follows it."""
-        rows, threads = Rows.of(batch, None), torch.get_num_threads()
-        min_rows = 2 if any(isinstance(each, BatchNorm) for each in model.modules) else 1
-        if not is_last or isinstance(rows, str) or (count := min(self.count, rows.size // min_rows)) < 2:
-            return BatchChoice(Split.whole(batch, _REASON), schedules.serial(1, threads))
-        split = Split.unchecked(rows, shared_out(rows.size, count), _REASON)
-        split.counts_targets = self.by_targets
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            "count": self.count,
+            "by_targets": self.by_targets,
+            "buffers": list(self.buffers),
+            "attributes": list(self.attributes),
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> ReleasedSplit:
+        """Restore what `state_dict` returned."""
+        return cls(state["count"], state["by_targets"], state["buffers"], state["attributes"])
+
+    def choose(self, context: BatchContext) -> BatchChoice:
+        """Choose for a batch."""
+        rows = Rows.of(context.batch, None)  # those releases had no split=
+        if not context.is_last or isinstance(rows, Refusal):
+            return BatchChoice.plain(context.batch, _AS_RELEASED)
+        has_batch_norm = any(isinstance(module, BatchNorm) for module in context.model.modules)
+        count = min(self.count, rows.size // (2 if has_batch_norm else 1))
+        if count < 2:
+            return BatchChoice.plain(context.batch, _AS_RELEASED)
+        split = Split.unchecked(rows, shared_out(rows.size, count), _AS_RELEASED.text, counts_targets=self.by_targets)
+        schedule = schedules.serial(count, torch.get_num_threads())
+        return BatchChoice(split, schedule, prepare=self._resetting_counters(context.model))
+
+    def _resetting_counters(self, model: Model) -> Callable[[], None]:
+        """Return what gives the model's counters the values that they have now."""
         buffers = {
-            index: each.clone()
-            for index, each in enumerate(model.buffers.values())
-            if index in self.buffers and each is not None
+            index: buffer.clone()
+            for index, buffer in enumerate(model.buffers.values())
+            if index in self.buffers and buffer is not None
         }
         attributes = {(index, name): vars(model.modules[index]).get(name, ABSENT) for index, name in self.attributes}
 
-        def prepare() -> None:
+        def reset() -> None:
             write(attributes, model.modules)
-            for place, value in buffers.items():
-                model.buffers.put(place, value.clone())
+            for index, buffer in buffers.items():
+                model.buffers.put(index, buffer.clone())
 
-        return BatchChoice(split, schedules.serial(count, threads), prepare=prepare)
+        return reset

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
@@ -25,24 +25,28 @@ from wavelet.engine.common.validation import check_all_optimized, check_inside_m
 from wavelet.engine.synchronous import saving, update
 from wavelet.engine.synchronous.accumulated import Accumulated
 from wavelet.engine.synchronous.batch_weight import BatchWeight
-from wavelet.engine.synchronous.chooser import BatchChoice, Chooser
+from wavelet.engine.synchronous.chooser import Chooser
 from wavelet.engine.synchronous.closure import update_with_closure
-from wavelet.engine.synchronous.correction import Vote, add_gradients, correct_under_ddp
-from wavelet.engine.synchronous.gradient import BatchGradient, GradientRequest
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.correction import DdpPeers
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.ranks import RankSync
+from wavelet.engine.synchronous.peers import Peers
+from wavelet.engine.synchronous.ranks import ExchangePeers, RankSync
+from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.engine.synchronous.runner import Runner
-from wavelet.engine.synchronous.sharded import ShardedRunner
+from wavelet.engine.synchronous.sharded import ShardedPeers, Sharding
+from wavelet.engine.synchronous.shares import Shares
 from wavelet.engine.synchronous.updater import Updater
 from wavelet.engine.updates import members
 from wavelet.exchange import ExchangeError, Share
 from wavelet.waves.memory.plan import Plan
+from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import NoProgressError
-from wavelet.waves.watcher import Event, timed
+from wavelet.waves.watcher import Event
 
 
-class InPlaceRuntime(Runtime):
+class SynchronousRuntime(Runtime):
     """Accumulates batches, synchronizes the ranks and updates. The `Runner` computes each gradient."""
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, scheduler: Any, options: Options, waves: int) -> None:
@@ -56,20 +60,26 @@ class InPlaceRuntime(Runtime):
                 ScheduleWarning,
             )
         self._needs_closure = any(map(needs_closure, members(optimizer)))
-        self._accumulated, self._calls, self._hooks = Accumulated(), OneCall(), ExitStack()
+        self._accumulated = Accumulated()
+        self._calls = OneCall()
+        self._hooks = ExitStack()
         if self._model.device.type == "cuda":
             self._hooks.enter_context(update.counters_on_host(optimizer))
         self._num_batches = 0
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
-        self._is_closed = self._is_exchanging = False
-        self._has_stepped = self._uses_backward = self._follows_optimizer = False
+        self._is_closed = False
+        self._is_exchanging = False  # whether other ranks wait for this one, so that an error must end them too
+        self._has_stepped = False
+        self._uses_backward = False
+        self._follows_optimizer = False
+        self._simulated_overlap = 0
         self._failure: BaseException | None = None
         self._ranks: RankSync | None = None
         if options.exchange is not None:
             check_inside_model(optimizer, model)
         self.exchange = meet_ranks(options, model, optimizer, self._model.device, waves)
-        # The same on all ranks, since each exchange then has one more collective.
-        corrects = self._model.has_tokens and self._model.device.type in ("cpu", "cuda")
+        # Only skipping and trimming fail after the backward. It is the same on all ranks, since it costs a collective.
+        self._may_need_corrections = self._model.has_tokens and self._model.device.type in ("cpu", "cuda")
         if options.exchange is not None:
             self._ranks = RankSync(
                 self.exchange,
@@ -79,14 +89,13 @@ class InPlaceRuntime(Runtime):
                 accumulate=self.accumulate,
                 timeout=options.timeout,
                 bounded=options.request is not None,
-                corrects=corrects,
+                corrects=self._may_need_corrections,
             )
         self._forgotten = weakref.finalize(self, self.exchange.forget)
         self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
-        runner = ShardedRunner if self._model.is_sharded else Runner
-        self._runner = runner(self._model, optimizer, self._device, self.exchange, options, waves)
-        self._may_correct = corrects
-        self._decide_corrections()
+        self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
+        self._sharding = Sharding(self._model) if self._model.is_sharded else None
+        self._checkers = self.chooser.splitter, self.chooser.fast_paths.skipper
 
     @property
     def schedule(self) -> Schedule:
@@ -100,22 +109,20 @@ class InPlaceRuntime(Runtime):
     @property
     def checking(self) -> bool:
         planner = self._runner.planner
-        return (
-            self.chooser.splitter.checking
-            or self.chooser.rewriter.skipper.checking
-            or (planner is not None and planner.meter.measuring)
-        )
+        is_measuring = planner is not None and planner.meter.measuring
+        return is_measuring or any(checker.checking for checker in self._checkers)
 
     @property
     def num_checks(self) -> int:
-        inside = self._runner.planner.num_checks if self._runner.planner else 0
-        return self.chooser.splitter.num_checks + self.chooser.rewriter.skipper.num_checks + inside
+        planner = self._runner.planner
+        inside_modules = 0 if planner is None else planner.num_checks
+        return inside_modules + sum(checker.num_checks for checker in self._checkers)
 
     @property
     def check_seconds(self) -> float:
         planner = self._runner.planner
-        checks = self.chooser.splitter.seconds + self.chooser.rewriter.skipper.seconds
-        return checks + (planner.meter.seconds if planner else 0.0)
+        of_budget = 0.0 if planner is None else planner.seconds
+        return of_budget + sum(checker.seconds for checker in self._checkers)
 
     @property
     def plan(self) -> Plan | None:
@@ -123,53 +130,48 @@ class InPlaceRuntime(Runtime):
 
     def step(self, batch: Any) -> Step:
         with self._call(), self._copying(batch):
-            if not self._has_stepped:
-                check_all_optimized(self.optimizer, self.model)
-                self._has_stepped = True
-            elif any(each.grad is not None for each in self._model.parameters):
-                warn(
-                    "engine.step() found gradients in .grad and drops them. If a backward() and an optimizer.step() "
-                    "are left in your loop, delete them; to add to .grad, call engine.backward().",
-                    TrainingWarning,
-                )
+            self._look_for_mistakes_in_loop()
             if self._needs_closure:
                 return self._step_with_closure(batch)
-            updates = self._accumulated.count + 1 == self.accumulate
-            self._expect(sends=updates)
-            choice = self._runner.choose(batch, is_last=updates, accumulates=self.accumulate > 1)
-            self._accumulated.give(self._model.parameters)
-            try:
-                gradient = self._accumulate(batch, choice, updates=updates)
-                return self._finished(gradient, self._update() if updates else None)
-            finally:
-                self._accumulated.take(self._model.parameters)
+            return self._accumulate(batch)
 
     def backward(self, batch: Any, scale: float | Tensor, *, sync: bool) -> Step:
         with self._call(), self._copying(batch), ExitStack() as stack:
-            if self._runner.planner is not None:
-                self._runner.planner.fuses = False
-            accumulates = any(each.grad is not None for each in self._model.parameters)
-            self._expect(sends=sync)
-            choice, ranks = self._runner.choose(batch, is_last=True, accumulates=accumulates), self._ranks
             self._uses_backward = True
-            if (scaler := self.options.grad_scaler) is not None:  # it must have scaled something before it can step
-                scale = scale * scaler.scale(torch.ones((), device=self._model.device))
-            multiplier = scale.detach().reshape(()) if isinstance(scale, Tensor) and not scale.is_cpu else None
-            factor = float(scale) if multiplier is None else 1.0
-            for wrapper in () if sync else self._model.wrappers:
-                stack.enter_context(wrapper.no_sync())
+            has_gradients = any(parameter.grad is not None for parameter in self._model.parameters)
+            context = self._context(batch, is_last=True, accumulates=has_gradients, sends=sync)
+            request = self._request_for(scale)
+            if not sync:
+                for wrapper in self._model.wrappers:
+                    stack.enter_context(wrapper.no_sync())
+            ranks = self._ranks
             reduces = sync and self.exchange.alike
-            if ranks is not None:
-                ranks.share, ranks.inverse_scale = Share(), 1.0
+
+            def begin() -> None:
+                if ranks is None:
+                    return
+                ranks.weigh(Share())
+                ranks.unscale_by(1.0)
                 if reduces:
-                    self._begin(1)
+                    self._begin_update(1)
                 elif not self.exchange.alike:
                     self._follow_optimizer()
-            gradient_request = GradientRequest(lambda *_: factor, factor, multiplier=multiplier)
-            gradient = self._run(batch, choice, gradient_request, sends=reduces)
+                self._is_exchanging = True
+
+            shares = self._runner.run(context, request, self._peers(context, begin, sends=reduces))
             if ranks is not None and reduces:
                 self._updater.divide(ranks.finish())
-            return self._finished(gradient, None)
+            return self._finished(shares, None)
+
+    def check_without_training(self, batch: Any) -> None:
+        """For benchmarks: run the checks that a batch would cause, and count it as if it had been split."""
+        context = self._context(batch, is_last=True, accumulates=False, sends=False)
+        if verdict := self.chooser.choose(context, Retry()).verdict:
+            verdict.count_batch(was_split=True)
+
+    def simulate_overlap(self, overlapped_bytes: int) -> None:
+        """For the simulator: schedule batches as if ranks sent so many bytes during each last backward."""
+        self._simulated_overlap = overlapped_bytes
 
     def drain(self) -> None:
         with self._call():
@@ -221,11 +223,14 @@ class InPlaceRuntime(Runtime):
         with self._calls if self._is_closed else self._call():
             self.check()
             self._model.refresh()
+            decisions = self._runner.state_dict()
+            if self._sharding is not None:
+                decisions["in_place"] |= self._sharding.state_dict()
             return {
                 **common_state(self, self._device),
                 **saving.save(self._model, self.optimizer, self._updater.scale),
                 **self._accumulated.state_dict(self._model.parameters),
-                **self._runner.state_dict(),
+                **decisions,
                 **self._inherited,
                 "num_steps": self._num_batches,
                 "num_batches": self._num_batches,
@@ -239,24 +244,26 @@ class InPlaceRuntime(Runtime):
             state = on_device(state, self._device)
             saving.load(state, self._model, self.optimizer, self._updater.scale)
             self._runner.load_state_dict(state)
+            if self._sharding is not None:
+                self._sharding.load_state_dict(state.get("in_place") or {})
             self._accumulated = Accumulated.from_state(state, self._model.parameters)
-            self._num_batches, self._scheduled = state["num_steps"], None
+            self._num_batches = state["num_steps"]
+            self._scheduled = None
             self._inherited = {key: state[key] for key in state.keys() & {"accumulate_argument"}}
             load_common(self, self._device, state)
             if self._ranks is not None:
-                if self._runner.released is not None:  # other buckets would sum in another order
-                    self._ranks.embeddings = []
-                self._ranks.num_batches = self._num_batches
+                if self._runner.released is not None:
+                    self._ranks.send_embeddings_whole()
+                self._ranks.count_batches(self._num_batches)
                 self._ranks.remember_weights(closely=True)
 
     def record(self) -> list[Event]:
         assert self._runner.planner is not None
-        self._runner.planner.gating.log = []
-        return self._runner.planner.gating.log
+        return self._runner.planner.gating.start_log()
 
     def stop_recording(self) -> None:
-        if (planner := self._runner.planner) is not None and planner.gating.log is not None:
-            planner.gating.log[:], planner.gating.log = timed(planner.gating.log, self._device), None
+        if self._runner.planner is not None:
+            self._runner.planner.gating.end_log()
 
     @contextmanager
     def _call(self) -> Iterator[None]:
@@ -279,80 +286,108 @@ class InPlaceRuntime(Runtime):
     def _copying(self, batch: Any) -> AbstractContextManager[None]:
         return host_copies(tensors_in(batch)) if self._model.device.type == "cuda" else nullcontext()
 
-    def _accumulate(self, batch: Any, choice: BatchChoice, *, updates: bool) -> BatchGradient:
-        """Add a batch to the update's sum, weighted by its samples or by the ``"weight"`` that its loss returns."""
+    def _look_for_mistakes_in_loop(self) -> None:
+        if not self._has_stepped:
+            check_all_optimized(self.optimizer, self.model)
+            self._has_stepped = True
+        elif any(parameter.grad is not None for parameter in self._model.parameters):
+            warn(
+                "engine.step() found gradients in .grad and drops them. If a backward() and an optimizer.step() "
+                "are left in your loop, delete them; to add to .grad, call engine.backward().",
+                TrainingWarning,
+            )
+
+    def _accumulate(self, batch: Any) -> Step:
+        """Add a batch to the update's sum, and make the update if the batch is its last."""
         accumulated = self._accumulated
-        weight = BatchWeight(batch, self._model, self._runner, self._ranks, accumulated)
-        gradient_request = weight.gradient_request(
-            self.options, self.waves, self.accumulate, self._updater.loss_scale()
+        updates = accumulated.count + 1 == self.accumulate
+        context = self._context(batch, is_last=updates, accumulates=self.accumulate > 1, sends=updates)
+        has_plain_bits = self.waves == self.options.tuning.microbatches == 1
+        weight = BatchWeight(
+            context,
+            self.chooser,
+            self._ranks,
+            self._sharding,
+            accumulated,
+            self._updater.loss_scale(),
+            may_count_tokens=not has_plain_bits and self._runner.released is None,
         )
-        if self._ranks is not None and updates:
-            self._begin(accumulated.count + 1)
+        has_begun = False
+
+        def begin() -> None:
+            nonlocal has_begun
+            has_begun = True
+            accumulated.give(self._model.parameters)
+            if self._ranks is not None:
+                self._is_exchanging = True
+                if updates:
+                    self._begin_update(accumulated.count + 1)
+
         try:
-            gradient = self._run(batch, choice, gradient_request, sends=updates)
-        except BaseException as error:
-            if self._runner.is_spoiled and accumulated.count:
-                self._accumulated = Accumulated()
-                warn(
-                    f"a backward raised {type(error).__name__} while it was adding to the gradient of "
-                    f"{accumulated.count} earlier batches, so that gradient is discarded.",
-                    TrainingWarning,
-                )
-            raise
-        accumulated.add(weight.value)
-        return gradient
+            request = weight.gradient_request(on_spoiled=self._discard_accumulated)
+            shares = self._runner.run(context, request, self._peers(context, begin, sends=updates))
+            accumulated.add(weight.value)
+            return self._finished(shares, self._update() if updates else None)
+        finally:
+            if has_begun:  # otherwise the sum has never been in .grad
+                self._accumulated.take(self._model.parameters)
 
-    def _run(self, batch: Any, choice: BatchChoice, gradient_request: GradientRequest, *, sends: bool) -> BatchGradient:
-        runner, model = self._runner, self._model
-        if (ranks := self._ranks) is None:
-            votes = runner.corrects and model.wrappers[0].require_backward_grad_sync
-            vote = Vote(model.wrappers[0], model.device) if votes else None
-            gradient_request.announce = vote.announce if vote and model.device.type == "cuda" else None
-            gradient, correction = runner.run(batch, choice, gradient_request), runner.take_correction()
-            if vote is not None:
-                correct_under_ddp(model.wrappers[0], model.parameters, correction, vote)
-            elif correction is not None:
-                add_gradients(model.parameters, correction)
-            return gradient
+    def _discard_accumulated(self, error: BaseException) -> None:
+        if count := self._accumulated.count:
+            self._accumulated = Accumulated()
+            warn(
+                f"a backward raised {type(error).__name__} while it was adding to the gradient of {count} earlier "
+                "batches, so that gradient is discarded.",
+                TrainingWarning,
+            )
 
-        unreported = [batch]
+    def _request_for(self, scale: float | Tensor) -> GradientRequest:
+        """Return the request of `backward`. A scale on a GPU stays there, since reading it would be a wait."""
+        scaler = self.options.grad_scaler
+        if scaler is not None:  # it must have scaled something before it can step
+            scale = scale * scaler.scale(torch.ones((), device=self._model.device))
+        if isinstance(scale, Tensor) and not scale.is_cpu:
+            return GradientRequest.constant(1.0, multiplier=scale.detach().reshape(()))
+        return GradientRequest.constant(float(scale))
 
-        def last_backward(gradient: BatchGradient) -> Any:
-            if unreported:  # a batch that is repeated counts once
-                ranks.after_forward(unreported.pop())
-            return ranks.last_backward(gradient) if sends else nullcontext()
-
-        self._is_exchanging = True
-        ranks.before_forward()
-        gradient_request.last_backward, gradient_request.on_complete = (
-            last_backward,
-            ranks.on_complete if sends else None,
+    def _context(self, batch: Any, *, is_last: bool, accumulates: bool, sends: bool) -> BatchContext:
+        """Describe the next batch; ``sends`` says whether the ranks reduce the gradient during it."""
+        if self._ranks is None:
+            overlapped_bytes = self._simulated_overlap
+        else:
+            overlapped_bytes = self._ranks.overlapped_bytes() if sends else 0
+        is_alone = self._ranks is None and not self._model.wrappers
+        return BatchContext(
+            batch,
+            self._model,
+            self.options.tuning,
+            number=self._num_batches,
+            is_last=is_last,
+            accumulates=accumulates,
+            fuses_update=self.options.tuning.fused and not self._uses_backward,
+            can_repeat=is_alone or self._can_correct(),
+            overlapped_bytes=overlapped_bytes,
         )
-        gradient_request.sends = sends
-        gradient = runner.run(batch, choice, gradient_request)
-        if (correction := runner.take_correction()) is not None:
-            ranks.correct(correction)
-        return gradient
 
-    def _expect(self, *, sends: bool) -> None:
-        """Tell the chooser which batch is next, and whether the ranks reduce the gradient during it."""
-        self._runner.chooser.splitter.number = self._num_batches
-        self._decide_corrections()
-        if self._ranks is not None:
-            self._runner.chooser.overlapped_bytes = self._ranks.overlapped_bytes if sends else int
-
-    def _decide_corrections(self) -> None:
+    def _can_correct(self) -> bool:
         """DDP may enter `Join` at any time, and a rank that has joined would not match the further collective."""
-        self._runner.corrects = self._may_correct and (self._ranks is not None or self._model.has_plain_ddp())
-        self.chooser.can_repeat = self._runner.corrects or (self._ranks is None and not self._model.wrappers)
+        return self._may_need_corrections and (self._ranks is not None or self._model.has_plain_ddp())
 
-    def _begin(self, count: int) -> None:
+    def _peers(self, context: BatchContext, on_begin: Callable[[], None] | None, *, sends: bool) -> Peers:
+        if self._sharding is not None:
+            return ShardedPeers(self._sharding, self._runner, context, on_begin)
+        if self._ranks is not None:
+            return ExchangePeers(self._ranks, context.batch, on_begin, sends=sends)
+        return DdpPeers(self._model, on_begin) if self._can_correct() else Peers(on_begin)
+
+    def _begin_update(self, count: int) -> None:
         assert self._ranks is not None
         self._is_exchanging = True
         self._ranks.begin(count, self._accumulated.pattern(self._model.parameters))
 
     def _update(self) -> Tensor | None:
-        size, self._accumulated = self._accumulated.size, Accumulated()
+        size = self._accumulated.size
+        self._accumulated = Accumulated()
         norm = self._updater.update(size, fused=self.options.tuning.fused and self._runner.released is None)
         self._step_scheduler()
         return norm
@@ -363,38 +398,48 @@ class InPlaceRuntime(Runtime):
                 "an optimizer that needs a closure cannot be combined with accumulate=, grad_scaler=, other optimizers "
                 "or several ranks in engine.step(): call engine.backward(batch) in a closure of your own."
             )
-        first = update_with_closure(batch, self._model, self.optimizer, self._runner, self.options)
+
+        def evaluate() -> Shares:
+            context = self._context(batch, is_last=True, accumulates=False, sends=False)
+            return self._runner.run(context, GradientRequest.constant(1.0), self._peers(context, None, sends=False))
+
+        shares, norm = update_with_closure(evaluate, self._model, self.optimizer, self.options.settings.clip_grad_norm)
         self._updater.after_update()
         self._step_scheduler()
-        return self._finished(*first)
+        return self._finished(shares, norm)
 
     def _close_round(self) -> None:
         """Update with what is left, here and on ranks that have more batches, and let the ranks become equal."""
-        ranks, parameters = self._ranks, self._model.parameters
-        self._is_exchanging = ranks is not None
-        while True:
-            left = self._accumulated
-            self._updater.loss_scale()
-            if not (left.count if ranks is None else ranks.begin_at_flush(left.count, left.pattern(parameters))):
-                break
-            if ranks is not None:
-                if not self._has_stepped and self._uses_backward:
-                    raise ExchangeError(
-                        "another rank has called engine.backward() more often than this one: give all ranks as many "
-                        "batches, or use engine.step()."
-                    )
-                ranks.share = left.share()
-            left.give(parameters)
+        self._is_exchanging = self._ranks is not None
+        while self._begin_remaining_update():
+            self._accumulated.give(self._model.parameters)
             try:
                 self._update()
             finally:
-                take_gradients(parameters)
-        if ranks is not None:
-            ranks.settle()
+                take_gradients(self._model.parameters)
+        if self._ranks is not None:
+            self._ranks.settle()
+
+    def _begin_remaining_update(self) -> bool:
+        """Announce an update with the accumulated batches, or return False if no rank has any."""
+        left = self._accumulated
+        self._updater.loss_scale()  # the user may have changed it
+        if self._ranks is None:
+            return left.count > 0
+        if not self._ranks.begin_at_flush(left.count, left.pattern(self._model.parameters)):
+            return False
+        if self._uses_backward and not self._has_stepped:
+            raise ExchangeError(
+                "another rank has called engine.backward() more often than this one: give all ranks as many batches, "
+                "or use engine.step()."
+            )
+        self._ranks.weigh(left.share())
+        return True
 
     def _follow_optimizer(self) -> None:
         """Let a strategy act around the optimizer steps that the user's own loop makes after `backward`."""
-        ranks, optimizers = self._ranks, members(self.optimizer)
+        ranks = self._ranks
+        optimizers = members(self.optimizer)
         if self._follows_optimizer or ranks is None:
             return
         if not optimizers:
@@ -405,7 +450,7 @@ class InPlaceRuntime(Runtime):
         def before(*_: Any) -> None:
             if not self._calls.is_entered:
                 with self._call():
-                    self._begin(1)
+                    self._begin_update(1)
                     self._updater.divide(ranks.finish())
                     update.clip(self.optimizer, self._updater.max_norm(None))
 
@@ -419,14 +464,14 @@ class InPlaceRuntime(Runtime):
         self._hooks.enter_context(optimizers[0].register_step_pre_hook(before))
         self._hooks.enter_context(optimizers[-1].register_step_post_hook(after))
 
-    def _finished(self, gradient: BatchGradient, norm: Tensor | None) -> Step:
+    def _finished(self, shares: Shares, norm: Tensor | None) -> Step:
         self._num_batches += 1
         if self._ranks is not None:
-            self._ranks.num_batches = self._num_batches
+            self._ranks.count_batches(self._num_batches)
         to_host = self._device.to_host
         return FinishedStep(
             self._num_batches - 1,
-            to_host(gradient.loss(), 0),
-            gradient.outputs,
+            to_host(shares.loss(), 0),
+            shares.outputs,
             None if norm is None else to_host(norm, 0),
         )

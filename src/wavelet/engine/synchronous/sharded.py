@@ -1,16 +1,21 @@
-"""Batches over FSDP2. Where all ranks can skip tokens, the batch stays whole and FSDP2 works as it does alone.
+"""Batches over FSDP2, where every forward communicates and so all ranks must decide alike.
 
-Otherwise microbatches are tried: the weights are gathered once per batch, and its gradient is reduce-scattered once.
-That holds all weights and gradients, and fewer activations, so it is done only where it takes no more memory.
+The ranks vote before each batch, and it runs in the first of these ways that all can take:
 
-Under a budget the model is never gathered whole. What does not fit runs as microbatches inside each unit.
+1. Under a budget it stays whole and is never gathered whole. What does not fit runs as microbatches inside each unit.
+2. It stays whole and skips tokens, and FSDP2 works as it does alone.
+3. The weights are gathered once, each rank runs its own microbatches, and the gradient is reduce-scattered once.
+4. It runs as in the plain loop.
+
+In the first two ways the ranks also vote after each attempt, and all repeat the batch if one must.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -23,82 +28,43 @@ from wavelet._utils._torch.wrappers import (
     reduce_gathered,
     reduces_each_backward,
 )
-from wavelet.engine.synchronous.chooser import MAX_KINDS, BatchChoice
-from wavelet.engine.synchronous.gradient import BatchGradient, GradientRequest
+from wavelet.devices.gradients import Gradients
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.gathering import Gathering
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.peers import Peers
 from wavelet.engine.synchronous.runner import Runner
+from wavelet.engine.synchronous.shortcuts import MAX_KINDS
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.transport.fsdp import sum_over_shards
-from wavelet.waves import schedules
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.memory.plan import BudgetError
 from wavelet.waves.microbatches import cost
-from wavelet.waves.microbatches.check import elements_of
-from wavelet.waves.microbatches.microbatch import Inconclusive
-from wavelet.waves.microbatches.splitter import Split
-from wavelet.waves.microbatches.verification import Retry
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
 from wavelet.waves.skipping.fast_path import FastPath
-from wavelet.waves.skipping.ledger import TOKENS
 
-_TOO_LARGE = "FSDP's gathered weights would take more memory than microbatches save"
-_SKIPS, _ELSEWHERE = "under FSDP a batch that skips tokens stays whole", "skipping has failed on another rank"
-_ONCE = "FSDP gathers each unit for the whole batch"
-_SAVED = 0.75
-"""The part of the activations that microbatches are expected to save, before they are known."""
+_SKIPS = Refusal(Code.COMMUNICATES, "under FSDP a batch that skips tokens stays whole")
+_UNDER_BUDGET = Refusal(Code.COMMUNICATES, "FSDP gathers each unit for the whole batch")
+_FAILED_ELSEWHERE = Refusal(Code.OTHER_RANK, "skipping has failed on another rank", Feature.TOKENS, Scope.UNTIL_RETRY)
 
 
-@dataclass
-class Gathering:
-    """What decides whether the next batch gathers.
+class Sharding:
+    """What the ranks of a sharded model share between batches.
 
-    Args:
-        per_element: the bytes of activations for each element of a batch, as a whole one has shown.
-        largest: the elements of this rank's largest batch so far.
-        wait: how many batches stay whole before the ranks try again; the same on all of them.
-        failures: how many attempts in a row have failed.
-        reason: why the last one did.
+    Attributes:
+        gathering: decides on the third way.
     """
 
-    per_element: float = 0.0
-    largest: int = 0
-    wait: int = 1
-    failures: int = 0
-    reason: str = "under FSDP the first batch runs whole, which shows how much memory microbatches would save"
+    def __init__(self, model: Model) -> None:
+        self._shard = next(parameter for parameter in model.parameters if hasattr(parameter, "device_mesh"))
+        self.gathering = Gathering()
 
-
-class ShardedRunner(Runner):
-    """Runs the batches of a sharded model. The ranks decide together whether to gather, and then split on their own."""
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._gathering, self._unskipped = Gathering(), ""
-        self._fast: FastPath | None = None
-        self._shard = next(each for each in self._model.parameters if hasattr(each, "device_mesh"))
-
-    def run(self, batch: Any, choice: BatchChoice, gradient_request: GradientRequest) -> BatchGradient:
-        if choice.fast is not None or self.planner is not None:
-            return super().run(batch, choice, replace(gradient_request, agree=self._failure_of_any))
-        if not self._may_gather():
-            with nullcontext() if choice.split.is_whole else kept_gathered(self._model.module):
-                return super().run(batch, choice, gradient_request)
-        known, is_asked = self._gathering, self._options.tuning.microbatches != "auto"
-        known.largest = max(known.largest, elements_of(batch))
-        if known.wait and not is_asked:
-            known.wait -= 1
-        elif is_asked or self._agree("" if self._fits((1 - _SAVED) * known.largest) else _TOO_LARGE):
-            with self._model.gathered():
-                choice = self._despite_fault(self.chooser.choose, batch, Retry())
-                if is_asked or self._agree(self._objection(choice)):
-                    known.failures, gradient = 0, super().run(batch, choice, gradient_request)
-                    reduce_gathered(self._model.module)
-                    return gradient
-
-        def inspect(loss: Tensor) -> None:
-            known.per_element = Graph(loss).activation_bytes() / max(1, elements_of(batch))
-
-        return super().run(
-            batch, self._whole(batch), gradient_request if known.wait else replace(gradient_request, inspect=inspect)
-        )
+    def on_any_rank(self, flag: bool) -> bool:
+        """Vote. All ranks must call this equally often."""
+        return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))
 
     def weigh(self, weight: float, counts: dict[str, float]) -> tuple[float, float]:
         """Return what this rank's batch weighs, and the ranks' mean of that. A common count replaces ``weight``."""
@@ -109,95 +75,182 @@ class ShardedRunner(Runner):
         return weight, total / num_ranks
 
     def state_dict(self) -> dict[str, Any]:
-        state = super().state_dict()
-        state["in_place"]["gathering"] = asdict(self._gathering)
-        return state
+        """Return the entries that join those of the runner's decisions."""
+        return {"gathering": self.gathering.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict(state)
-        self._gathering = Gathering(**(state.get("in_place") or {}).get("gathering", {}))
+        """Restore them. Earlier releases saved none."""
+        self.gathering = Gathering.from_state(state["gathering"]) if state.get("gathering") else Gathering()
 
-    def _first_choice(self, batch: Any, *, is_last: bool, accumulates: bool) -> BatchChoice:
-        """Choose how the batch runs if the ranks do not gather."""
-        if self.planner is not None:
-            if not reduces_each_backward(self._model.module):
-                raise ValueError(
-                    "under a budget FSDP2 must reduce the gradient in every backward, since it would otherwise hold "
-                    "all of it: leave set_requires_gradient_sync(False) out."
-                )
-            self._fast = self._skipping(batch)
-            return super()._first_choice(batch, is_last=is_last, accumulates=accumulates)
-        if (fast := self._skipping(batch)) is not None:
-            self._reuse.start(self._model.parameters)
-            return self._whole(batch, _SKIPS)._replace(fast=fast)
-        if not self._may_gather():
-            return super()._first_choice(batch, is_last=is_last, accumulates=accumulates)
-        self._model.refresh()
-        if self._model.device.type == "cpu":
-            self._reuse.start(self._model.parameters)
-        return self._whole(batch)
 
-    def _choose(self, batch: Any, retry: Retry) -> BatchChoice:
-        """Under a budget each rank plans by itself, and none starts unless all can."""
-        if self.planner is None:
-            return super()._choose(batch, retry)
-        try:
-            choice = super()._choose(batch, retry)
-        except Exception:
-            self._any(True)
-            raise
-        if self._any(False):
-            raise BudgetError("another rank could not plan its batch within the budget; its error says why.")
+class _Mode(Enum):
+    """The ways above, and `FREE` where gathering is no option, so that the chooser decides as the options say."""
+
+    BUDGET = auto()
+    SKIPPING = auto()
+    GATHERED = auto()
+    WHOLE = auto()
+    FREE = auto()
+
+
+class ShardedPeers(Peers):
+    """The ranks of a sharded model, for one batch."""
+
+    def __init__(
+        self, sharding: Sharding, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None
+    ) -> None:
+        super().__init__(on_begin)
+        self._sharding = sharding
+        self._gathering = sharding.gathering
+        self._runner = runner
+        self._context = context
+        self._model = context.model
+        self._is_count_given = context.tuning.microbatches != "auto"
+        self._stack = ExitStack()
+        self._mode = _Mode.FREE
+        self._fast: FastPath | None = None
+        self._unskipped: Refusal | None = None
+        self._is_first_choice = True
+        self._has_voted_on_choice = False
+
+    @contextmanager
+    def batch(self, retry: Retry) -> Iterator[None]:
+        with self._stack:
+            self._mode = self._decide(retry)
+            yield
+
+    def imposed_choice(self, retry: Retry) -> BatchChoice | None:
+        self._has_voted_on_choice = False
+        if self._mode is _Mode.BUDGET:
+            return self._under_budget(retry)
+        if not self._is_first_choice or self._mode is _Mode.FREE:
+            return None
+        if self._mode is _Mode.SKIPPING:
+            return BatchChoice.plain(self._context.batch, _SKIPS)._replace(fast=self._fast)
+        if self._mode is _Mode.GATHERED:
+            return self._runner.chooser.choose(self._context, retry)
+        return self._whole(self._gathering.refusal, self._unskipped)
+
+    def agree_on(self, choice: BatchChoice) -> BatchChoice:
+        is_first = self._is_first_choice
+        self._is_first_choice = False
+        if self._mode is _Mode.BUDGET:  # each rank plans by itself, and none starts unless all can
+            self._has_voted_on_choice = True
+            if self._sharding.on_any_rank(False):
+                raise BudgetError("another rank could not plan its batch within the budget; its error says why.")
+        elif self._mode is _Mode.GATHERED and is_first:
+            if not self._is_count_given and self._any_objects(self._gathering.objection_to(choice, self._model)):
+                self._stack.close()
+                self._mode = _Mode.WHOLE
+                return self._whole(self._gathering.refusal, self._unskipped)
+            self._gathering.note_success()
+        elif self._mode is _Mode.FREE and is_first and not choice.split.is_whole:
+            self._stack.enter_context(kept_gathered(self._model.module))  # or each microbatch would gather again
         return choice
 
-    def _given(self, batch: Any, retry: Retry) -> BatchChoice | None:
-        fast, unskipped = self._fast, self._unskipped
-        if TOKENS in retry.without:
-            fast, unskipped = None, f"; all tokens are computed because {retry.without[TOKENS]}"
-        fast = fast and replace(fast, parts={*fast.parts} - {*retry.without})
-        return self._whole(batch, _ONCE + unskipped)._replace(fast=fast)
+    def abandon_choice(self) -> None:
+        if self._mode is _Mode.BUDGET and not self._has_voted_on_choice:
+            self._sharding.on_any_rank(True)
+
+    def inspect(self, loss: Tensor) -> None:
+        if self._mode is _Mode.WHOLE and not self._gathering.wait:  # the next batch will try to gather
+            self._gathering.note_activations(Graph(loss).activation_bytes(), self._context.elements)
+
+    def failure_of_any(self, failure: Refusal | None) -> Refusal | None:
+        if self._mode not in (_Mode.BUDGET, _Mode.SKIPPING) or not self._sharding.on_any_rank(failure is not None):
+            return None
+        if failure is not None and failure.feature.is_part_of_fast_path:
+            return failure.of(Feature.TOKENS)
+        # Under a budget a rank that has not failed plans again, and may go on skipping.
+        return (failure or _FAILED_ELSEWHERE).of(Feature.PLAN if self._mode is _Mode.BUDGET else Feature.TOKENS)
+
+    def finish(self, correction: Gradients | None) -> None:
+        if self._mode is _Mode.GATHERED:
+            reduce_gathered(self._model.module)
+
+    def _decide(self, retry: Retry) -> _Mode:
+        """Vote on the way in which the batch runs, and gather the weights if it needs that."""
+        has_budget = self._runner.planner is not None
+        if has_budget and not reduces_each_backward(self._model.module):
+            raise ValueError(
+                "under a budget FSDP2 must reduce the gradient in every backward, since it would otherwise hold "
+                "all of it: leave set_requires_gradient_sync(False) out."
+            )
+        self._model.refresh()
+        if self._may_skip():
+            self._vote_on_skipping(retry)
+        if has_budget:
+            return _Mode.BUDGET
+        if self._fast is None and not self._may_gather():
+            return _Mode.FREE
+        self._runner.keep_freed_memory()
+        if self._fast is not None:
+            return _Mode.SKIPPING
+
+        self.begin()  # the earlier gradients belong to the shards, which gathering hides
+        self._gathering.note_batch(self._context.elements)
+        if not self._is_count_given and not self._agree_to_gather():
+            return _Mode.WHOLE
+        self._stack.enter_context(self._model.gathered())
+        return _Mode.GATHERED
 
     def _may_gather(self) -> bool:
         """On a GPU FSDP2 communicates beside the computation, which gathering would give up."""
-        count = self._options.tuning.microbatches
+        count = self._context.tuning.microbatches
         is_wanted = self._model.device.type == "cpu" if count == "auto" else count > 1
-        return is_wanted and self.released is None and can_gather(self._model.module)
+        return is_wanted and self._runner.released is None and can_gather(self._model.module)
 
-    def _whole(self, batch: Any, reason: str = "") -> BatchChoice:
-        return BatchChoice(
-            Split.whole(batch, reason or self._gathering.reason + self._unskipped),
-            schedules.serial(1, torch.get_num_threads()),
-        )
+    def _agree_to_gather(self) -> bool:
+        """Whether the ranks have waited long enough, and none expects gathering to take too much memory."""
+        return self._gathering.take_turn() and not self._any_objects(self._gathering.objection_before(self._model))
 
-    def _skipping(self, batch: Any) -> FastPath | None:
-        """Return how the batch skips, if all ranks' do. Their checks gather weights, so they run together."""
-        model, rewriter, retry = self._model, self.chooser.rewriter, Retry()
-        model.refresh()
-        self._unskipped = ""
-        is_whole = self._options.tuning.microbatches in ("auto", 1) or self.planner is not None
-        is_free = is_whole and self.released is None and not model.wrappers
-        if not (is_free and rewriter.wants_skipping() and model.device.type == "cpu"):
-            return None
-        kind = self.chooser.kind(batch)
-        is_new = kind not in self._skipper.verdicts and len(self._skipper.verdicts) >= MAX_KINDS
-        is_tiny = cost.is_tiny(model.size, elements_of(batch))
-        objects = is_new or is_tiny or rewriter.obstacle(kind, retry) or model.needs_own_backward()
-        if self._any(bool(objects) or not reduces_each_backward(model.module)):
-            return None
-        request = rewriter.request(kind, batch, Split.whole(batch, _SKIPS), retry, self.chooser.splitter.number)
-        if self._any(self._skipper.is_due(request)):
-            saving = self.planner.saving if self.planner else nullcontext
+    def _any_objects(self, objection: Refusal | None) -> bool:
+        """Vote on gathering."""
+        if not self._sharding.on_any_rank(objection is not None):
+            return False
+        self._gathering.note_objection(objection)
+        return True
+
+    def _may_skip(self) -> bool:
+        """Whether the options and the model allow skipping, which is the same on all ranks."""
+        stays_whole = self._context.tuning.microbatches in ("auto", 1) or self._runner.planner is not None
+        if not stays_whole or self._runner.released is not None or self._model.wrappers:
+            return False
+        return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping()
+
+    def _vote_on_skipping(self, retry: Retry) -> None:
+        """Find how the batch skips, if all ranks' do. Their checks gather weights, so they run together."""
+        fast_paths = self._runner.chooser.fast_paths
+        if self._sharding.on_any_rank(self._objects_to_skipping(retry)):
+            return
+        request = fast_paths.request(self._context, None, retry)
+        if self._sharding.on_any_rank(fast_paths.skipper.is_due(request)):
+            planner = self._runner.planner
+            saving = nullcontext if planner is None else planner.saving
             try:
-                self._skipper.check(request._replace(together=self._together, saving=saving))
+                fast_paths.skipper.check(request._replace(together=self._together, saving=saving))
             except Exception as error:
                 if not is_own_fault(error):
                     raise
-                self._note_fault(error)  # the verdict now refuses, which the other ranks learn below
-        found = self._skipper.plan(request)
-        if self._any(isinstance(found, str)) or isinstance(found, str):
-            self._unskipped = f"; all tokens are computed because {found if isinstance(found, str) else _ELSEWHERE}"
-            return None
-        return found
+                retry.note_fault(error)  # the verdict now refuses, which the other ranks learn below
+        outcome = fast_paths.skipper.plan(request)
+        has_any_refused = self._sharding.on_any_rank(isinstance(outcome, Refusal))
+        if isinstance(outcome, Refusal):
+            self._unskipped = outcome
+        elif has_any_refused:
+            self._unskipped = _FAILED_ELSEWHERE
+        else:
+            self._fast = outcome
+
+    def _objects_to_skipping(self, retry: Retry) -> bool:
+        """Whether this rank cannot skip, whatever a check would show."""
+        context, model = self._context, self._model
+        fast_paths = self._runner.chooser.fast_paths
+        if context.kind not in fast_paths.verdicts and len(fast_paths.verdicts) >= MAX_KINDS:
+            return True
+        if cost.is_tiny(model.size, context.elements) or not reduces_each_backward(model.module):
+            return True
+        return bool(fast_paths.obstacle(context, retry) or model.needs_own_backward())
 
     @contextmanager
     def _together(self) -> Iterator[None]:
@@ -206,34 +259,22 @@ class ShardedRunner(Runner):
             yield
         except Exception:
             abandon_forward(self._model.module)
-            self._any(True)
+            self._sharding.on_any_rank(True)
             raise
-        if self._any(False):
+        if self._sharding.on_any_rank(False):
             abandon_forward(self._model.module)
-            raise Inconclusive(_ELSEWHERE)
+            raise Refused(*_FAILED_ELSEWHERE)
 
-    def _failure_of_any(self, reason: str) -> str:
-        return (reason or _ELSEWHERE) if self._any(bool(reason)) else ""
+    def _under_budget(self, retry: Retry) -> BatchChoice:
+        """Return the whole batch and its fast path, which the planner must take as they are."""
+        given_up = retry.refusals.get(Feature.TOKENS)
+        choice = self._whole(_UNDER_BUDGET, given_up or self._unskipped)
+        if given_up or self._fast is None:
+            return choice
+        return choice._replace(fast=replace(self._fast, parts={*self._fast.parts} - retry.refusals.keys()))
 
-    def _any(self, flag: bool) -> bool:
-        return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))
-
-    def _fits(self, elements: float) -> bool:
-        """Whether all weights, their gradients and so many elements' activations fit in the largest batch's memory."""
-        held = sum(each.numel() * each.element_size() * (1 + each.requires_grad) for each in self._model.parameters)
-        return held <= self._gathering.per_element * (self._gathering.largest - elements)
-
-    def _objection(self, choice: BatchChoice) -> str:
-        sizes = sorted(elements_of(each.batch) for each in choice.split.microbatches)
-        if self._fits(sum(sizes[-choice.schedule.waves :])):
-            return ""
-        return choice.split.reason if choice.split.is_whole else _TOO_LARGE
-
-    def _agree(self, objection: str) -> bool:
-        """Whether no rank objects. Otherwise they wait for longer each time, since an attempt may gather in vain."""
-        if not self._any(bool(objection)):
-            return True
-        known = self._gathering
-        known.reason = objection or "another rank keeps its batch whole under FSDP"
-        known.wait, known.failures = 4**known.failures - 1, known.failures + 1
-        return False
+    def _whole(self, refusal: Refusal, unskipped: Refusal | None) -> BatchChoice:
+        choice = BatchChoice.plain(self._context.batch, refusal)
+        if unskipped is None:
+            return choice
+        return choice._replace(split=choice.split.with_note(f"all tokens are computed because {unskipped.text}"))

@@ -70,7 +70,7 @@ class Updater:
             return 1.0
         self.scale.adopt()
         if self._ranks is not None:
-            self._ranks.inverse_scale = self.scale.inverse(0)
+            self._ranks.unscale_by(self.scale.inverse(0))
         return self.scale.value(0)
 
     def max_norm(self, default: float | None) -> float | None:

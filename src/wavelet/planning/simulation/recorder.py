@@ -20,7 +20,7 @@ from wavelet.devices import move, num_samples
 from wavelet.devices.device import autocasting
 from wavelet.engine.autotune import copies, untouched
 from wavelet.engine.synchronous import update
-from wavelet.engine.synchronous.runtime import InPlaceRuntime
+from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.engine.wavelet import Wavelet
 from wavelet.exchange import Alone
 from wavelet.exchange.sync.rows import embeddings_of
@@ -62,9 +62,9 @@ class Recorder:
         self._steps: list[tuple[float, Schedule, list[Any], int]] = []
         self._rows: list[dict[Tensor, set[int]]] = []
         self.engine = Wavelet(model, optimizer, self._recording_loss, exchange=Alone(), **options)
-        assert isinstance(self.engine.runtime, InPlaceRuntime)
+        assert isinstance(self.engine.runtime, SynchronousRuntime)
         overlapped = sum(each.nbytes for each in parameters if each.requires_grad and each not in by_rows)
-        self.engine.runtime.chooser.overlapped_bytes = lambda: overlapped
+        self.engine.runtime.simulate_overlap(overlapped)
 
     def step(self, batch: Any) -> None:
         """Train one batch. Its gradient checks are not counted."""

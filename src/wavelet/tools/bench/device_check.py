@@ -22,9 +22,9 @@ from wavelet.engine import Wavelet
 from wavelet.jobs import Job
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
+from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.loss import split_result
 from wavelet.waves.memory.plan import BudgetError
-from wavelet.waves.microbatches.check import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 
 PLAIN, DEFAULT, ALWAYS, BUDGET = "plain loop", "default", "always skipping", "half the memory"
 

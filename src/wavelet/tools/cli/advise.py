@@ -15,11 +15,11 @@ from wavelet._utils.text.tables import Table, ratio, show, significant
 from wavelet.tools.bench.paired.task import ENGINE_OPTIONS
 from wavelet.tools.cli.options import (
     BatchSize,
+    CommandError,
     Device,
     Force,
     JobName,
     Json,
-    Refusal,
     RuleOption,
     Seed,
     Threads,
@@ -77,9 +77,11 @@ def advise(
     replicas.
     """
     if unused := given(context, *(("seconds",) if num_ranks() > 1 else ("steps", "tolerance"))):
-        raise Refusal(f"{unused[0]} has no effect {'under' if num_ranks() > 1 else 'without'} torchrun: leave it out")
+        raise CommandError(
+            f"{unused[0]} has no effect {'under' if num_ranks() > 1 else 'without'} torchrun: leave it out"
+        )
     if not 0 <= tolerance <= 1:
-        raise Refusal(f"--tolerance {tolerance:g} makes no sense: give a share from 0 to 1, such as 0.05")
+        raise CommandError(f"--tolerance {tolerance:g} makes no sense: give a share from 0 to 1, such as 0.05")
     target = json_file(json if is_first() else None, force)
     set_threads(threads)
     if num_ranks() > 1:
@@ -220,7 +222,7 @@ def _try_larger_batches(job: Job, seconds: float, load: Callable[[int], Job]) ->
     for size in (2 * job.samples_per_batch, 4 * job.samples_per_batch, 8 * job.samples_per_batch):
         try:
             rates, schedules = _measure(load(size), seconds, ("plain", 2))
-        except Refusal:
+        except CommandError:
             break
         tried, gain = size, rates[2] / rates["plain"]
         if gain >= WORTH_IT and schedules[2].waves > 1:

@@ -22,7 +22,7 @@ from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.bench.link import measure_cluster
 from wavelet.tools.bench.scripts import gather
-from wavelet.tools.cli.options import Refusal, about
+from wavelet.tools.cli.options import CommandError, about
 from wavelet.tools.cli.ranks import all_began_alike, noted, seed_rank
 from wavelet.tools.report.simulation import rate_text
 
@@ -61,13 +61,13 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
     """Print the advice, and return its JSON fields. ``load`` makes the job anew for each run.
 
     Raises:
-        Refusal: the model synchronizes itself, or the ranks have the same data.
+        CommandError: the model synchronizes itself, or the ranks have the same data.
     """
     job = load()
     parameters = list(job.model.parameters())
     is_wrapped = any(isinstance(each, DistributedDataParallel) for each in job.model.modules())
     if is_wrapped or any(hasattr(each, "device_mesh") for each in parameters):
-        raise Refusal("DDP and FSDP synchronize the ranks themselves: give a job whose model is not wrapped")
+        raise CommandError("DDP and FSDP synchronize the ranks themselves: give a job whose model is not wrapped")
     fields, size = about(job, job.seed), sum(each.nbytes for each in parameters if each.requires_grad)
     seed_rank(job.seed)
     source = noted(LoaderPosition(job.loader))
@@ -75,7 +75,9 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
     later = list(itertools.islice(source, _EVALUATION_BATCHES)) if job.validation is None else None
     cluster = measure_cluster(parameters[0].device)
     if all_began_alike():
-        raise Refusal("all ranks have the same first batch, which hides the cost in loss: use a DistributedSampler")
+        raise CommandError(
+            "all ranks have the same first batch, which hides the cost in loss: use a DistributedSampler"
+        )
     link, transfer = cluster.inter, cluster.all_reduce_seconds(size)
     print(
         f"{cluster.num_ranks} ranks, {rate_text(link.bytes_per_second)}, latency {link.latency * 1e3:.2f} ms: an "
@@ -92,7 +94,7 @@ def advise_ranks(load: Callable[[], Job], steps: int, tolerance: float) -> dict[
 
     alone = run("no exchange", {"exchange": Alone()}, 1)
     if alone.failure:
-        raise Refusal(alone.failure)
+        raise CommandError(alone.failure)
     needed = max(2, math.ceil(transfer / alone.seconds))
     period = min(needed, (steps - WARM_UP) // MIN_PERIODS)
     results = [run(system, options, period) for system, options in candidates(period).items()]

@@ -22,7 +22,7 @@ from wavelet.tools.cli.bench import bench
 from wavelet.tools.cli.doctor import doctor
 from wavelet.tools.cli.fine_tuning import with_fine_tuning
 from wavelet.tools.cli.jobs import jobs
-from wavelet.tools.cli.options import Refusal
+from wavelet.tools.cli.options import CommandError
 from wavelet.tools.cli.plan import plan, profile
 from wavelet.tools.cli.ranks import leave, meet, num_ranks, recorded, say_once, speaker
 from wavelet.tools.cli.signals import Terminated
@@ -54,7 +54,7 @@ def wavelet(
     elif context.invoked_subcommand is None:
         print(context.get_help())
     elif num_ranks() > 1 and context.invoked_subcommand not in ("train", "advise"):
-        raise Refusal(f"wavelet {context.invoked_subcommand} works in one process: start it without torchrun")
+        raise CommandError(f"wavelet {context.invoked_subcommand} works in one process: start it without torchrun")
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
@@ -72,7 +72,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
             code = recorded(app)(args=arguments, prog_name="wavelet", standalone_mode=False) or 0
     except UsageError as error:
         return _complain(2, error.format_message())  # type: ignore[attr-defined]
-    except Refusal as refusal:
+    except CommandError as refusal:
         return _complain(2, str(refusal))
     except (KeyboardInterrupt, typer.Abort):  # Abort is what older versions of typer make of it
         code = 130

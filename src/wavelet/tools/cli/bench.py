@@ -38,10 +38,10 @@ from wavelet.tools.cli.bench_paired import bench_paired, default_steps, demo_job
 from wavelet.tools.cli.options import (
     FINE_TUNING,
     BatchSize,
+    CommandError,
     Device,
     Force,
     Json,
-    Refusal,
     RuleOption,
     Seed,
     choose_device,
@@ -135,19 +135,21 @@ def bench(
     """Compare Wavelet with the plain loop and DDP, in separate processes that take turns."""
     target = json_file(json, force)
     if seconds and not math.isfinite(seconds):
-        raise Refusal(f"--seconds {seconds} makes no sense: give a number")
+        raise CommandError(f"--seconds {seconds} makes no sense: give a number")
     if steps and seconds:
-        raise Refusal("give --steps or --seconds, not both")
+        raise CommandError("give --steps or --seconds, not both")
     _check_ranks(ranks, rate, given(context, *_NOT_OF_RANKS))
     if exchange and not ranks:
-        raise Refusal("--exchange compares distributed strategies: give --ranks too")
+        raise CommandError("--exchange compares distributed strategies: give --ranks too")
     if not jobs and not demo:
-        raise Refusal("give a JOB, or --demo")
+        raise CommandError("give a JOB, or --demo")
     jobs = [job for name in jobs or () for job in (BENCHMARK if name == "pretrained" else [name])]
     unpaired = given(context, *_NOT_PAIRED)
     if rows or not jobs or (any(map(is_pretrained, jobs)) and not ranks and not unpaired):
         if unpaired:
-            raise Refusal(f"{', '.join(unpaired)} cannot be combined with {'--rows' if rows else '--demo and no JOB'}")
+            raise CommandError(
+                f"{', '.join(unpaired)} cannot be combined with {'--rows' if rows else '--demo and no JOB'}"
+            )
         chosen = _rows(rows, compile, demo=demo)
         task = functools.partial(
             PairedTask,
@@ -223,21 +225,21 @@ def _check_ranks(ranks: int | None, rate: str | None, others: Sequence[str]) -> 
         others: options that were given and that say nothing about ranks.
 
     Raises:
-        Refusal: they do not, or there can be no links of a rate here.
+        CommandError: they do not, or there can be no links of a rate here.
     """
     if ranks is None:
         if rate is not None:
-            raise Refusal("--rate limits the bandwidth between ranks: give --ranks too")
+            raise CommandError("--rate limits the bandwidth between ranks: give --ranks too")
         return
     if others:
-        raise Refusal(f"{', '.join(others)} cannot be combined with --ranks: leave it out")
+        raise CommandError(f"{', '.join(others)} cannot be combined with --ranks: leave it out")
     if rate is None:
         return
     with refusing(ValueError):
         bits_per_second(rate)
     reason = why_not()
     if reason is not None:
-        raise Refusal(f"--rate needs a network namespace for each rank, which is not available here: {reason}")
+        raise CommandError(f"--rate needs a network namespace for each rank, which is not available here: {reason}")
 
 
 def _systems(
@@ -252,7 +254,7 @@ def _systems(
     chosen = choose_device(device)
     others = _names("--against", against or ("plain,ddp" if chosen == "cpu" else "plain"), ("plain", "ddp"))
     if chosen != "cpu" and "ddp" in others:
-        raise Refusal(f"--device {device} has one GPU, and DDP needs one for each process: give --against plain")
+        raise CommandError(f"--device {device} has one GPU, and DDP needs one for each process: give --against plain")
     return choose_systems(
         against=others,
         waves=waves,
@@ -267,12 +269,12 @@ def _names(option: str, text: str, known: Sequence[str]) -> list[str]:
     """The names in a comma-separated list, each once.
 
     Raises:
-        Refusal: one is not among `known`.
+        CommandError: one is not among `known`.
     """
     names = list(dict.fromkeys(name.strip() for name in text.split(",")))
     for name in names:
         if name not in known:
-            raise Refusal(f"{option} {text}: {name!r} is not one of {', '.join(known)}")
+            raise CommandError(f"{option} {text}: {name!r} is not one of {', '.join(known)}")
     return names
 
 

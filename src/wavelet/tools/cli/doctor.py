@@ -27,7 +27,16 @@ from wavelet.devices.allocator import (
 from wavelet.jobs.suite import DEMO
 from wavelet.tools.bench.device_check import WayResult, check_device
 from wavelet.tools.bench.launch import RunFailed
-from wavelet.tools.cli.options import BatchSize, Force, Json, Refusal, first_batches, json_file, load_job, set_threads
+from wavelet.tools.cli.options import (
+    BatchSize,
+    CommandError,
+    Force,
+    Json,
+    first_batches,
+    json_file,
+    load_job,
+    set_threads,
+)
 from wavelet.tools.report.machine import available_cores, machine, versions
 
 _MARKS = {"good": "✓", "advice": "!", "missing": "✗"}
@@ -54,7 +63,9 @@ def doctor(
 ) -> None:
     """Check torch, the cores, allocator, compiler and distributed backends, or try the engine on a device."""
     if device is None and (job or batch_size):
-        raise Refusal("--job and --batch-size are for the comparison on a device: add --device cuda or --device cpu")
+        raise CommandError(
+            "--job and --batch-size are for the comparison on a device: add --device cuda or --device cpu"
+        )
     target = json_file(json, force)
     findings: dict[str, Any] = {"checks": [asdict(check) for check in _checks()]}
     if device is None:

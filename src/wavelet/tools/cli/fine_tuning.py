@@ -13,7 +13,7 @@ import typer
 
 from wavelet.jobs import FineTuning, Job
 from wavelet.jobs.pretrained import PretrainedJob
-from wavelet.tools.cli.options import FINE_TUNING, Refusal, is_pretrained, refusing
+from wavelet.tools.cli.options import FINE_TUNING, CommandError, is_pretrained, refusing
 from wavelet.tools.cli.ranks import is_first
 
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
@@ -50,7 +50,7 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
         given = {name: value for name in _OPTIONS if (value := arguments.pop(name)) is not None}
         job = arguments.get("job") or arguments.get("jobs")
         if given and (not job or str(job).endswith(".json")):
-            raise Refusal(f"--{next(iter(given)).replace('_', '-')} needs a Hugging Face model as JOB")
+            raise CommandError(f"--{next(iter(given)).replace('_', '-')} needs a Hugging Face model as JOB")
         with refusing(ValueError):
             token = FINE_TUNING.set(FineTuning(**given) if given else None)
         try:
@@ -69,16 +69,16 @@ def model_folder(job: str, path: Path | None, force: bool) -> Path | None:
     """The folder for ``--model``, checked before training; None if the job saves a ``state_dict`` file or nothing.
 
     Raises:
-        Refusal: it cannot be written, or it has files and `force` is false.
+        CommandError: it cannot be written, or it has files and `force` is false.
     """
     if path is None or not is_pretrained(job):
         return None
     try:
         if path.exists() and any(path.iterdir()) and not force:
-            raise Refusal(f"{path} is not empty; add --force to overwrite the model in it")
+            raise CommandError(f"{path} is not empty; add --force to overwrite the model in it")
         tempfile.TemporaryFile(dir=path if path.exists() else path.parent).close()
     except OSError as error:
-        raise Refusal(f"--model {path} must be a folder that can be written ({error.strerror})") from error
+        raise CommandError(f"--model {path} must be a folder that can be written ({error.strerror})") from error
     return path
 
 

@@ -25,7 +25,7 @@ FINE_TUNING: ContextVar[FineTuning | None] = ContextVar("fine_tuning", default=N
 """What the running command was given as ``--data`` and its companions."""
 
 
-class Refusal(Exception):
+class CommandError(Exception):
     """A usage error, whose message is one sentence for the user."""
 
 
@@ -57,14 +57,14 @@ def refusing(*kinds: type[Exception]) -> Iterator[None]:
     try:
         yield
     except kinds as error:
-        raise Refusal(str(error)) from error
+        raise CommandError(str(error)) from error
 
 
 def json_file(path: Path | None, force: bool) -> JsonFile | None:
     """The file to write at the end, checked now.
 
     Raises:
-        Refusal: it cannot be written, or it exists and `force` is false.
+        CommandError: it cannot be written, or it exists and `force` is false.
     """
     if path is None:
         return None
@@ -84,7 +84,7 @@ def set_threads(threads: int | None) -> None:
     """Before the job is made: flush denormals, take the pool if it is asked for, and set the intra-op threads.
 
     Raises:
-        Refusal: the allocator that is asked for is not known.
+        CommandError: the allocator that is asked for is not known.
     """
     import rich.style  # noqa: F401  # draws from Python's generator when first imported: before it is seeded or loaded
     import torch
@@ -102,7 +102,7 @@ def choose_device(wanted: str | None) -> str:
     """The device that was asked for, made the current one; each rank of several has a GPU of its own.
 
     Raises:
-        Refusal: it is none, or not there.
+        CommandError: it is none, or not there.
     """
     import torch
 
@@ -111,12 +111,12 @@ def choose_device(wanted: str | None) -> str:
     num_gpus = torch.cuda.device_count()
     kind, _, index = wanted.partition(":")
     if kind != "cuda" or (wanted != "cuda" and not index.isdecimal()):
-        raise Refusal(f"--device {wanted} is not known: give cpu, cuda, or a GPU by its number, as cuda:1")
+        raise CommandError(f"--device {wanted} is not known: give cpu, cuda, or a GPU by its number, as cuda:1")
     if index and num_ranks() > 1:
-        raise Refusal(f"--device {wanted} would be the same GPU for all ranks: give --device cuda")
+        raise CommandError(f"--device {wanted} would be the same GPU for all ranks: give --device cuda")
     number = int(index or (os.environ.get("LOCAL_RANK", "0") if num_ranks() > 1 else "0"))
     if number >= num_gpus:
-        raise Refusal(f"--device {wanted} needs GPU number {number}, and torch sees {num_gpus or 'none'} here")
+        raise CommandError(f"--device {wanted} needs GPU number {number}, and torch sees {num_gpus or 'none'} here")
     torch.cuda.set_device(number)
     return f"cuda:{number}"
 
@@ -132,11 +132,11 @@ def waves_to_measure(text: str) -> tuple[int, ...]:
     """The numbers in a list such as ``1,2``.
 
     Raises:
-        Refusal: one is no number from 1 to 3.
+        CommandError: one is no number from 1 to 3.
     """
     parts = [part.strip() for part in text.split(",")]
     if any(part not in ("1", "2", "3") for part in parts):
-        raise Refusal(f"--waves {text} makes no sense: give numbers from 1 to 3, such as 1,2")
+        raise CommandError(f"--waves {text} makes no sense: give numbers from 1 to 3, such as 1,2")
     return tuple(sorted({int(part) for part in parts}))
 
 
@@ -178,7 +178,7 @@ def load_job(spec: str, *, seed: int, batch_size: int | None, device: str | None
     """A built-in job, one from a file, or a pretrained model, on the device that was asked for.
 
     Raises:
-        Refusal: there is no such job or device, it cannot have this batch size, or its data are not installed.
+        CommandError: there is no such job or device, it cannot have this batch size, or its data are not installed.
         JobFileError: the job file raised an exception.
     """
     import torch

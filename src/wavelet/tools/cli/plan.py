@@ -11,11 +11,11 @@ from wavelet._utils.text.tables import show
 from wavelet.tools.cli.options import (
     Accumulate,
     BatchSize,
+    CommandError,
     Device,
     Force,
     JobName,
     Json,
-    Refusal,
     Report,
     RuleOption,
     Seed,
@@ -97,11 +97,11 @@ def plan(
     target = json_file(json, force)
     typed = given(context, "waves", "update", "accumulate")
     if ranks and typed:
-        raise Refusal(f"--ranks plans for the plain loop, which does not know {' and '.join(typed)}")
+        raise CommandError(f"--ranks plans for the plain loop, which does not know {' and '.join(typed)}")
     if cluster and not ranks:
-        raise Refusal("--cluster is of several ranks: give --ranks too")
+        raise CommandError("--cluster is of several ranks: give --ranks too")
     if waves != "auto" and not (waves.isdecimal() and 1 <= int(waves) <= 3):
-        raise Refusal(f"--waves {waves} makes no sense: give auto, 1, 2 or 3")
+        raise CommandError(f"--waves {waves} makes no sense: give auto, 1, 2 or 3")
     from wavelet.planning import plan_sharding
     from wavelet.planning.simulation.cluster import Link
     from wavelet.planning.simulation.cluster_file import read_cluster

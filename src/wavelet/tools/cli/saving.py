@@ -14,7 +14,7 @@ import typer
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
-from wavelet.tools.cli.options import Refusal, refusing
+from wavelet.tools.cli.options import CommandError, refusing
 from wavelet.tools.cli.ranks import speaker
 from wavelet.tools.cli.signals import StopSignal, Terminated
 
@@ -37,15 +37,15 @@ def check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str:
         typed: those of the other options that were typed.
 
     Raises:
-        Refusal: they make no sense.
+        CommandError: they make no sense.
     """
     if save is None and typed:
         belong = "belongs" if len(typed) == 1 else "belong"
-        raise Refusal(f"{' and '.join(typed)} {belong} to --save: give it a folder for the checkpoints")
+        raise CommandError(f"{' and '.join(typed)} {belong} to --save: give it a folder for the checkpoints")
     if resume.isdecimal():
         return int(resume)
     if resume not in ("auto", "never"):
-        raise Refusal(f"--resume {resume} makes no sense: give auto, never or the step of a checkpoint")
+        raise CommandError(f"--resume {resume} makes no sense: give auto, never or the step of a checkpoint")
     return resume
 
 
@@ -71,7 +71,7 @@ def make_saver(
         keep: checkpoints that stay.
 
     Raises:
-        Refusal: the folder cannot be written.
+        CommandError: the folder cannot be written.
     """
     run = {
         "job": job.name,
@@ -87,7 +87,7 @@ def make_saver(
         with tempfile.TemporaryFile(dir=folder):
             pass
     except OSError as error:
-        raise Refusal(f"--save {folder}: the folder cannot be written ({error.strerror})") from error
+        raise CommandError(f"--save {folder}: the folder cannot be written ({error.strerror})") from error
     return Saver(checkpoints, folder, loop, LoaderPosition(job.loader, epochs), run, every)
 
 
@@ -128,7 +128,7 @@ class Saver:
             force: let a fresh start replace the checkpoints that are there.
 
         Raises:
-            Refusal: there is no such checkpoint, it is of another run, or checkpoints are in the way.
+            CommandError: there is no such checkpoint, it is of another run, or checkpoints are in the way.
         """
         with refusing(ValueError, CheckpointError):
             self._checkpoints._claim()
@@ -137,7 +137,7 @@ class Saver:
                 return
             newest = self._checkpoints.latest()
             if resume == "never" and newest is not None:
-                raise Refusal(
+                raise CommandError(
                     f"{self._folder} holds checkpoints (the newest of step {newest}): add --resume auto to resume, or "
                     "--force to start afresh"
                 )
@@ -220,7 +220,7 @@ class Saver:
         for name, mine in self._run.items():
             theirs = saved.get(name)
             if theirs != mine and (name, mine) not in (("waves", "auto"), ("update", None)):
-                raise Refusal(
+                raise CommandError(
                     f"the checkpoint of step {step} in {self._folder} was saved with {name} {theirs}, and this run has "
                     f"{name} {mine}: give the same, or another folder to --save"
                 )

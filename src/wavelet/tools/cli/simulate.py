@@ -20,9 +20,9 @@ from wavelet.planning.simulation.strategies import DEFAULT, MAX_PERIOD
 from wavelet.planning.simulation.workload import Workload
 from wavelet.tools.cli.options import (
     BatchSize,
+    CommandError,
     Force,
     Json,
-    Refusal,
     Report,
     Seed,
     Threads,
@@ -213,14 +213,14 @@ def _numbers(text: str | None) -> list[int]:
     """The numbers of ranks in a list such as ``2,4,8``.
 
     Raises:
-        Refusal: one is no number of ranks.
+        CommandError: one is no number of ranks.
     """
     from wavelet.planning.simulation.cluster import MOST_RANKS
 
     parts = [part.strip() for part in text.split(",")] if text is not None else []
     for part in parts:
         if not part.isdecimal() or not 1 <= int(part) <= MOST_RANKS:
-            raise Refusal(f"--ranks {text} makes no sense: give numbers from 1 to {MOST_RANKS:,}, such as 2,4,8")
+            raise CommandError(f"--ranks {text} makes no sense: give numbers from 1 to {MOST_RANKS:,}, such as 2,4,8")
     return sorted({int(part) for part in parts})
 
 
@@ -228,14 +228,14 @@ def _bandwidths(text: str | None) -> list[float]:
     """The bytes a second in a list of rates such as ``10mbit,1gbit``, ascending.
 
     Raises:
-        Refusal: one is no rate.
+        CommandError: one is no rate.
     """
     if text is None:
         return []
     try:
         return sorted({bits_per_second(part.strip()) / 8 for part in text.split(",")})
     except ValueError as error:
-        raise Refusal(f"--rates {text}: {error}") from error
+        raise CommandError(f"--rates {text}: {error}") from error
 
 
 def _powers(cluster: Cluster) -> list[int]:
@@ -330,12 +330,12 @@ def model_of_file(path: Path, described: ClusterFile, counts: Sequence[int], bud
     """The layers that the file gives.
 
     Raises:
-        Refusal: it gives none, or a budget is asked for.
+        CommandError: it gives none, or a budget is asked for.
     """
     if described.model is None:
-        raise Refusal(f"{path} has no [model]: give one, or a JOB, or the JSON of wavelet profile")
+        raise CommandError(f"{path} has no [model]: give one, or a JOB, or the JSON of wavelet profile")
     if budget is not None:
-        raise Refusal("--budget needs the memory of each layer: give a JOB, or the JSON of wavelet profile")
+        raise CommandError("--budget needs the memory of each layer: give a JOB, or the JSON of wavelet profile")
     return SimulatedModel(described.name, dict.fromkeys((1, *counts), described.model), dict.fromkeys(counts))
 
 
@@ -355,7 +355,7 @@ def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, 
     """From a file of `wavelet profile`.
 
     Raises:
-        Refusal: the file is none, or the profile lacks a number of waves.
+        CommandError: the file is none, or the profile lacks a number of waves.
     """
     from wavelet.waves.memory.profile import Profile
 
@@ -364,24 +364,24 @@ def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, 
     try:
         document = json.loads(text)
     except ValueError as error:
-        raise Refusal(f"{path} is no JSON: give what wavelet profile JOB --json FILE has written") from error
+        raise CommandError(f"{path} is no JSON: give what wavelet profile JOB --json FILE has written") from error
     if isinstance(document, dict) and isinstance(document.get("plan"), dict):  # a plan contains its profile
         document = document["plan"]
     if not isinstance(document, dict) or "profile" not in document:
-        raise Refusal(f"{path} has no profile in it: give what wavelet profile JOB --json FILE has written")
+        raise CommandError(f"{path} has no profile in it: give what wavelet profile JOB --json FILE has written")
     try:
         found = Profile.from_json(document["profile"])
     except ValueError as error:
-        raise Refusal(f"{path}: {error}") from error
+        raise CommandError(f"{path}: {error}") from error
     missing = sorted({1, *counts} - found.timings.keys())
     if missing:
         wanted = ",".join(map(str, sorted({1, *counts})))
-        raise Refusal(f"{path} was not measured with waves={missing[0]}: profile the job with --waves {wanted}")
+        raise CommandError(f"{path} was not measured with waves={missing[0]}: profile the job with --waves {wanted}")
     try:
         stored = document.get("workloads")
         return found, {name: Workload.from_json(stored[name]) for name in ("plain", "default") if stored}
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise Refusal(f"{path} has damaged workloads ({error}): profile the job again") from error
+        raise CommandError(f"{path} has damaged workloads ({error}): profile the job again") from error
 
 
 def model_of_profile(name: str, found: Profile, counts: Sequence[int], budget: str | None) -> SimulatedModel:

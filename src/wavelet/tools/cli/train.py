@@ -19,11 +19,11 @@ from wavelet.tools.cli.fine_tuning import model_folder, save_model, show_data
 from wavelet.tools.cli.options import (
     Accumulate,
     BatchSize,
+    CommandError,
     Device,
     Force,
     JobName,
     Json,
-    Refusal,
     Report,
     RuleOption,
     Seed,
@@ -108,7 +108,7 @@ def train(
     page, traced, weights = (output_file(path, force) for path in (report, trace, None if folder else model))
     files = [file.path.resolve() for file in (target, page, traced, weights) if file]
     if len(set(files)) < len(files):
-        raise Refusal("--json, --report, --trace and --model need a file each")
+        raise CommandError("--json, --report, --trace and --model need a file each")
     if update is None and given(context, "resync"):
         update = RuleOption.neighbour  # the only rule that has it
     options: dict[str, Any] = {
@@ -200,11 +200,11 @@ def _draw(
         try:
             plan, spans = replay(job, batch, schedule)
         except ValueError as error:
-            raise Refusal(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
+            raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
         print("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
     if plan is None or schedule is None or not spans:
         remedy = "give more --steps" if plan or engine.update == "synchronous" else "give more --steps, and --budget 2x"
-        raise Refusal(f"the run recorded too little for a report or a trace: {remedy}")
+        raise CommandError(f"the run recorded too little for a report or a trace: {remedy}")
     if traced:
         traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
     if page:
@@ -224,7 +224,7 @@ def _count(option: str, text: str, limit: int) -> int | str:
         return "auto"
     if text.isdecimal() and 1 <= float(text) <= limit:
         return int(text)
-    raise Refusal(f"{option} {text} makes no sense: give auto or a whole number from 1 to {limit:,}")
+    raise CommandError(f"{option} {text} makes no sense: give auto or a whole number from 1 to {limit:,}")
 
 
 def _budget(text: str | None, waves: int | str, *, pictures: bool) -> int | str | None:
@@ -245,7 +245,7 @@ def _resync(text: str) -> int | str | None:
         return None if text.lower() == "none" else "auto"
     if text.isdecimal() and int(text) > 0:
         return int(text)
-    raise Refusal(f"--resync {text} makes no sense: give auto, none or a whole number from 1")
+    raise CommandError(f"--resync {text} makes no sense: give auto, none or a whole number from 1")
 
 
 def _exchange(text: str | None, **flags: Any) -> Choice | None:
@@ -256,16 +256,16 @@ def _exchange(text: str | None, **flags: Any) -> Choice | None:
         return None
     if num_ranks() == 1:
         option = typed[0] if text is None else "--exchange"
-        raise Refusal(f"{option} is for several ranks: begin with torchrun --nproc-per-node 2 -m wavelet")
+        raise CommandError(f"{option} is for several ranks: begin with torchrun --nproc-per-node 2 -m wavelet")
     text = "AllReduce" if text is None else text
     try:
         make = complete_choice_of(text, **flags)
     except ValueError as error:
-        raise Refusal(f"--exchange {error}") from error
+        raise CommandError(f"--exchange {error}") from error
     try:
         choice = make()
     except (TypeError, ValueError) as error:
-        raise Refusal(f"--exchange {text} makes no sense: {error}") from error
+        raise CommandError(f"--exchange {text} makes no sense: {error}") from error
     if flags and is_first():
         verb = "is" if len(typed) == 1 else "are"
         warn(f'{" and ".join(typed)} {verb} deprecated: write --exchange "{choice}"', WaveletWarning)
@@ -275,20 +275,24 @@ def _exchange(text: str | None, **flags: Any) -> Choice | None:
 def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | None, epochs: int | None) -> None:
     """Refuse options that contradict each other."""
     if plain and typed:
-        raise Refusal(f"--plain trains the plain loop, which does not know {' and '.join(typed)}")
+        raise CommandError(f"--plain trains the plain loop, which does not know {' and '.join(typed)}")
     if "--resync" in typed and options["update"] != "neighbour":
-        raise Refusal(f"--resync belongs to --update neighbour; under {options['update']} there is nothing to average")
+        raise CommandError(
+            f"--resync belongs to --update neighbour; under {options['update']} there is nothing to average"
+        )
     if steps and epochs:
-        raise Refusal("give --steps or --epochs, not both")
+        raise CommandError("give --steps or --epochs, not both")
     if plain and num_ranks() > 1:
-        raise Refusal("--plain trains on one rank, and it was started on several: use wavelet bench --ranks to compare")
+        raise CommandError(
+            "--plain trains on one rank, and it was started on several: use wavelet bench --ranks to compare"
+        )
 
 
 def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | None) -> Loop:
     """The plain loop or the engine.
 
     Raises:
-        Refusal: the engine does not take this job or these options.
+        CommandError: the engine does not take this job or these options.
     """
     if options["update"] != "plain":
         with refusing(ValueError):

@@ -1,59 +1,81 @@
 """The sampled gradient check, which decides whether batches may be split and trimmed. It fails closed.
 
-It compares the gradient of a few samples with the weighted gradients of two microbatches of them, and then the loss
-and outputs of the whole batch with those of its real microbatches. Both comparisons include the loss's terms.
+It makes two comparisons, both of which include the loss's terms and its other outputs:
+
+1. The gradient of three samples against the weighted gradients of two trimmed microbatches of them.
+2. The loss of the whole batch against the weighted losses of its real microbatches, in forwards alone.
+
+What the loss is a mean over is not known, so every weighting is tried, and those that match in both are kept. For
+example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches have the shapes (1, 5) and
+(2, 20). Weighing by samples gives them the shares 1/3 and 2/3, and weighing by labels 5/34 and 29/34. Only the latter
+reproduces the gradient of a mean over tokens.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy
-import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.autograd import next_node_number, node_number
 from wavelet._utils.blame import delegate
-from wavelet.devices import move, tensors_in
+from wavelet.devices import move
 from wavelet.devices.device import Device, RandomState
 from wavelet.exchange.counts import SAMPLES
+from wavelet.waves.checks.history import operators_of
+from wavelet.waves.checks.probe import FLOOR, Probe, Probed
+from wavelet.waves.checks.projection import Projection, norm_of
+from wavelet.waves.checks.sandbox import DroppedActivations, refusing_replays
 from wavelet.waves.graph import Graph
 from wavelet.waves.loss import num_targets, split_result
 from wavelet.waves.microbatches.coefficients import DIFFERENT_DIVISORS, matching_forms, require_same_terms, updated_form
-from wavelet.waves.microbatches.cost import Cost
+from wavelet.waves.microbatches.cost import Cost, work_of
 from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
-from wavelet.waves.microbatches.microbatch import Coupled, Inconclusive, Microbatch, Mismatch, Result, Unchecked
-from wavelet.waves.microbatches.module_state import ModuleState
-from wavelet.waves.microbatches.outputs import learn_merge_rules, without_caches
-from wavelet.waves.microbatches.padding import Side, needed_widths, sample_lengths, trim
-from wavelet.waves.microbatches.projection import Comparison, Projection, norm_of, projector
+from wavelet.waves.microbatches.microbatch import Microbatch, Result, elements_of
+from wavelet.waves.microbatches.outputs import MergeRules, learn_merge_rules, without_caches
+from wavelet.waves.microbatches.padding import Side, needed_widths
 from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.microbatches.sandbox import DroppedActivations, Sandbox, refusing_replays
+from wavelet.waves.microbatches.selecting import make_microbatch, narrowed, shortest_first
 from wavelet.waves.microbatches.terms import Terms, read_terms, term_gradients
-from wavelet.waves.microbatches.verdict import Verdict, operators_of
-from wavelet.waves.microbatches.weighting import all_shares, count, known_shares
+from wavelet.waves.microbatches.verdict import Evidence
+from wavelet.waves.microbatches.weighting import IGNORED, SUM, all_shares, known_shares
+from wavelet.waves.refusal import Code, Mismatch, Refused, Scope
 from wavelet.waves.weight_gradients import find_weight_gradients
 
-TOLERANCE, TOLERANCE_ON_GPU, TOLERANCE_IN_16_BITS = 5e-5, 3e-3, 4e-2
-"""Relative differences that count as rounding. A GPU may multiply in TF32."""
-_WIDE_ENOUGH, _ZERO = 32, 1e-6
-_FAINT, _MAX_TERMS = 1e-3, 8
-"""The part of the gradient below which comparing values says little about a term, and how many terms are tried."""
+_WIDE_ENOUGH = 32
+"""Microbatches are trimmed no further than the checked ones were, since a model may need some columns. This many are
+taken to be enough for any."""
+_ZERO = 1e-6
+"""A gradient or a loss below this size is only rounding."""
+_FAINT = 1e-3
+"""The part of the gradient below which comparing values says little about a term."""
+_MAX_TERMS = 8
+"""How many terms get a backward each, to see whether one is faint."""
+_COUPLED = 100
+"""How many times the tolerance an error must be to rule out rounding, and with it any later match but by luck."""
+_MIN_REPEATED, _REPEATED_PART = 4, 4
+"""A repeat compares the losses of a quarter of the batch, but of at least four samples."""
 
 
-class Room(NamedTuple):
-    """The bytes that a budget leaves, and a context in which a forward keeps as few activations as it can."""
+class CheckLimit(NamedTuple):
+    """The bytes that a budget leaves to a check, and a context in which a forward keeps few activations."""
 
     bytes: int
     recomputing: Callable[[], AbstractContextManager[Any]]
 
 
 class _Run(NamedTuple):
-    """One call of the loss function: its result, its terms if it loops over samples, and what its backward showed."""
+    """One call of the loss function.
+
+    Args:
+        result: what it has returned.
+        per_sample: its terms, read as those of a loss that loops over its samples.
+        gradient, reads_padding, has_faint_term: what its backward has shown, if it had one.
+    """
 
     result: Result
     per_sample: Terms
@@ -62,31 +84,39 @@ class _Run(NamedTuple):
     has_faint_term: bool = False
 
 
-def make_microbatch(rows: Rows, indexes: list[int], sides: Sequence[Side], padding_ids: Sequence[int]) -> Microbatch:
-    """Select some samples, count what they hold, and trim their padding."""
-    batch = rows.select(indexes)
-    trimmed, cuts = trim(batch, sides, needed_widths(batch, sides)) if sides else (batch, ())
-    return Microbatch(trimmed, indexes, count(batch, len(indexes), padding_ids), cuts)
+class _Error(NamedTuple):
+    """How far the weighted microbatches are from the whole batch.
+
+    Args:
+        overall, worst: the relative error of everything together, and the larger of that and any one parameter's.
+        parameter: the name of the one that differs although the gradient as a whole does not; otherwise empty.
+    """
+
+    overall: float
+    worst: float
+    parameter: str = ""
 
 
-def elements_of(batch: Any) -> int:
-    """Return the number of elements in a batch's tensors."""
-    return sum(each.numel() for each in tensors_in(batch))
+Grouper = Callable[[Rows, Evidence, bool], list[list[int]]]
+"""Returns the samples of each microbatch, given whether the check is a repeat."""
 
 
 class Check:
-    """The comparisons of one check, inside a `rehearsal`. Each raises `Unchecked` if it fails.
+    """The comparisons of one check. Each raises `Refused` if it fails.
 
     A comparison that is tried again in another way uses the same samples, so that it cannot pass by their luck.
 
     Args:
         model, loss, device: the engine's.
-        state: of the rehearsal.
+        probe: runs the loss.
         padding_ids: the token ids that may mean padding.
         needs_outputs: whether an output that cannot be merged fails the check.
-        room: what the check may take, under a budget.
-        is_repeat: whether the losses of a quarter of the batch, in two microbatches, are enough.
+        limit: what the check may take, under a budget.
+        is_repeat: whether the losses of a part of the batch, in two microbatches, are enough.
         is_wider: whether the gradients should include that of the longest sample.
+
+    Attributes:
+        operators: the kinds of autograd node whose backward it has run.
     """
 
     def __init__(
@@ -94,268 +124,302 @@ class Check:
         model: nn.Module,
         loss: Callable[[nn.Module, Any], Any],
         device: Device,
-        state: ModuleState,
+        probe: Probe,
         padding_ids: Sequence[int],
         *,
         needs_outputs: bool,
-        room: Room | None,
+        limit: CheckLimit | None,
         is_repeat: bool,
         is_wider: bool,
     ) -> None:
-        self._model, self._loss, self._device, self._state = model, loss, device, state
-        self._padding_ids, self._needs_outputs, self._room = padding_ids, needs_outputs, room
-        self._is_repeat, self._is_wider = is_repeat, is_wider
-        self._tolerance = self._output_tolerance = TOLERANCE if device.device.type == "cpu" else TOLERANCE_ON_GPU
+        self._model = model
+        self._loss = loss
+        self._device = device
+        self._probe = probe
+        self._padding_ids = padding_ids
+        self._needs_outputs = needs_outputs
+        self._limit = limit
+        self._is_repeat = is_repeat
+        self._is_wider = is_wider
         self._dropped = DroppedActivations(model)
         self._freezes = False
         self._cost: Cost | None = None
-        self._operators: set[str] = set()
-        self._few: list[int] = []
-        self._many: tuple[Rows, list[list[int]]] | None = None
+        self._gradient_samples: list[int] = []
+        self._loss_samples: tuple[Rows, list[list[int]]] | None = None
+        self.operators: set[str] = set()
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
         """Count the work in a forward of the two shortest samples."""
-        few = narrowed(rows, _by_length(rows, sides)[:2], sides)
-        sandbox, before = Sandbox(self._model), self._dropped.bytes
-        self._run(_whole(few), sandbox)
-        elements = max(1, elements_of(few.batch))
+        shortest = narrowed(rows, shortest_first(rows, sides)[:2], sides)
+        saved_before = self._dropped.bytes
+        sandbox = self._forward(_whole(shortest), self._dropped).sandbox
+        counts = sandbox.counts
+        elements = max(1, elements_of(shortest.batch))
         return Cost(
-            max(1, sandbox.work) / elements,
-            sandbox.operators,
-            sandbox.weights,
-            sandbox.largest / elements,
-            (self._dropped.bytes - before) / elements,
+            per_element=max(1, work_of(counts)) / elements,
+            operators=counts.operators,
+            weights=counts.weights,
+            largest=counts.largest / elements,
+            saved=(self._dropped.bytes - saved_before) / elements,
             casts_weights=sandbox.casts_weights,
         )
 
-    def compare_gradients(self, rows: Rows, verdict: Verdict, *, can_repeat: bool) -> Verdict:
-        """Return ``verdict`` with the weightings under which a few samples have the same gradient split and unsplit.
+    def compare_gradients(self, rows: Rows, evidence: Evidence, *, can_repeat: bool) -> Evidence:
+        """Return ``evidence`` with the weightings under which a few samples have the same gradient split and unsplit.
 
         ``can_repeat`` says whether a batch can still be repeated when its backward shows that the loss reads padding.
         """
-        self._cost, self._few = verdict.cost, self._few or self._choose(rows, verdict)
-        few = narrowed(rows, self._few[: 2 * verdict.min_rows + 1], verdict.sides)
-        groups = list(range(verdict.min_rows)), list(range(verdict.min_rows, few.size))
-        microbatches = [make_microbatch(few, each, verdict.sides, self._padding_ids) for each in groups]
-        whole = self._run(_whole(few), Sandbox(self._model), backward=True, sides=verdict.sides)
+        self._cost = evidence.cost
+        self._gradient_samples = self._gradient_samples or self._order_samples(rows, evidence)
+        sides, min_rows = evidence.sides, evidence.min_rows
+        # The microbatches differ in size, or weighing by samples could not be told from weighing them equally.
+        few = narrowed(rows, self._gradient_samples[: 2 * min_rows + 1], sides)
+        groups = list(range(min_rows)), list(range(min_rows, few.size))
+        microbatches = [make_microbatch(few, group, sides, self._padding_ids) for group in groups]
+
+        whole = self._run_with_backward(_whole(few), sides)
         norm = norm_of(whole.gradient)
-        if not math.isfinite(norm) or not (norm or verdict.weightings):
-            raise Inconclusive(f"the gradient of the checked samples is {'zero' if norm == 0 else 'not finite'}")
+        has_passed_before = bool(evidence.weightings)
+        if not math.isfinite(norm) or not (norm or has_passed_before):
+            text = f"the gradient of the checked samples is {'zero' if norm == 0 else 'not finite'}"
+            raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
         if whole.reads_padding:
-            raise Mismatch(READS_PADDING)
-        if whole.has_faint_term and verdict.sides and not can_repeat:
-            raise Mismatch("a term of the loss that is zero for now might depend on the padding")
-        parts = [self._run(each, Sandbox(self._model), backward=True) for each in microbatches]
-        # Once the samples are learned their gradient shrinks, and its rounding error does not.
-        comparison = Comparison(self._model, whole.gradient, [each.gradient for each in parts], verdict.norm / 10)
-        names = {id(each): f"the gradient of {name!r} in" for name, each in self._model.named_parameters()}
+            raise Mismatch(Code.READS_PADDING, READS_PADDING)
+        if whole.has_faint_term and sides and not can_repeat:
+            raise Mismatch(Code.READS_PADDING, "a term of the loss that is zero for now might depend on the padding")
+        parts = [self._run_with_backward(microbatch, None) for microbatch in microbatches]
 
-        def errors(shares: Sequence[float]) -> tuple[float, float, str]:
-            overall, worst, key = comparison.errors(shares)
-            is_local = overall <= self._tolerance and key in names
-            return overall, max(overall, worst), names[key] if is_local else "the gradient of"
+        comparison = self._probe.compare(whole.gradient, [part.gradient for part in parts], evidence.first_norm)
+        names = {id(parameter): name for name, parameter in self._model.named_parameters()}
 
-        widths = numpy.min([needed_widths(each.batch, verdict.sides) for each in microbatches], axis=0)
-        sides = [
-            side._replace(min_width=min(int(width), _WIDE_ENOUGH))
-            for side, width in zip(verdict.sides, widths, strict=True)
-        ]
-        verdict = replace(
-            verdict,
+        def error_of(shares: Sequence[float]) -> _Error:
+            overall, of_parameter, parameter_id = comparison.errors(shares)
+            name = names.get(parameter_id, "") if overall <= self._probe.tolerance else ""
+            return _Error(overall, max(overall, of_parameter), name)
+
+        evidence = replace(
+            evidence,
             cost=self._cost,
-            sides=sides,
-            norm=verdict.norm or norm,
-            operators=sorted({*verdict.operators, *self._operators}),
+            sides=_no_narrower_than(microbatches, sides),
+            first_norm=evidence.first_norm or norm,
             has_faint_term=whole.has_faint_term,
         )
-        return self._narrow_down(verdict, errors, whole, parts)
+        return self._keep_matching(evidence, "gradient", error_of, whole, parts)
 
-    def compare_losses(
-        self, rows: Rows, verdict: Verdict, group: Callable[[Rows, Verdict, bool], list[list[int]]]
-    ) -> Verdict:
+    def compare_losses(self, rows: Rows, evidence: Evidence, group: Grouper) -> Evidence:
         """Keep the weightings under which the whole batch, or as much of it as fits, has the same loss when split."""
-        verdict = replace(verdict, sizes=sorted({*verdict.sizes, rows.size}))
-        if self._many is None:
-            size = min(rows.size, max(4, rows.size // 4)) if self._is_repeat else rows.size
-            if self._room is not None and verdict.cost is not None:
-                needed = verdict.cost.inference_bytes(elements_of(rows.batch))
-                size = min(size, int(rows.size * self._room.bytes / max(1, needed)))
-            if size < 2 * verdict.min_rows:
-                return verdict
+        evidence = replace(evidence, sizes=sorted({*evidence.sizes, rows.size}))
+        if self._loss_samples is None:
+            size = self._num_compared(rows, evidence)
+            if size < 2 * evidence.min_rows:
+                return evidence
             if size < rows.size:  # of all lengths, and with the longest
-                order = _by_length(rows, verdict.sides)[::-1]
+                order = shortest_first(rows, evidence.sides)[::-1]
                 rows = rows.subset(sorted(order[index * rows.size // size] for index in range(size)))
-            self._many = rows, group(rows, verdict, self._is_repeat)
-        rows, groups = self._many
-        if min(map(len, groups)) < verdict.min_rows:
-            groups = group(rows, verdict, self._is_repeat)
-        microbatches = [make_microbatch(rows, each, verdict.sides, self._padding_ids) for each in groups]
-        whole, *parts = (self._run(each, Sandbox(self._model)) for each in (_whole(rows), *microbatches))
-        wanted, losses = float(whole.result.loss), [float(each.result.loss) for each in parts]
+            self._loss_samples = rows, group(rows, evidence, self._is_repeat)
+        rows, groups = self._loss_samples
+        if min(map(len, groups)) < evidence.min_rows:  # an earlier try has allowed smaller microbatches
+            groups = group(rows, evidence, self._is_repeat)
+        microbatches = [make_microbatch(rows, indexes, evidence.sides, self._padding_ids) for indexes in groups]
 
-        def errors(shares: Sequence[float]) -> tuple[float, float, str]:
-            terms = [share * each for share, each in zip(shares, losses, strict=True) if share]
-            error = abs(sum(terms) - wanted) / max(sum(map(abs, terms)), verdict.loss / 10, 1e-30)
-            return error, error, "the loss of"
+        whole, *parts = (self._forward(batch, self._dropped).extra for batch in (_whole(rows), *microbatches))
+        whole_loss = float(whole.result.loss)
+        losses = [float(part.result.loss) for part in parts]
+        floor = max(evidence.first_loss / FLOOR, 1e-30)  # it is divided by
 
-        return self._narrow_down(replace(verdict, loss=verdict.loss or abs(wanted)), errors, whole, parts)
+        def error_of(shares: Sequence[float]) -> _Error:
+            weighted = [share * loss for share, loss in zip(shares, losses, strict=True) if share]
+            error = abs(sum(weighted) - whole_loss) / max(sum(map(abs, weighted)), floor)
+            return _Error(error, error)
 
-    def _narrow_down(
+        evidence = replace(evidence, first_loss=evidence.first_loss or abs(whole_loss))
+        return self._keep_matching(evidence, "loss", error_of, whole, parts)
+
+    def _num_compared(self, rows: Rows, evidence: Evidence) -> int:
+        """Return how many samples the comparison of losses takes."""
+        size = rows.size
+        if self._is_repeat:
+            size = min(size, max(_MIN_REPEATED, rows.size // _REPEATED_PART))
+        if self._limit is not None and evidence.cost is not None:
+            needed = evidence.cost.inference_bytes(elements_of(rows.batch))
+            size = min(size, int(rows.size * self._limit.bytes / max(1, needed)))
+        return size
+
+    def _keep_matching(
         self,
-        verdict: Verdict,
-        errors_of: Callable[[Sequence[float]], tuple[float, float, str]],
+        evidence: Evidence,
+        quantity: str,
+        error_of: Callable[[Sequence[float]], _Error],
         whole_run: _Run,
         part_runs: list[_Run],
-    ) -> Verdict:
-        """Keep the weightings that match. ``errors_of`` gives the error overall, at its worst, and what has that."""
-        per_sample = _loops_over_samples(whole_run, part_runs) or bool(
-            verdict.weightings and verdict.form and verdict.form.per_sample
-        )
+    ) -> Evidence:
+        """Keep the weightings under which the terms, the ``quantity`` and the outputs of the parts add up."""
+        was_per_sample = bool(evidence.weightings and evidence.form and evidence.form.per_sample)
+        per_sample = _loops_over_samples(whole_run, part_runs) or was_per_sample
         whole, *parts = (
-            each.result._replace(terms=each.per_sample) if per_sample else each.result
-            for each in (whole_run, *part_runs)
+            run.result._replace(terms=run.per_sample) if per_sample else run.result for run in (whole_run, *part_runs)
         )
         assert whole.terms is not None
-        if not all(math.isfinite(each.coefficient) for each in whole.terms.terms):
-            raise Inconclusive("the checked samples have no targets for a term of the loss")
-        require_same_terms(whole.terms, [each.terms for each in parts if each.terms], is_trimmed=bool(verdict.sides))
-        shares, forms = all_shares(parts), matching_forms(whole, parts)
-        errors = {name: errors_of(shares[name]) for name in verdict.weightings or shares if name in forms}
-        if not errors:
-            raise Mismatch(DIFFERENT_DIVISORS)
-        errors = {name: each for name, each in errors.items() if math.isfinite(each[1])}
-        size = max(abs(float(each.loss)) for each in (whole, *parts))
-        self._require_match(verdict, errors, min(size, norm_of(whole_run.gradient) or size))
-        errors = {name: each for name, each in errors.items() if each[1] <= self._tolerance}
-        # Rounding may favour a weighting that is almost right, so all stay that are about as good as the best.
-        best = min(each[0] for each in errors.values())
-        weightings = [name for name, each in errors.items() if each[0] <= max(2 * best, self._tolerance / 10)]
-        try:
-            ways = learn_merge_rules(whole.outputs, parts, verdict.outputs, 2 * self._output_tolerance)
-        except Unchecked as error:
-            if self._needs_outputs or verdict.sides:
-                raise Mismatch(str(error)) from None
-            ways = None
-        form = updated_form(verdict.form, forms[weightings[0]]._replace(per_sample=per_sample))
-        return replace(verdict, weightings=weightings, form=form, outputs=ways, freezes=self._freezes)
+        if not all(math.isfinite(term.coefficient) for term in whole.terms.terms):
+            text = "the checked samples have no targets for a term of the loss"
+            raise Refused(Code.NO_TARGETS, text, scope=Scope.UNTIL_RETRY)
+        require_same_terms(whole.terms, [part.terms for part in parts if part.terms], is_trimmed=bool(evidence.sides))
 
-    def _require_match(self, verdict: Verdict, errors: dict[str, tuple[float, float, str]], size: float) -> None:
-        _, best, what = min(errors.values(), key=lambda each: each[1], default=(0.0, math.inf, "the loss of"))
-        if best > self._tolerance and size < _ZERO:  # both sides are rounding errors
-            raise Inconclusive("the gradient or loss of the checked samples is zero")
-        if best > self._tolerance:
-            kind = Coupled if 100 * self._tolerance < best < math.inf and not verdict.sides else Mismatch
-            hint = " (the loss may couple samples, as a contrastive one does)" * (kind is Coupled)
-            amount = f" by {best:.2g} of its size" * what.endswith(" of")
-            raise kind(f"{what} microbatches differs from the whole batch's{amount}{hint}")
+        shares = all_shares(parts)
+        forms = matching_forms(whole, parts)
+        candidates = [name for name in evidence.weightings or shares if name in forms]
+        if not candidates:
+            raise Mismatch(Code.TERMS, DIFFERENT_DIVISORS)
+        errors = {name: error_of(shares[name]) for name in candidates}
+        errors = {name: error for name, error in errors.items() if math.isfinite(error.worst)}
+        largest_loss = max(abs(float(result.loss)) for result in (whole, *parts))
+        size = min(largest_loss, norm_of(whole_run.gradient) or largest_loss)
+        self._require_match(errors, quantity, size, is_trimmed=bool(evidence.sides))
 
-    def _choose(self, rows: Rows, verdict: Verdict) -> list[int]:
-        """Order the samples: a short one that has targets, a longer one, and the one on which weightings disagree."""
-        order = _by_length(rows, verdict.sides)
-        shares = known_shares([make_microbatch(rows, [index], (), self._padding_ids) for index in order])
-        table = numpy.array(
-            [shares[name] for name in shares if name != "sum" and name in (*(verdict.weightings or shares), SAMPLES)]
-        )
-        labelled = [each for name, each in shares.items() if "-100" in name] or [shares[SAMPLES]]
-        usable = [index for index, share in zip(order, numpy.min(labelled, axis=0), strict=True) if share] or order
-        unusual = order[int(numpy.ptp(table, axis=0).argmax())]
-        if self._room is not None and not verdict.weightings:
-            preferred = [usable[0], usable[len(usable) // 4], usable[len(usable) // 8]]
-        elif self._is_wider and self._room is None:
-            preferred = [usable[0], usable[-1], usable[len(usable) // 2]]
+        weightings = self._best_weightings(errors)
+        outputs = self._merge_rules(evidence, whole, parts)
+        form = updated_form(evidence.form, forms[weightings[0]]._replace(per_sample=per_sample))
+        return replace(evidence, weightings=weightings, form=form, outputs=outputs, freezes=self._freezes)
+
+    def _require_match(self, errors: Mapping[str, _Error], quantity: str, size: float, *, is_trimmed: bool) -> None:
+        """Raise unless a weighting is within the tolerance; ``size`` is that of the values that were compared."""
+        tolerance = self._probe.tolerance
+        best = min(errors.values(), key=lambda error: error.worst, default=_Error(0.0, math.inf))
+        if best.worst <= tolerance:
+            return
+        if size < _ZERO:  # both sides are rounding errors
+            text = "the gradient or loss of the checked samples is zero"
+            raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
+        if best.parameter:
+            text = f"the gradient of {best.parameter!r} in microbatches differs from the whole batch's"
         else:
-            preferred = [usable[0], usable[len(usable) // 2], unusual]
+            quantity = quantity if errors else "loss"
+            text = f"the {quantity} of microbatches differs from the whole batch's by {best.worst:.2g} of its size"
+        if _COUPLED * tolerance < best.worst < math.inf and not is_trimmed:
+            text += " (the loss may couple samples, as a contrastive one does)"
+            raise Mismatch(Code.COUPLES_SAMPLES, text, scope=Scope.FOREVER)
+        raise Mismatch(Code.DIFFERENT_RESULT, text)
+
+    def _best_weightings(self, errors: Mapping[str, _Error]) -> list[str]:
+        """Rounding may favour a weighting that is almost right, so all stay that are about as good as the best."""
+        tolerance = self._probe.tolerance
+        matching = {name: error.overall for name, error in errors.items() if error.worst <= tolerance}
+        about_as_good = max(2 * min(matching.values()), tolerance / 10)
+        return [name for name, error in matching.items() if error <= about_as_good]
+
+    def _merge_rules(self, evidence: Evidence, whole: Result, parts: Sequence[Result]) -> MergeRules | None:
+        """Return how the outputs merge. A user who asks for microbatches may get them without, but never trimmed."""
+        tolerance = 2 * self._probe.output_tolerance  # an output is not averaged as a loss is
+        try:
+            return learn_merge_rules(whole.outputs, parts, evidence.outputs, tolerance)
+        except Refused as error:
+            if self._needs_outputs or evidence.sides:
+                raise Mismatch(*error.refusal) from None
+            return None
+
+    def _order_samples(self, rows: Rows, evidence: Evidence) -> list[int]:
+        """Order the samples for the comparison of gradients, which takes the first few."""
+        order = shortest_first(rows, evidence.sides)
+        shares = known_shares([make_microbatch(rows, [index], (), self._padding_ids) for index in order])
+        of_labels = [share for name, share in shares.items() if str(IGNORED) in name] or [shares[SAMPLES]]
+        labelled = [index for index, share in zip(order, numpy.min(of_labels, axis=0), strict=True) if share] or order
+        shortest, median, longest = labelled[0], labelled[len(labelled) // 2], labelled[-1]
+
+        if self._limit is not None and not evidence.weightings:  # only short samples are sure to fit
+            preferred = [shortest, labelled[len(labelled) // 4], labelled[len(labelled) // 8]]
+        elif self._is_wider and self._limit is None:
+            preferred = [shortest, longest, median]
+        else:  # the sample on which the weightings disagree most tells them apart best
+            candidates = {*(evidence.weightings or shares), SAMPLES} - {SUM}
+            table = numpy.array([share for name, share in shares.items() if name in candidates])
+            preferred = [shortest, median, order[int(numpy.ptp(table, axis=0).argmax())]]
         return list(dict.fromkeys([*preferred, *order]))
 
-    def _run(
-        self, microbatch: Microbatch, sandbox: Sandbox, *, backward: bool = False, sides: Sequence[Side] | None = None
-    ) -> _Run:
-        """Run a forward, and perhaps its backward. Given ``sides``, also look at the padding and at each term."""
-        drawn, first_node = RandomState().others, next_node_number()
-        torch.clear_autocast_cache()
-        with sandbox:
-            with self._saving_memory(microbatch, has_backward=backward), self._state.tracing_once(), refusing_replays():
-                batch = move(microbatch.batch, self._device.device, copy=True)
+    def _forward(self, microbatch: Microbatch, saving_memory: AbstractContextManager[Any]) -> Probed[_Run]:
+        """Call the loss function, and read its terms."""
+
+        def call_loss() -> tuple[Tensor, tuple[float | None, Mapping[str, Any]]]:
+            with saving_memory, self._probe.state.tracing_once(), refusing_replays():
+                batch = move(microbatch.batch, self._device.device, copy=True)  # the loss may write to its batch
                 loss, weight, outputs = split_result(delegate(self._loss, self._model, batch))
-            sandbox.in_forward = False
-        if sandbox.refusal:
-            raise Unchecked(sandbox.refusal)
-        if changed := self._state.changed():
-            raise Inconclusive(f"the forward changes {changed!r}")
-        if RandomState().others != drawn:
-            raise Unchecked("the loss draws random numbers from Python or NumPy")
-        graph = Graph(loss)
-        if any(node_number(node) < first_node for node in graph.nodes):
-            raise Unchecked("the loss uses a tensor that was computed with gradients before the call")
+            return loss, (weight, outputs)
+
+        python_state = RandomState().others
+        probed = self._probe.forward(call_loss)
+        if RandomState().others != python_state:
+            raise Refused(Code.RANDOM_NUMBERS, "the loss draws random numbers from Python or NumPy")
+        loss, graph = probed.loss, probed.graph
         terms = read_terms(loss, graph)
         if terms.nonlinear:
-            raise Unchecked(f"the loss is not linear in its sums and means, since it applies {terms.nonlinear} to them")
+            text = f"the loss is not linear in its sums and means, since it applies {terms.nonlinear} to them"
+            raise Refused(Code.TERMS, text)
+        self._freezes |= probed.sandbox.freezes
+
+        weight, outputs = probed.extra
         reported = num_targets(loss) if weight is None else weight
         result = Result(microbatch, loss.detach(), reported, without_caches(outputs), terms)
-        run = _Run(result, read_terms(loss, graph, per_sample=True), {})
-        if sandbox.is_rough(loss) or any(each.element_size() == 2 for each in graph.leaves.values()):
-            self._tolerance = TOLERANCE_IN_16_BITS
-        if sandbox.has_rounded or self._tolerance == TOLERANCE_IN_16_BITS:
-            self._output_tolerance = TOLERANCE_IN_16_BITS
-        self._freezes |= sandbox.freezes
-        return self._backward(run, loss, graph, sandbox, sides) if backward else run
+        run = _Run(result, read_terms(loss, graph, per_sample=True), gradient={})
+        return Probed(loss, run, graph, probed.sandbox)
 
-    def _backward(self, run: _Run, loss: Tensor, graph: Graph, sandbox: Sandbox, sides: Sequence[Side] | None) -> _Run:
-        microbatch, leaks = run.result.microbatch, Leaks()
-        self._operators |= operators_of(graph)
-        leaks.watch(graph, microbatch.batch, sides or ())
-        # A leaf that the forward has made, as for checkpointing with frozen embeddings, is not trained.
-        graph.leaves = {node: leaf for node, leaf in graph.leaves.items() if not sandbox.has_made(leaf)}
-        if self._cost and not self._recomputes(microbatch):
-            self._cost = self._cost._replace(temporaries=_temporaries(graph), is_serial=bool(graph.obstacle()))
-        project, drawn = projector(self._model, graph), RandomState(self._device)
-        starts = [] if sides is None else term_gradients(loss)
+    def _run_with_backward(self, microbatch: Microbatch, sides: Sequence[Side] | None) -> _Run:
+        """Run a forward and its backward. Given ``sides``, also look at their padding and at each term."""
+        recomputing = self._recomputation_for(microbatch)
+        probed = self._forward(microbatch, nullcontext() if recomputing is None else recomputing())
+        run = probed.extra
+        self.operators |= operators_of(probed.graph)
+        leaks = Leaks()
+        leaks.watch(probed.graph, microbatch.batch, sides or ())
+        if self._cost and recomputing is None:  # our own recomputation would look like an obstacle
+            graph = self._probe.trained_graph(probed)
+            self._cost = self._cost._replace(temporaries=_temporaries(graph), is_serial=graph.obstacle() is not None)
+
+        backward = self._probe.backward_of(probed)
+        random_state = RandomState(self._device)
+        starts = [] if sides is None else term_gradients(probed.loss)
         # A custom function may not bear a second backward.
-        is_tried = 1 < len(starts) <= _MAX_TERMS and not graph.python_function
-        with sandbox:
-            norms = [norm_of(project([edge], [each], retain_graph=True)) for edge, each in starts if is_tried]
-            gradient = project(loss)
-        if not drawn.is_current():
-            raise Unchecked("the backward draws random numbers")
-        assert run.result.terms is not None
-        is_faint = (
-            min(norms) <= _FAINT * norm_of(gradient)
-            if is_tried
-            else sum(each.uses_samples for each in run.result.terms.terms) > 1
-        )
-        return run._replace(gradient=gradient, reads_padding=bool(leaks.any()), has_faint_term=is_faint)
+        tries_terms = 1 < len(starts) <= _MAX_TERMS and not probed.graph.python_function
+        term_norms = []
+        if tries_terms:
+            term_norms = [norm_of(backward([edge], [start], retain_graph=True)) for edge, start in starts]
+        gradient = backward(probed.loss)
+        if not random_state.is_current():
+            raise Refused(Code.RANDOM_NUMBERS, "the backward draws random numbers")
 
-    def _saving_memory(self, microbatch: Microbatch, *, has_backward: bool) -> AbstractContextManager[Any]:
-        if not has_backward:
-            return self._dropped
-        return self._room.recomputing() if self._room and self._recomputes(microbatch) else nullcontext()
+        if tries_terms:
+            has_faint_term = min(term_norms) <= _FAINT * norm_of(gradient)
+        else:  # any of several terms may be
+            assert run.result.terms is not None
+            has_faint_term = sum(term.uses_samples for term in run.result.terms.terms) > 1
+        return run._replace(gradient=gradient, reads_padding=bool(leaks.any()), has_faint_term=has_faint_term)
 
-    def _recomputes(self, microbatch: Microbatch) -> bool:
-        return bool(
-            self._room and self._cost and self._cost.training_bytes(elements_of(microbatch.batch)) > self._room.bytes
-        )
+    def _recomputation_for(self, microbatch: Microbatch) -> Callable[[], AbstractContextManager[Any]] | None:
+        """Return the budget's recomputation if the microbatch would not fit without it."""
+        if self._limit is None or self._cost is None:
+            return None
+        needed = self._cost.training_bytes(elements_of(microbatch.batch))
+        return self._limit.recomputing if needed > self._limit.bytes else None
+
+
+def _no_narrower_than(microbatches: Sequence[Microbatch], sides: Sequence[Side]) -> list[Side]:
+    """Return the sides with the narrowest width that was checked as their minimum."""
+    widths = numpy.min([needed_widths(microbatch.batch, sides) for microbatch in microbatches], axis=0)
+    return [side._replace(min_width=min(int(width), _WIDE_ENOUGH)) for side, width in zip(sides, widths, strict=True)]
 
 
 def _loops_over_samples(whole: _Run, parts: Sequence[_Run]) -> bool:
     """Whether the number of terms grows with the samples."""
-    total, *counts = (len(each.result.terms.terms) if each.result.terms else 0 for each in (whole, *parts))
-    return len(parts) > 1 and sum(counts) == total
+    return len(parts) > 1 and sum(map(_num_terms, parts)) == _num_terms(whole)
 
 
-def narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:
-    """Select samples with a little of their padding; the comparison of losses covers the rest of it."""
-    widths = [width + 2 for width in needed_widths(rows.select(indexes), sides)]
-    return rows.subset(indexes, lambda batch: trim(batch, sides, widths)[0])
+def _num_terms(run: _Run) -> int:
+    return len(run.result.terms.terms) if run.result.terms else 0
 
 
 def _temporaries(graph: Graph) -> int:
-    direct = {leaf for each in find_weight_gradients(graph) for leaf in each.leaves}
-    return sum(graph.uses[node] * leaf.numel() for node, leaf in graph.leaves.items() if node not in direct)
+    """Return the elements of the weight gradients that autograd allocates, since we cannot add them in place."""
+    in_place = {leaf for weight in find_weight_gradients(graph) for leaf in weight.leaves}
+    return sum(graph.uses[node] * leaf.numel() for node, leaf in graph.leaves.items() if node not in in_place)
 
 
 def _whole(rows: Rows) -> Microbatch:
     return Microbatch(rows.batch, list(range(rows.size)), {})
-
-
-def _by_length(rows: Rows, sides: Sequence[Side]) -> list[int]:
-    return sample_lengths(rows, sides).sum(1).argsort(stable=True).tolist()

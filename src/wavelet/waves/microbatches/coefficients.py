@@ -17,10 +17,12 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from wavelet.waves.microbatches.microbatch import Mismatch, Rescaled, Result, StaysWhole, Unchecked
+from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.terms import OPAQUE, PARAMETERS, Term, Terms
 from wavelet.waves.microbatches.weighting import DIVISOR, SUM, all_shares, count_of
+from wavelet.waves.refusal import Code, Mismatch, Refused, Scope
 
+_CHANGED = "the loss has changed since it was checked, and"
 DIFFERENT_DIVISORS = "the terms of the loss have different divisors, or a factor that depends on the batch"
 _MAX_GROWTH = 8
 """How much a term whose weight follows a schedule may gain on the others before it is checked again. A term that was
@@ -61,7 +63,7 @@ class Form(NamedTuple):
 def require_same_terms(whole: Terms, parts: Sequence[Terms], *, is_trimmed: bool) -> None:
     """Raise `Mismatch` unless the parts divide the elements of the whole batch's terms among them."""
     if any(part.kinds != whole.kinds for part in parts):
-        raise Mismatch("the loss has other terms in a microbatch than in the whole batch")
+        raise Mismatch(Code.TERMS, "the loss has other terms in a microbatch than in the whole batch")
 
     # A statistic of the batch is computed once in each part, and so more often than in the whole batch.
     is_divided = sum(part.hidden for part in parts) == whole.hidden
@@ -69,7 +71,8 @@ def require_same_terms(whole: Terms, parts: Sequence[Terms], *, is_trimmed: bool
         if not _elements_add_up(term, part_terms, is_trimmed=is_trimmed):
             is_divided = False
     if not is_divided:
-        raise Mismatch("a term of the loss is computed from statistics of the whole batch, not from single samples")
+        text = "a term of the loss is computed from statistics of the whole batch, not from single samples"
+        raise Mismatch(Code.BATCH_STATISTICS, text)
 
 
 def _elements_add_up(whole: Term, parts: Sequence[Term], *, is_trimmed: bool) -> bool:
@@ -136,21 +139,21 @@ class Coefficients:
         self._first_scales: list[float] | None = None  # of the first microbatch that has targets
 
     def verify(self, result: Result) -> None:
-        """Raise `Unchecked` unless this microbatch is known to add up with the others."""
+        """Raise `Refused` unless this microbatch is known to add up with the others."""
         assert result.terms is not None
         form = self._form
         terms = result.terms.terms
         count = count_of(result, form.weighting)
         if count is None:
-            raise Unchecked("the loss has changed since it was checked, and no longer tells what it is a mean over")
+            raise Refused(Code.LOSS_CHANGED, f"{_CHANGED} no longer tells what it is a mean over")
         if self._is_compiled_loss(result.terms):
             return
         if result.terms.kinds != form.kinds:
-            raise Unchecked("the loss has changed since it was checked, and now has other terms")
+            raise Refused(Code.LOSS_CHANGED, f"{_CHANGED} now has other terms")
         if not count:
             # Its share is zero, so whatever it adds to the whole batch's loss would be lost.
             if not all(map(_is_empty, terms)) and float(result.loss) != 0:
-                raise Unchecked("a microbatch without targets still adds to the loss")
+                raise Refused(Code.NO_TARGETS, "a microbatch without targets still adds to the loss")
             return
 
         scales = _scales(result, form.weighting, form.counted)
@@ -159,10 +162,11 @@ class Coefficients:
             self._require_checked(scales, _ROUNDING_MARGIN * rounding)
             self._first_scales = scales
         if not _are_close(scales, self._first_scales, rounding):
-            raise Unchecked(DIFFERENT_DIVISORS)
+            raise Refused(Code.TERMS, DIFFERENT_DIVISORS)
         # A loss that divides by ``count.clamp(min=1)`` shows the same divisor for no targets as for one.
         if _may_be_clamped(form, result) and not self._has_one_item(result, count):
-            raise StaysWhole("a microbatch's loss is divided by one, which may stand for a count of zero")
+            text = "a microbatch's loss is divided by one, which may stand for a count of zero"
+            raise Refused(Code.NO_TARGETS, text, scope=Scope.THIS_BATCH)
 
     def _is_compiled_loss(self, terms: Terms) -> bool:
         """Whether the only checked term now shows as one fused node, as the check runs a compiled loss uncompiled."""
@@ -175,13 +179,13 @@ class Coefficients:
         """Raise unless the scales are the checked ones, or have changed in a way that a check has confirmed."""
         form = self._form
         if not all(map(math.isfinite, scales)):
-            raise Unchecked(DIFFERENT_DIVISORS)
+            raise Refused(Code.TERMS, DIFFERENT_DIVISORS)
         if _is_reweighed(form.scales, scales, rounding):
             is_confirmed = form.reweighs and not _has_outgrown(form.scales, scales)
             if not is_confirmed:
-                raise Unchecked("the loss has changed since it was checked, and now weighs its terms differently")
+                raise Refused(Code.LOSS_CHANGED, f"{_CHANGED} now weighs its terms differently")
         if _is_rescaled(form.scales, scales, rounding) and not form.rescales:
-            raise Rescaled("the loss has changed since it was checked, and now has another factor")
+            raise Refused(Code.LOSS_RESCALED, f"{_CHANGED} now has another factor")
 
     def _has_one_item(self, result: Result, count: float) -> bool:
         """Whether a count that is known apart from the divisor confirms that a divisor of one is a true count."""

@@ -19,6 +19,8 @@ from typing import NamedTuple
 import numpy
 from numpy.typing import NDArray
 
+from wavelet.waves.checks.counts import OperatorCounts
+
 MIN_WORK = 1.5e6
 """The mean work per operator and thread below which two waves mostly wait for the GIL."""
 PER_ELEMENT = 30
@@ -118,6 +120,11 @@ class Cost(NamedTuple):
         fixed_work = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + work_per_call * self.operators
         max_fixed_work = _MAX_OVERHEAD * MIN_WORK * threads * self.operators
         return min(fixed_work, max_fixed_work) / self.per_element
+
+
+def work_of(counts: OperatorCounts) -> int:
+    """Return the work of a forward whose operators were counted."""
+    return PER_ELEMENT * counts.elements + counts.product_flops + counts.other_flops
 
 
 def is_large(work: float, threads: int) -> bool:

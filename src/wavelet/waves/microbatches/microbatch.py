@@ -7,32 +7,8 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from wavelet.waves.faults import who_raised
+from wavelet.devices import tensors_in
 from wavelet.waves.microbatches.terms import Terms
-
-
-class Unchecked(Exception):
-    """A batch cannot be split as planned. The message is the reason that ``engine.schedule`` gives."""
-
-
-class Mismatch(Unchecked):
-    """The microbatches gave another result than the whole batch; another way of splitting may still work."""
-
-
-class Coupled(Mismatch):
-    """The difference is far beyond rounding although nothing was trimmed, so a later match would be luck."""
-
-
-class Inconclusive(Unchecked):
-    """The check failed for a reason that may pass, such as a forward that sets something up at its first call."""
-
-
-class Rescaled(Unchecked):
-    """The whole loss has another factor than at the check, which comparing the losses again can confirm."""
-
-
-class StaysWhole(Unchecked):
-    """This batch must run whole, and another check would not change that."""
 
 
 class Microbatch(NamedTuple):
@@ -69,6 +45,6 @@ class Result(NamedTuple):
     terms: Terms | None = None
 
 
-def reason_for(error: Exception, suspect: str, where: str = "") -> str:
-    """Return the reason of a refusal, or else say what ``suspect`` or Wavelet itself has raised."""
-    return str(error) if isinstance(error, Unchecked) else who_raised(error, suspect, where)
+def elements_of(batch: Any) -> int:
+    """Return the number of elements in a batch's tensors, which is the cost models' measure of its size."""
+    return sum(tensor.numel() for tensor in tensors_in(batch))

@@ -28,8 +28,9 @@ from torch import Tensor
 
 from wavelet.devices import map_tensors
 from wavelet.devices.host import rows_of, send
-from wavelet.waves.microbatches.microbatch import Microbatch, Result, Unchecked
+from wavelet.waves.microbatches.microbatch import Microbatch, Result
 from wavelet.waves.microbatches.weighting import all_shares
+from wavelet.waves.refusal import Code, Refused
 
 SHAPES = "shapes in "
 """Begins the name of an output that describes the arguments of a postponed call."""
@@ -78,7 +79,7 @@ def learn_merge_rules(
     """Find the rules, among those ``known``, by which the outputs of ``parts`` give those of the ``whole`` batch.
 
     Raises:
-        Unchecked: an output has none.
+        Refused: an output has none.
     """
     rules: MergeRules = {}
     shares = all_shares(parts)
@@ -97,26 +98,27 @@ def learn_merge_rules(
         ]
         has_same_structure = len(whole_leaves) == len(values_by_leaf) == len(candidates_by_leaf)
         if not has_same_structure or not all(rules[name]):
-            raise Unchecked(
-                f"the output {name!r} cannot be put together from microbatches (leave it out of the result)"
+            raise Refused(
+                Code.OUTPUT,
+                f"the output {name!r} cannot be put together from microbatches (leave it out of the result)",
             )
     return rules
 
 
-def merge_outputs(parts: Sequence[Result], ways: MergeRules | None) -> dict[str, Any]:
+def merge_outputs(parts: Sequence[Result], rules: MergeRules | None) -> dict[str, Any]:
     """Merge the outputs by the given rules; without any, as `joined` does.
 
     Raises:
-        Unchecked: an output is new, or the rules that have matched so far now give different results.
+        Refused: an output is new, or the rules that have matched so far now give different results.
     """
     merged = {}
     names = dict.fromkeys(name for part in parts for name in part.outputs)
     for name in names:
-        if ways is None:
+        if rules is None:
             owners = [part for part in parts if name in part.outputs]
             merged[name] = joined([part.outputs[name] for part in owners], [part.microbatch.rows for part in owners])
         else:
-            merged[name] = _merge_output(name, parts, ways.get(name, ()))
+            merged[name] = _merge_output(name, parts, rules.get(name, ()))
     return merged
 
 
@@ -131,7 +133,7 @@ def _merge_output(name: str, parts: Sequence[Result], rules_by_leaf: Sequence[li
     ]
     # Rules can match at the check by coincidence, as two weightings do on samples of equal length.
     if len(results_by_leaf) != len(values_by_leaf) or not all(map(_is_unanimous, results_by_leaf)):
-        raise Unchecked(f"the check could not tell how to put the output {name!r} together")
+        raise Refused(Code.OUTPUT, f"the check could not tell how to put the output {name!r} together")
     leaves = (results[0] for results in results_by_leaf)
     return _with_leaves(parts[0].outputs[name], len(microbatches[0].rows), leaves)
 
@@ -147,7 +149,7 @@ def _values_by_leaf(name: str, parts: Sequence[Result]) -> list[tuple[Any, ...]]
     """Return, for each leaf of an output, its value in every microbatch."""
     leaves_by_part = [_leaves(part.outputs.get(name), len(part.microbatch.rows)) for part in parts]
     if len({len(leaves) for leaves in leaves_by_part}) > 1:
-        raise Unchecked(f"the output {name!r} has a different structure in each microbatch")
+        raise Refused(Code.OUTPUT, f"the output {name!r} has a different structure in each microbatch")
     return list(zip(*leaves_by_part, strict=True))
 
 

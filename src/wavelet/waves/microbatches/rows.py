@@ -10,6 +10,7 @@ from torch import Tensor
 
 from wavelet.devices.containers import Path, map_paths
 from wavelet.waves.microbatches.samples import Part, Samples
+from wavelet.waves.refusal import Code, Refusal
 
 SplitFunction = Callable[[Any], tuple[int, Callable[[list[int]], Any]]]
 """Given a batch, returns its number of samples and a function that makes a batch of the samples with given indexes."""
@@ -31,7 +32,7 @@ class Rows(NamedTuple):
     is_aligned: bool
 
     @classmethod
-    def of(cls, batch: Any, split: SplitFunction | None) -> Rows | str:
+    def of(cls, batch: Any, split: SplitFunction | None) -> Rows | Refusal:
         """Find the samples, or say why they cannot be found.
 
         Raises:
@@ -51,9 +52,10 @@ class Rows(NamedTuple):
         try:
             size = samples.find(batch)
         except ValueError as error:
-            return f"the batch cannot be split, as {error} (pass split= to say how)"
+            return Refusal(Code.UNKNOWN_SAMPLES, f"the batch cannot be split, as {error} (pass split= to say how)")
         if size is None:
-            return "the batch holds no samples that can be counted (pass split= to say how to split it)"
+            text = "the batch holds no samples that can be counted (pass split= to say how to split it)"
+            return Refusal(Code.UNKNOWN_SAMPLES, text)
 
         def select(indexes: list[int]) -> Any:
             return samples.cut(Part(batch, len(indexes), indexes)).batch

@@ -24,6 +24,7 @@ from torch.autograd.graph import GradientEdge
 
 from wavelet._utils._torch.autograd import ActivationDropped, is_recomputed, saved, shape_of
 from wavelet._utils._torch.tensors import is_python_integer
+from wavelet.waves.checks.sandbox import MAX_KEPT_ELEMENTS
 from wavelet.waves.graph import Graph
 
 # The kinds of term, besides the names of torch's loss functions. These strings are stored in checkpoints.
@@ -33,7 +34,7 @@ OPAQUE = "a fused loss"
 """The kind of a term whose divisor cannot be read, as inside a custom autograd function."""
 _NONLINEAR = ""
 
-MAX_WEIGHTS = 64
+_MAX_WEIGHTS = MAX_KEPT_ELEMENTS
 """The longest vector of loss weights that is read."""
 
 _RESHAPES = frozenset({"View", "UnsafeView", "ReshapeAlias", "Clone", "Alias", "Squeeze", "Unsqueeze", "Permute"})
@@ -296,7 +297,7 @@ class _Walk:
             if _name(type(stack.node)) != "Stack":
                 continue
             shape = shape_of(stack.node)
-            if len(shape) != 1 or shape[0] > MAX_WEIGHTS:
+            if len(shape) != 1 or shape[0] > _MAX_WEIGHTS:
                 continue
             if not self._is_free_of_samples(operands[1 - index]) or is_recomputed(step.node, weights_name):
                 continue

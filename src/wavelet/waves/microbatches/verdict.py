@@ -1,141 +1,286 @@
-"""What the gradient check has established about one kind of batch."""
+"""What is known about splitting one kind of batch. It is saved with the engine, so a resumed run splits alike.
+
+A `Verdict` keeps three things apart: the `Evidence` of the checks, the `CheckSchedule` that says when the next one is
+due, and the `Setbacks` of batches that have failed their verification.
+"""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Set
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
-from wavelet.waves.graph import Graph
+from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.microbatches.coefficients import Form
 from wavelet.waves.microbatches.cost import Cost
-from wavelet.waves.microbatches.microbatch import Unchecked
 from wavelet.waves.microbatches.outputs import MergeRules
 from wavelet.waves.microbatches.padding import Side
+from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 
-FIRST_RECHECK, GROWTH = 8, 8
-"""A kind of batch is checked at its first occurrence, and again after 8, 64, 512, ... batches."""
+_FREE_RECHECKS = 2
+"""How many times a failed batch is checked again at once. Later ones wait for 1, 2, 4, ... batches, so that a loss
+whose batches keep failing does not pay for a check at each."""
+_FAILURES_BEFORE_PAUSE = 3
+"""After so many failed batches in a row the next 2, 4, 8, ... are not split, since a failed attempt is wasted work."""
+_LONGEST_PAUSE = 64
+"""One wasted attempt in so many batches is negligible."""
 
-_Kind = TypeVar("_Kind", bound="Verdict")
-_RESHAPING = (
-    "View",
-    "UnsafeView",
-    "Reshape",
-    "Clone",
-    "Expand",
-    "Alias",
-    "Slice",
-    "Squeeze",
-    "Unsqueeze",
-    "ToCopy",
-    "AsStrided",
-)
+
+@dataclass(frozen=True)
+class Evidence:
+    """What the checks have shown. A check returns new evidence, which replaces the old only if the check passes.
+
+    Args:
+        cost: of a forward.
+        weightings: those that have matched in every comparison; none unless the last check has passed.
+        form: the terms of the loss, which every microbatch must have.
+        outputs: how the outputs merge; None if that is not known.
+        sides: the padding that may be trimmed.
+        untrimmed: why some padding stays, if any does.
+        min_rows: the fewest samples in a microbatch.
+        sizes: the batch sizes that were checked.
+        first_norm, first_loss: the gradient norm and the loss at the first check.
+        freezes: whether a forward freezes parameters for a while, so that a backward beside it would skip them.
+        has_faint_term: whether a term had too little gradient at the last check for its values to say much.
+    """
+
+    cost: Cost | None = None
+    weightings: Sequence[str] = ()
+    form: Form | None = None
+    outputs: MergeRules | None = None
+    sides: Sequence[Side] = ()
+    untrimmed: Refusal | None = None
+    min_rows: int = 1
+    sizes: Sequence[int] = ()
+    first_norm: float = 0.0
+    first_loss: float = 0.0
+    freezes: bool = False
+    has_faint_term: bool = False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            "cost": self.cost and cost_to_state(self.cost),
+            "weightings": list(self.weightings),
+            "form": self.form and _form_to_state(self.form),
+            "outputs": copy.deepcopy(self.outputs),
+            "sides": [[dict(side.fills), side.left, side.min_width] for side in self.sides],
+            "untrimmed": refusal_to_state(self.untrimmed),
+            "min_rows": self.min_rows,
+            "sizes": list(self.sizes),
+            "norm": self.first_norm,
+            "loss": self.first_loss,
+            "freezes": self.freezes,
+            "has_faint_term": self.has_faint_term,
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> Evidence:
+        """Restore what `state_dict` returned."""
+        return cls(
+            cost=state["cost"] and Cost(*state["cost"]),
+            weightings=state["weightings"],
+            form=state["form"] and Form(*state["form"]),
+            outputs=state["outputs"],
+            sides=[Side(*side) for side in state["sides"]],
+            untrimmed=state["untrimmed"] and refusal_from_state(state["untrimmed"]),
+            min_rows=state["min_rows"],
+            sizes=state["sizes"],
+            first_norm=state["norm"],
+            first_loss=state["loss"],
+            freezes=state["freezes"],
+            has_faint_term=state["has_faint_term"],
+        )
+
+
+@dataclass
+class Setbacks:
+    """The batches that were split and have then failed their verification.
+
+    Args:
+        num_rechecks: how many checks they have caused.
+        no_recheck_before: the number of batches before which a failure causes no further check.
+        num_failures: how many batches in a row were repeated whole.
+        paused_until: the number of batches before which none is therefore split.
+        pause: why not.
+    """
+
+    num_rechecks: int = 0
+    no_recheck_before: int = 0
+    num_failures: int = 0
+    paused_until: int = 0
+    pause: Refusal | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            "rechecks": self.num_rechecks,
+            "calm": self.no_recheck_before,
+            "failures": self.num_failures,
+            "pause": self.paused_until,
+            "setback": refusal_to_state(self.pause),
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> Setbacks:
+        """Restore what `state_dict` returned."""
+        return cls(
+            num_rechecks=state["rechecks"],
+            no_recheck_before=state["calm"],
+            num_failures=state["failures"],
+            paused_until=state["pause"],
+            pause=state["setback"] and refusal_from_state(state["setback"]),
+        )
 
 
 @dataclass
 class Verdict:
-    """How batches of one structure may be split. It is saved with the engine, so a resumed run splits alike.
+    """How batches of one kind may be split.
 
     Args:
-        seen: how many such batches there have been.
-        due: the value of ``seen`` at the next check.
-        refusal: why they stay whole; empty if they need not.
-        cost: of a forward.
-        weightings: those that have matched in every comparison; none before the first.
-        sides: the padding that may be trimmed.
-        untrimmed: why some padding stays; empty if none does.
-        min_rows: the fewest samples in a microbatch.
-        outputs: how the outputs merge; None if that is not known.
-        sizes: the batch sizes that were checked.
+        refusal: why they stay whole, if the last check has failed.
         operators: the kinds of autograd node that the checked loss had. Another kind means that the loss has changed.
-        norm, loss: the gradient norm and the loss at the first check.
-        freezes: whether a forward freezes parameters for a while, so that a backward beside it would skip them.
-        obstacle: why a whole batch's backward is not split between two waves; empty if it may be.
-        form: the terms of the loss, which every microbatch must have.
-        has_faint_term: whether a term had too little gradient at the last check for its values to say much.
+        widths: for each field, the most elements per sample in a checked batch.
         reads_padding: whether a backward has shown that the loss depends on the padding.
         is_rescaled: whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
-        widths: for each field, the most elements per sample in a checked batch.
-        passed_at: the number of the batch at which gradients last matched; None if no later check can withdraw that.
-        retries: how many checks in a row were undecided.
-        rechecks, calm: how many checks failed batches have caused, and the value of ``seen`` before which none does.
-        failures: how many batches in a row were repeated whole.
-        pause, setback: the value of ``seen`` before which batches are therefore not split, and the reason.
+        obstacle: why a whole batch's backward is not shared between two waves, if it is not.
     """
 
-    seen: int = 0
-    due: int = 0
-    refusal: str = ""
-    cost: Cost | None = None
-    weightings: list[str] = field(default_factory=list)
-    sides: list[Side] = field(default_factory=list)
-    untrimmed: str = ""
-    min_rows: int = 1
-    outputs: MergeRules | None = None
-    sizes: list[int] = field(default_factory=list)
-    operators: list[str] = field(default_factory=list)
-    norm: float = 0.0
-    loss: float = 0.0
-    freezes: bool = False
-    obstacle: str = ""
-    form: Form | None = None
-    has_faint_term: bool = False
+    evidence: Evidence = field(default_factory=Evidence)
+    checks: CheckSchedule = field(default_factory=CheckSchedule)
+    setbacks: Setbacks = field(default_factory=Setbacks)
+    refusal: Refusal | None = None
+    operators: set[str] = field(default_factory=set)
+    widths: dict[str, float] = field(default_factory=dict)
     reads_padding: bool = False
     is_rescaled: bool = False
-    widths: dict[str, float] = field(default_factory=dict)
-    passed_at: int | None = None
-    retries: int = 0
-    rechecks: int = 0
-    calm: int = 0
-    failures: int = 0
-    pause: int = 0
-    setback: str = ""
+    obstacle: Refusal | None = None
 
-    def count(self, *, was_split: bool) -> None:
-        """Count a batch."""
-        self.seen += 1
-        if was_split:
-            self.failures = 0
+    # What the checks report.
+
+    def note_cost(self, cost: Cost) -> None:
+        """Keep a measured cost, which holds whether or not its check passes."""
+        self.evidence = replace(self.evidence, cost=cost)
+
+    def accept(self, evidence: Evidence, operators: set[str]) -> None:
+        """Take over what a check of the gradient has shown."""
+        self.refusal = None
+        self.operators |= operators
+        self.confirm(evidence)
+
+    def confirm(self, evidence: Evidence) -> None:
+        """Take over what a comparison of losses alone has shown."""
+        self.evidence = evidence
+        self.is_rescaled = False
+        self.checks.postpone(is_urgent=evidence.has_faint_term)  # a faint term is checked while it is still small
+
+    def note_pass(self, batch_number: int, widths: dict[str, float]) -> None:
+        """Remember the batch on which the gradients have matched."""
+        self.checks.note_pass(batch_number)
+        for name, width in widths.items():
+            self.widths[name] = max(width, self.widths.get(name, 0))
+
+    def refuse(self, refusal: Refusal) -> None:
+        """Keep batches whole for as long as the refusal's scope says."""
+        self.refusal = refusal.of(Feature.SPLIT)
+        self.evidence = replace(self.evidence, weightings=())
+        self.is_rescaled = False
+        self.checks.postpone(refusal.scope, is_urgent=self.evidence.has_faint_term)
+        if refusal.scope is not Scope.UNTIL_RETRY:  # an inconclusive check says nothing against the last pass
+            self.checks.withdraw()
 
     def forget(self) -> None:
         """Make the next batch start with a full check, since the loss is no longer the checked one."""
-        self.due, self.weightings, self.passed_at = 0, [], None
+        self.evidence = replace(self.evidence, weightings=())
+        self.checks.restart()
 
-    def back_off(self) -> None:
-        """Set when a check that was undecided is tried again."""
-        self.due, self.retries = min(self.next_due(), self.seen + 4**self.retries), self.retries + 1
+    # What the batches report.
 
-    def next_due(self) -> int:
-        """Return when the next regular check is due. A faint term is looked at early, while it is still small."""
-        if self.has_faint_term and self.seen < FIRST_RECHECK:
-            return min(FIRST_RECHECK, max(1, 2 * self.seen))
-        due = FIRST_RECHECK
-        while due <= self.seen:
-            due *= GROWTH
-        return due
+    def count_batch(self, *, was_split: bool) -> None:
+        """Count a batch."""
+        self.checks.count_batch()
+        if was_split:
+            self.setbacks.num_failures = 0
 
-    def require_checked(self, graph: Graph, added: Set[str] = frozenset()) -> None:
-        """Raise `Unchecked` if a loss has a kind of node that is new and not ``added``; the next check covers it."""
-        if new := operators_of(graph) - {*self.operators} - added:
-            self.operators = sorted({*self.operators, *new})
-            raise Unchecked(f"the loss has changed since it was checked, and now uses {min(new)}")
+    def note_obstacle(self, obstacle: Refusal) -> None:
+        """Give later whole batches one wave from the start."""
+        self.obstacle = self.obstacle or obstacle
+
+    def note_read_padding(self) -> None:
+        """Check again, and never trim."""
+        self.reads_padding = True
+        self.forget()
+
+    def note_rescaled(self) -> None:
+        """Have the losses compared before the next split."""
+        self.is_rescaled = True
+
+    def may_recheck(self) -> bool:
+        """Whether a batch that fails now is worth another check."""
+        return self.checks.num_batches >= self.setbacks.no_recheck_before
+
+    def recheck(self) -> None:
+        """Check again because a batch has failed."""
+        setbacks = self.setbacks
+        doublings = setbacks.num_rechecks - _FREE_RECHECKS
+        setbacks.no_recheck_before = self.checks.num_batches + (2**doublings if doublings >= 0 else 0)
+        setbacks.num_rechecks += 1
+        self.forget()
+
+    def note_repeated_whole(self, refusal: Refusal) -> None:
+        """Count a batch that could not be split after all, and pause if that keeps happening."""
+        setbacks = self.setbacks
+        setbacks.num_failures += 1
+        if setbacks.num_failures >= _FAILURES_BEFORE_PAUSE:
+            length = 2 ** (setbacks.num_failures - _FAILURES_BEFORE_PAUSE + 1)
+            setbacks.paused_until = self.checks.num_batches + min(_LONGEST_PAUSE, length)
+            setbacks.pause = refusal
+
+    def pause(self) -> Refusal | None:
+        """Return why the next batch is not even tried as microbatches, if it is not."""
+        return self.setbacks.pause if self.checks.num_batches < self.setbacks.paused_until else None
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
-        tuples = {"cost": self.cost and list(self.cost), "form": self.form and list(self.form)}
-        return {**copy.deepcopy(vars(self)), **tuples, "sides": list(map(list, self.sides))}
+        return {
+            **self.evidence.state_dict(),
+            **self.checks.state_dict(),
+            **self.setbacks.state_dict(),
+            "refusal": refusal_to_state(self.refusal),
+            "operators": sorted(self.operators),
+            "widths": dict(self.widths),
+            "reads_padding": self.reads_padding,
+            "is_rescaled": self.is_rescaled,
+            "obstacle": refusal_to_state(self.obstacle),
+        }
 
     @classmethod
-    def from_state(cls: type[_Kind], state: dict[str, Any]) -> _Kind:
+    def from_state(cls, state: dict[str, Any]) -> Verdict:
         """Restore what `state_dict` returned."""
-        cost, sides = state["cost"] and Cost(*state["cost"]), [Side(*each) for each in state["sides"]]
-        verdict = replace(cls(**state), cost=cost, sides=sides, form=state.get("form") and Form(*state["form"]))
-        if verdict.weightings and verdict.form is None:  # of state version 5, whose check did not read the terms
-            verdict.forget()
-        return verdict
+        return cls(
+            evidence=Evidence.from_state(state),
+            checks=CheckSchedule.from_state(state),
+            setbacks=Setbacks.from_state(state),
+            refusal=state["refusal"] and refusal_from_state(state["refusal"]),
+            operators=set(state["operators"]),
+            widths=dict(state["widths"]),
+            reads_padding=state["reads_padding"],
+            is_rescaled=state["is_rescaled"],
+            obstacle=state["obstacle"] and refusal_from_state(state["obstacle"]),
+        )
 
 
-def operators_of(graph: Graph) -> set[str]:
-    """Return the kinds of node in a graph, without those that come and go with the shapes."""
-    return {kind.__name__ for kind in graph.kinds if not kind.__name__.startswith(_RESHAPING)}
+def cost_to_state(cost: Cost) -> list[Any]:
+    """Return the stored form, which is the arguments of `Cost`."""
+    return [
+        *(cost.per_element, cost.operators, cost.weights, cost.largest),
+        *(cost.saved, cost.temporaries, cost.is_serial, cost.casts_weights),
+    ]
+
+
+def _form_to_state(form: Form) -> list[Any]:
+    return [
+        *(form.weighting, list(form.kinds), list(form.counted), list(form.scales), list(form.ones)),
+        *(form.per_sample, form.counts_samples, form.rescales, form.reweighs),
+    ]

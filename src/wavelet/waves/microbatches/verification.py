@@ -1,10 +1,20 @@
-"""Verifying every split batch before its gradient counts, and what follows when that fails."""
+"""Verifying every split batch before its gradient counts.
+
+A check has seen a few batches, and the loss may do something else in any other. So in each split batch:
+
+1. No forward may change a module, since it would do so once for each microbatch.
+2. No forward may replay its dropout masks.
+3. The loss may have only the kinds of operator, the terms and the coefficients that were checked.
+4. No gradient may reach the padding that is left, since the padding that was trimmed would have got one too.
+
+For example, a loss that adds a penalty from step 100 on has a second term there. Rule 3 fails after the first
+microbatch, the attempt is undone, and the batch is checked again with both terms.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
@@ -12,25 +22,22 @@ from torch import Tensor, nn
 
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.host import Alarms
-from wavelet.exchange import ExchangeError
+from wavelet.waves.checks.history import require_checked_operators
+from wavelet.waves.checks.module_state import ModuleState
+from wavelet.waves.checks.sandbox import refusing_replays
 from wavelet.waves.compiling import has_compiled_parts
-from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.coefficients import Coefficients
 from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
-from wavelet.waves.microbatches.microbatch import Rescaled, Result, StaysWhole, Unchecked, reason_for
-from wavelet.waves.microbatches.module_state import ModuleState
+from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.outputs import without_caches
-from wavelet.waves.microbatches.sandbox import refusing_replays
 from wavelet.waves.microbatches.terms import read_terms
 from wavelet.waves.microbatches.verdict import Verdict
-from wavelet.waves.turns import NoProgressError
-
-_FAILURES_BEFORE_PAUSE, _LONGEST_PAUSE = 3, 64
+from wavelet.waves.refusal import Code, Refused, Scope
 
 
 class Verification:
-    """Watches one attempt at a batch. Its methods raise `Unchecked` if the attempt must be abandoned.
+    """Watches one attempt at a batch. Its methods raise `Refused` if the attempt must be abandoned.
 
     Args:
         model: the engine's.
@@ -53,12 +60,16 @@ class Verification:
         covers_model: bool = False,
         alarms: Alarms | None = None,
     ) -> None:
-        self._verdict, self._leaks, self._alarms = verdict, Leaks(), alarms or Alarms()
-        self._has_leaked: bool | None = None
+        self._verdict = verdict
+        self._alarms = alarms or Alarms()
+        self._leaks = Leaks()
+        self._has_leak_alarm = False
+        self._has_leaked = False
         self._state = ModuleState(model, others, covers_model=covers_model or verdict is not None)
         self._state.add_named_by(loss)
         self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
-        self._coefficients = Coefficients(verdict.form) if verdict and verdict.form else None
+        form = verdict.evidence.form if verdict else None
+        self._coefficients = Coefficients(form) if form else None
 
     @contextmanager
     def forward(self) -> Iterator[None]:
@@ -76,10 +87,12 @@ class Verification:
 
         ``added`` are the kinds of node that the fast path may have put into the graph.
         """
-        verdict = self._verdict
-        assert verdict is not None
-        assert verdict.form is not None
+        assert self._verdict is not None
         assert self._coefficients is not None
+        evidence = self._verdict.evidence
+        assert evidence.form is not None
+
+        # Comparing values is slow, so it is done once, after the last forward.
         if changed := self._state.changed(by_value=is_last, strictly=False, waits=False):
             _stay_whole(changed)
         if is_last:  # the last backward may send the gradient, so this cannot wait until after it
@@ -87,14 +100,15 @@ class Verification:
             for name, differs in self._state.changed_on_gpu(only_buffers=False):
                 changes.add(differs, partial(_stay_whole, name))
             changes.read()
-        verdict.require_checked(graph, added)
-        terms = read_terms(loss, graph, per_sample=verdict.form.per_sample)
+
+        require_checked_operators(graph, self._verdict.operators, added)
+        terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
         result = result._replace(outputs=without_caches(result.outputs), terms=terms)
         self._coefficients.verify(result)
-        self._leaks.watch(graph, result.microbatch.batch, verdict.sides)
+        self._leaks.watch(graph, result.microbatch.batch, evidence.sides)
         return result
 
-    def require_same_buffers(self, fail_later: Callable[[str], object]) -> None:
+    def require_same_buffers(self, fail_later: Callable[[Code, str], object]) -> None:
         """Verify a forward of the whole batch, whose statistics would include the values at skipped tokens.
 
         A change that only the values on a GPU show is reported to ``fail_later`` when the alarms are read.
@@ -102,24 +116,23 @@ class Verification:
         if changed := self._state.changed_buffer(waits=False):
             _stay_whole(changed)
         for name, differs in self._state.changed_on_gpu(only_buffers=True):
-            self._alarms.add(differs, partial(fail_later, _changes(name)))
+            self._alarms.add(differs, partial(fail_later, Code.CHANGES_STATE, _describe_change(name)))
 
-    def watch_leaks(self) -> None:
+    def add_leak_alarm(self) -> None:
         """Leave the alarm for `after_backwards` now, so that it is read with others. All backwards have run."""
-        if self._verdict is not None and self._has_leaked is None:
-            self._has_leaked = False
-            self._alarms.add(self._leaks.any(), partial(setattr, self, "_has_leaked", True))
+        if self._verdict is not None and not self._has_leak_alarm:
+            self._has_leak_alarm = True
+            self._alarms.add(self._leaks.any(), self._note_leak)
 
     def after_backwards(self, *, can_repeat: bool) -> None:
         """Verify that the loss has not read padding. If it has and the gradient is already shared, warn instead."""
-        self.watch_leaks()
+        self.add_leak_alarm()
         self._alarms.read()
         if self._verdict is None or not self._has_leaked:
             return
-        self._verdict.reads_padding = True
-        self._verdict.forget()
+        self._verdict.note_read_padding()
         if can_repeat:
-            raise Unchecked(READS_PADDING)
+            raise Refused(Code.READS_PADDING, READS_PADDING)
         warn(
             f"{READS_PADDING}, which it did not when it was checked. Other ranks already have this batch's gradient, "
             "which may differ from the plain loop's. Later batches keep their padding.",
@@ -130,56 +143,13 @@ class Verification:
         """Restore the modules, after the attempt was abandoned."""
         self._state.restore()
 
-
-@dataclass
-class Retry:
-    """What follows when an attempt at a batch fails: another check if that may help, and otherwise the whole batch.
-
-    Args:
-        is_bounded: whether the whole batch may not fit, so that a check is always worth its time.
-        refusal: why the batch is not split again; empty while it may be.
-        is_final: whether that holds even if the user has asked for a number of microbatches.
-        without: the parts of the fast path that have failed on this batch, each with the reason.
-        cause: the error that a microbatch has raised.
-    """
-
-    is_bounded: bool = False
-    refusal: str = ""
-    is_final: bool = False
-    without: dict[str, str] = field(default_factory=dict)
-    cause: Exception | None = None
-    was_checked: bool = False
-    was_rescaled: bool = False
-
-    def after(self, error: Exception, verdict: Verdict | None) -> None:
-        """Prepare the next attempt."""
-        if not isinstance(error, Unchecked):
-            self.refusal, self.is_final, self.cause = reason_for(error, "a microbatch"), True, error
-        elif verdict is None or isinstance(error, StaysWhole):
-            self.refusal, self.is_final = str(error), True
-        elif self.was_checked or (verdict.seen < verdict.calm and not self.is_bounded):
-            self.refusal = str(error)
-        elif isinstance(error, Rescaled) and not (self.is_bounded or self.was_rescaled):
-            # Part of the batch is enough to confirm a factor, if a budget leaves room to compare losses at all.
-            self.was_rescaled = verdict.is_rescaled = True
-        else:
-            self.was_checked = True
-            verdict.calm, verdict.rechecks = verdict.seen + 2**verdict.rechecks // 4, verdict.rechecks + 1
-            verdict.forget()
-        if self.refusal and verdict is not None:
-            verdict.failures += 1
-            if (beyond := verdict.failures - _FAILURES_BEFORE_PAUSE) >= 0:
-                verdict.pause, verdict.setback = verdict.seen + min(_LONGEST_PAUSE, 2 << beyond), self.refusal
+    def _note_leak(self) -> None:
+        self._has_leaked = True
 
 
-def _changes(name: str) -> str:
+def _describe_change(name: str) -> str:
     return f"the forward changes {name!r}"
 
 
 def _stay_whole(name: str) -> NoReturn:
-    raise StaysWhole(_changes(name))
-
-
-def may_be_due_to_splitting(error: Exception) -> bool:
-    """Whether the loss might not raise this error on the whole batch."""
-    return is_due_to_the_loss(error) and not isinstance(error, (NoProgressError, ExchangeError))
+    raise Refused(Code.CHANGES_STATE, _describe_change(name), scope=Scope.THIS_BATCH)

@@ -9,6 +9,7 @@ from wavelet.waves.schedules.builders import (
     tick_tock,
 )
 from wavelet.waves.schedules.schedule import Action, Schedule
+from wavelet.waves.schedules.validation import validate
 
 __all__ = [
     "Action",
@@ -19,4 +20,5 @@ __all__ = [
     "serial",
     "split_backward",
     "tick_tock",
+    "validate",
 ]

@@ -6,13 +6,17 @@ where it would have made a view, or the other way round. That shows only if one 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from wavelet._utils._torch.modules import has_forward_hooks
 from wavelet._utils._torch.tensors import version_of
 from wavelet.waves.microbatches import cost
+from wavelet.waves.refusal import Code
+from wavelet.waves.skipping.kernel import Handler, Kernel
 from wavelet.waves.skipping.ledger import CHANNELS_LAST, Ledger
 
 _RESHAPES = (Tensor.view, Tensor.view_as, Tensor.reshape, Tensor.reshape_as, Tensor.flatten, Tensor.ravel)
@@ -26,15 +30,31 @@ MIN_CHANNELS = 32
 """The fewest output channels of such a convolution. Narrower models gain nothing, and would only be rounded worse."""
 
 
-class ChannelsLast:
+class ChannelsLast(Kernel):
     """Handles the operators for which the layout matters, in one forward."""
 
+    feature = CHANNELS_LAST
+    option = "channels_last"
+    runs_beside_skipping = False  # the check for skipping would fail for its coarser rounding
+
     def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
+        super().__init__(ledger)
         self._reshaped: list[tuple[Tensor, int]] = []  # both sides of each reshape, with their versions then
 
-    def handlers(self) -> dict[Any, Any]:
-        """Return the handler of each operator."""
+    @staticmethod
+    def suits(modules: Sequence[nn.Module]) -> bool:
+        """One convolution alone would not pay for its conversions, and a hook would see the other strides."""
+        wide = [module for module in modules if isinstance(module, nn.Conv2d) and module.out_channels >= MIN_CHANNELS]
+        return len(wide) > 1 and not any(map(has_forward_hooks, modules))
+
+    @staticmethod
+    def as_plain(value: Any) -> Any:
+        """Return a channels-last tensor in the usual layout, and anything else as it is."""
+        is_image = type(value) is Tensor and value.layout == torch.strided and value.dim() == 4 and not value.is_nested
+        is_channels_last = is_image and value.stride(1) == 1
+        return value.contiguous() if is_channels_last else value
+
+    def handlers(self) -> dict[Any, Handler]:
         return {
             torch.conv2d: self._convolution,
             **dict.fromkeys((*_RESHAPES, *_COPIES), self._reshape),
@@ -44,7 +64,9 @@ class ChannelsLast:
     def finish(self) -> None:
         """End the forward, and fail if a write may have shown whether a reshape has copied."""
         if any(version_of(tensor) != version for tensor, version in self._reshaped):
-            self._ledger.note("the forward writes to a tensor that it has reshaped", CHANNELS_LAST)
+            self._ledger.note(
+                Code.WRITES_IN_PLACE, "the forward writes to a tensor that it has reshaped", CHANNELS_LAST
+            )
         self._reshaped.clear()
 
     def _convolution(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -81,7 +103,7 @@ class ChannelsLast:
 
     def _refuse_raw_access(self, func: Any, args: Any, kwargs: Any) -> None:
         if self._may_have_other_strides(args[0]):
-            self._ledger.stop("the forward reads the memory of an activation directly", CHANNELS_LAST)
+            self._ledger.stop(Code.HIDDEN_CODE, "the forward reads the memory of an activation directly", CHANNELS_LAST)
 
     def _may_have_other_strides(self, value: Any) -> bool:
         """Whether a value may lie in memory in another order than in the plain loop."""
@@ -89,10 +111,3 @@ class ChannelsLast:
             return False
         is_activation = type(value) is Tensor and value.is_floating_point() and value.layout == torch.strided
         return is_activation and value.dim() > 2 and not value.is_nested
-
-
-def as_written(value: Any) -> Any:
-    """Return a channels-last tensor in the usual layout, and anything else as it is."""
-    is_image = type(value) is Tensor and value.layout == torch.strided and value.dim() == 4 and not value.is_nested
-    is_channels_last = is_image and value.stride(1) == 1
-    return value.contiguous() if is_channels_last else value

@@ -36,8 +36,9 @@ from wavelet._utils._torch.tensors import (
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.waves.microbatches.leaks import READS_PADDING
+from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import PREFIXES, Ledger, NotRewritten
+from wavelet.waves.skipping.ledger import PREFIXES, TOKENS, Ledger
 
 _MAX_DEPTH = 48
 """How many operators may wait behind each other. Each takes a few Python frames, and Python limits recursion."""
@@ -71,9 +72,12 @@ class CallContext:
         for tensor, version, requires_grad in self._watched:
             if type(tensor) is nn.Parameter and tensor.numel() and not tensor.untyped_storage().nbytes():
                 # Even a forward that must run to its end cannot go on, since it would read freed memory.
-                raise NotRewritten("the forward frees a weight that a skipping layer has yet to read")
+                text = "the forward frees a weight that a skipping layer has yet to read"
+                raise Refused(Code.WRITES_IN_PLACE, text, TOKENS)
             if version_of(tensor) != version or tensor.requires_grad != requires_grad:
-                self._ledger.stop("the forward changes a tensor that a skipping layer has yet to read")
+                self._ledger.stop(
+                    Code.WRITES_IN_PLACE, "the forward changes a tensor that a skipping layer has yet to read"
+                )
 
     def modes(self) -> AbstractContextManager[None]:
         """Return a context with the grad mode and autocast of the call."""
@@ -138,7 +142,8 @@ class TokenRows:
         """Take the rows of a tensor that exists."""
         flat = dense.reshape(layout.size, dense.size(-1))
         if len(layout.shared) and not _are_rows_close(flat.detach(), layout.shared, layout.sources):
-            ledger.stop("samples with the same prefix have different activations for it", PREFIXES)
+            text = "samples with the same prefix have different activations for it"
+            ledger.stop(Code.DIFFERENT_PREFIXES, text, PREFIXES)
 
         def gather(wanted: Tensor | None) -> Tensor:
             if wanted is not None:
@@ -174,7 +179,7 @@ class TokenRows:
         self._context.verify()
         with self._context.modes():
             values = self._compute(wanted, *operands)
-        self.ledger.computed += self.work * len(values)
+        self.ledger.count_computed(self.work * len(values))
         if wanted is not None:
             self._num_selected += len(values)
         return values
@@ -209,10 +214,10 @@ class TokenRows:
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
                 is_read = _has_nonzero(gradients[0].index_select(0, layout.on_device.skipped))
-                ledger.alarms.add(is_read, partial(ledger.note, READS_PADDING))
+                ledger.alarms.add(is_read, partial(ledger.note, Code.READS_PADDING, READS_PADDING))
 
         if len(layout.skipped):
-            ledger.has_padding = True
+            ledger.note_padding()
             if dense.grad_fn is not None:
                 dense.grad_fn.register_prehook(verify_padding_is_unread)
         if len(layout.shared):
@@ -228,7 +233,7 @@ class TokenRows:
         # Without padding the dense tensor is this very memory. A write to it must not reach the operators that were
         # called before that write and still wait for these rows.
         self._context.watch([values])
-        self.ledger.repeated += self.work * self._num_selected
+        self.ledger.count_repeated(self.work * self._num_selected)
 
 
 def _has_nonzero(gradient: Tensor) -> Tensor:
@@ -309,7 +314,7 @@ class Lazy(Tensor):
     def __torch_dispatch__(cls, func: Any, *_: Any, **__: Any) -> Any:  # type: ignore[override]
         # Only a call that has bypassed `__torch_function__` gets here. That is below autograd, where values that were
         # computed now would have no gradient.
-        raise NotRewritten(f"{func} is called from code that skipping cannot see")
+        raise Refused(Code.HIDDEN_CODE, f"{func} is called from code that skipping cannot see", TOKENS)
 
 
 class Deferred(Lazy):

@@ -1,66 +1,39 @@
-"""One attempt at a batch with rewritten operators, and what is known about such attempts."""
+"""One attempt at a batch with rewritten operators: what surrounds its forwards, and what follows if it fails."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 
 from wavelet._utils._torch.wrappers import begin_backward
+from wavelet.devices import map_tensors
+from wavelet.waves.checks.history import require_checked_operators
 from wavelet.waves.graph import Graph
-from wavelet.waves.microbatches.microbatch import Unchecked, reason_for
-from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, blames_fast_path, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
+from wavelet.waves.skipping.kernels import KERNELS
 from wavelet.waves.skipping.layouts import Layout, Padding
-from wavelet.waves.skipping.ledger import CHANNELS_LAST, COMPILED_FUNCTION, DROPOUT, TOKENS, Ledger, NotRewritten
+from wavelet.waves.skipping.ledger import COMPILED_FUNCTION, DROPOUT, TOKENS, Ledger
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.operators import Skipping
+from wavelet.waves.skipping.verdict import SkipVerdict
 
-_MAX_FAILURES = 3
-_MAIN_PARTS = TOKENS, DROPOUT, CHANNELS_LAST
-"""Without these there is no fast path."""
-_OF_DROPOUT = {f"{name}Backward0" for name in ("Mul", "Add", "Bmm", "Transpose", "Softmax", "SafeSoftmax")} | {
-    "MulBackward1"
-}
-
-
-@dataclass
-class SkipVerdict(Verdict):
-    """What is known about rewriting one kind of batch. The inherited fields are about skipping tokens at all.
-
-    Args:
-        confirmed: the optional parts that a check has seen at work.
-        refused: the parts that have failed, each with the reason. They are not tried again.
-        idle: the elements of a batch in which no operator was large enough to rewrite.
-        per_token: the time of a real token relative to that without skipping, as the last check estimates it.
-        added: the kinds of autograd node that skipping has added in the checks.
-        workload: the fields of a `Workload`, on a GPU.
-    """
-
-    confirmed: list[str] = field(default_factory=list)
-    refused: dict[str, str] = field(default_factory=dict)
-    idle: int = 0
-    per_token: float = 0.0
-    added: list[str] = field(default_factory=list)
-    workload: list[Any] = field(default_factory=list)
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> SkipVerdict:
-        """Restore it, but look for compiled functions again, since the resumed program may no longer have them."""
-        verdict = super().from_state(state)
-        if TOKENS in verdict.refused:
-            verdict.refused = {part: reason for part, reason in verdict.refused.items() if part not in _MAIN_PARTS}
-            verdict.refusal, verdict.due = "", verdict.seen
-        return verdict
+_ADDED_BY_DROPOUT = frozenset(
+    {"MulBackward1", *(f"{name}Backward0" for name in ("Mul", "Add", "Bmm", "Transpose", "Softmax", "SafeSoftmax"))}
+)
+"""The nodes of a mask and its scale, and of the attention that is written out around one."""
 
 
 @dataclass
 class FastPath:
-    """Its methods raise `NotRewritten` if the batch must be repeated without one of its parts.
+    """Its methods raise `Refused` if the batch must be repeated without one of its parts.
+
+    A copy made by ``dataclasses.replace`` starts with a new ledger.
 
     Args:
         verdict: of the check that allows it.
@@ -75,7 +48,7 @@ class FastPath:
     """
 
     verdict: SkipVerdict
-    parts: Collection[str]
+    parts: Collection[Feature]
     padding_ids: Sequence[int] = ()
     sharded: Sequence[nn.Module] = ()
     is_trial: bool = False
@@ -94,13 +67,23 @@ class FastPath:
 
     @property
     def added_operators(self) -> set[str]:
-        """The kinds of autograd node that rewriting may add."""
-        return {*(self.verdict.added if self.skips else ()), *(_OF_DROPOUT if DROPOUT in self.ledger.used else ())}
+        """The kinds of autograd node that rewriting may have added."""
+        added = self._added_by_kernels()
+        if self.skips:
+            added |= self.verdict.added
+        if DROPOUT in self.ledger.used:
+            added |= _ADDED_BY_DROPOUT
+        return added
 
     @property
     def computed(self) -> float:
         """The share of the tokens that the linear layers have computed, weighted by their sizes."""
-        return min(1.0, self.ledger.computed / self.ledger.work) if self.ledger.work else 1.0
+        products = self.ledger.products
+        return min(1.0, products.computed / products.total) if products.total else 1.0
+
+    def key(self) -> str:
+        """Name the parts, for the keys under which measurements are stored."""
+        return str(sorted(part.value for part in self.parts))
 
     @contextmanager
     def forward(self, batch: Any, *, measuring: bool = False) -> Iterator[None]:
@@ -108,67 +91,90 @@ class FastPath:
 
         A forward that is ``measuring`` packs and computes every token, which takes the most memory.
         """
-        mode = Rewriting(self.ledger)
-        if self.skips:
-            padding = None if measuring else Padding(batch, self.padding_ids)
-            mode = Skipping(self.ledger, padding, is_bounded=self.is_bounded, is_on_gpu=self.is_on_gpu)
+        mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
         with mode.forward(self.sharded, self.gates):
             yield
         if not self.ledger.is_lenient:
             self.ledger.verify()
 
     @contextmanager
-    def microbatch(self, batch: Any, known: Sequence[tuple[Tensor, Tensor]], *, measuring: bool) -> Iterator[None]:
+    def microbatch(
+        self, batch: Any, activations: Sequence[tuple[Tensor, Tensor]], *, measuring: bool
+    ) -> Iterator[None]:
         """Surround a module's microbatch, given the activations among its arguments, each with its real tokens."""
         ledger = Ledger(self.parts) if measuring else self.ledger
-        padding = None if measuring else Padding(batch, self.padding_ids)
-        mode = Skipping(ledger, padding, is_bounded=self.is_bounded, is_on_gpu=self.is_on_gpu)
-        for each, real in known:
-            mode.adopt(each, Layout(real | measuring, 0, packs=measuring, device=each.device))
+        mode = self._skipping(ledger, batch, measuring=measuring)
+        for activation, real in activations:
+            mode.adopt(activation, Layout(real | measuring, 0, packs=measuring, device=activation.device))
         with mode.forward((), ()):
             yield
 
+    def plain_outputs(self, outputs: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the loss function's outputs as torch's own kernels would have made them."""
+        for kernel in KERNELS:
+            if kernel.feature in self.ledger.used:
+                outputs = map_tensors(outputs, kernel.as_plain)
+        return outputs
+
     @contextmanager
     def verifying(self) -> Iterator[None]:
-        """Take an `Unchecked` for a failure of skipping."""
+        """Take any refusal for a failure of skipping."""
         try:
             yield
-        except Unchecked as error:
-            self.ledger.stop(str(error))
+        except Refused as error:
+            self.ledger.stop(error.refusal.code, error.refusal.text)
 
     def before_backward(self, graph: Graph, *, is_whole: bool = True, added: Set[str] = frozenset()) -> None:
         """Verify that the graph reaches the model and, for a whole batch, has only checked and ``added`` nodes."""
         self.announce(graph)
-        if any(isinstance(each, Lazy) for each in graph.leaves.values()):
-            self.ledger.stop("a custom autograd function is called in a way that skipping cannot see")
+        if any(isinstance(leaf, Lazy) for leaf in graph.leaves.values()):  # the gradient would end there
+            self.ledger.stop(Code.HIDDEN_CODE, "a custom autograd function is called in a way that skipping cannot see")
         if is_whole and not self.is_trial:
             with self.verifying():
-                self.verdict.require_checked(graph, added)
+                require_checked_operators(graph, self.verdict.operators, self._added_by_kernels() | added)
 
     def announce(self, graph: Graph) -> None:
         """Make sure that FSDP notices the backward of a graph."""
         if self.ledger.lazy_root is not None and graph.nodes:
             graph.nodes[0].register_prehook(partial(begin_backward, self.ledger.lazy_root))
 
-    def failed(self, error: Exception) -> dict[str, str]:
-        """Return the parts without which the batch is repeated, each with the reason."""
-        verdict = self.verdict
+    def succeeded(self, elements: int) -> None:
+        """Note in the verdict that a batch with so many elements has run."""
+        if self.skips:
+            self.verdict.note_success()
+        elif not self.ledger.used:
+            self.verdict.note_idle(elements)
+
+    def failed(self, error: Exception) -> list[Refusal]:
+        """Note in the verdict that an attempt has raised, and return what its batch must now do without."""
         if self.ledger.calls_compiled:  # any other error may come from running it uncompiled
             return self.refuse_compiled()
-        reason = reason_for(error, "the loss", " in the fast path")
-        if self.ledger.failure and self.ledger.failure[1] == DROPOUT:  # under FSDP the error does not name the part
-            verdict.refused[DROPOUT] = self.ledger.failure[0]
-        if isinstance(error, NotRewritten) and error.part != TOKENS:
-            verdict.refused[error.part] = reason
-            return {error.part: reason}
-        if self.skips:  # the next batch is checked, unless too many have failed
-            verdict.failures += 1
-            verdict.refusal, verdict.passed_at = reason, None
-            verdict.due = verdict.seen if verdict.failures < _MAX_FAILURES else verdict.next_due()
-        return dict.fromkeys(_MAIN_PARTS, reason)
+        noted = self.ledger.failure
+        if noted is not None and noted.feature is DROPOUT:  # under FSDP the error does not name the part
+            self.verdict.refuse_parts([noted])
+        refusal = refusal_for(error, "the loss", " in the fast path")
+        if blames_fast_path(error) and refusal.feature is not TOKENS:
+            self.verdict.refuse_parts([refusal])
+            return [refusal]
+        if self.skips:
+            self.verdict.note_failure(refusal)
+        return _of_whole_fast_path(refusal)
 
-    def refuse_compiled(self) -> dict[str, str]:
-        """Keep the fast path off for this kind of batch, as a compiled module does, and return the parts."""
-        refused = dict.fromkeys(_MAIN_PARTS, COMPILED_FUNCTION)
-        self.verdict.refused |= refused
-        return refused
+    def refuse_compiled(self) -> list[Refusal]:
+        """Keep the fast path off for this kind of batch, as a compiled module does, and return the refusals."""
+        refusals = _of_whole_fast_path(COMPILED_FUNCTION)
+        self.verdict.refuse_parts(refusals)
+        return refusals
+
+    def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
+        padding = None if measuring else Padding(batch, self.padding_ids)
+        return Skipping(ledger, padding, is_bounded=self.is_bounded, is_on_gpu=self.is_on_gpu)
+
+    def _added_by_kernels(self) -> set[str]:
+        used = (kernel for kernel in KERNELS if kernel.feature in self.ledger.used)
+        return {operator for kernel in used for operator in kernel.added_operators}
+
+
+def _of_whole_fast_path(refusal: Refusal) -> list[Refusal]:
+    """Return a refusal of each part that can run without any other."""
+    return [refusal.of(part) for part in (TOKENS, DROPOUT, *(kernel.feature for kernel in KERNELS))]

@@ -19,8 +19,9 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.waves.faults import is_own_fault
+from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.skipping.deferred import METADATA, CallContext, Lazy
-from wavelet.waves.skipping.ledger import FUSED_HEADS, Ledger, NotRewritten
+from wavelet.waves.skipping.ledger import FUSED_HEADS, Ledger
 
 
 class FusedCall:
@@ -57,7 +58,7 @@ class FusedCall:
         likes = _as_tuple(empty_result)
         if not all(like is None or _has_no_rows(like) for like in likes):
             return None
-        self._ledger.work += self._num_tokens * self._work_per_token()
+        self._ledger.count_layer(self._num_tokens * self._work_per_token())
         outputs = tuple(
             None if like is None else PerToken.of(self, index, (self._num_tokens, *like.shape[1:]), like)
             for index, like in enumerate(likes)
@@ -76,7 +77,7 @@ class FusedCall:
         if key not in self._results:
             self._results[key] = _as_tuple(self._run(rows))
             num_computed = self._num_tokens if rows is None else len(rows)
-            self._ledger.computed += num_computed * self._work_per_token()
+            self._ledger.count_computed(num_computed * self._work_per_token())
         values: Tensor = self._results[key][index]
         if rows is None:
             return values
@@ -136,7 +137,7 @@ class PerToken(Lazy):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in (Tensor.register_hook, Tensor.retain_grad):  # they would get a view that nothing else uses
-            raise NotRewritten("a hook sees the gradient of a fused head", FUSED_HEADS)
+            raise Refused(Code.HOOK, "a hook sees the gradient of a fused head", FUSED_HEADS)
         if args and not kwargs and func not in METADATA and type(args[0]) is PerToken:
             result = _without_computing_all(func, args)
             if result is not None:

@@ -2,25 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 
 from torch import nn
 
 from wavelet.devices.host import Alarms
-from wavelet.waves.microbatches.microbatch import Unchecked
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 
-TOKENS, PREFIXES, FUSED_HEADS, SELECTION = "tokens", "shared prefixes", "fused heads", "selected tokens"
-DROPOUT, CHUNKS, CHANNELS_LAST = "fast dropout", "chunked loss", "channels-last"
-"""The parts of the fast path. `TOKENS` is skipping as such, and the next three and `CHUNKS` need it."""
-COMPILED_FUNCTION = "the loss calls a compiled function"
+TOKENS = Feature.TOKENS
+"""Skipping as such. The next four parts need it."""
+PREFIXES = Feature.PREFIXES
+FUSED_HEADS = Feature.FUSED_HEADS
+SELECTION = Feature.SELECTION
+CHUNKS = Feature.CHUNKS
+DROPOUT = Feature.DROPOUT
+CHANNELS_LAST = Feature.CHANNELS_LAST
+
+COMPILED_FUNCTION = Refusal(Code.COMPILED, "the loss calls a compiled function", TOKENS)
 
 
-class NotRewritten(Unchecked):
-    """The batch must be repeated without one ``part`` of the fast path."""
+@dataclass
+class Products:
+    """The multiplications of the linear layers.
 
-    def __init__(self, reason: str, part: str = TOKENS) -> None:
-        super().__init__(reason)
-        self.part = part
+    Args:
+        total: those that the plain loop makes.
+        at_padding: the part of ``total`` that is for padding.
+        computed: those that were made.
+        repeated: the part of ``computed`` that was made for selected tokens, before all were needed after all.
+    """
+
+    total: int = 0
+    at_padding: int = 0
+    computed: int = 0
+    repeated: int = 0
 
 
 class Ledger:
@@ -33,48 +50,79 @@ class Ledger:
 
     Attributes:
         used: the parts that have changed an operator.
-        work, computed, repeated: the multiplications that linear layers have for all tokens, those that were made,
-            and those that were made for selected tokens before all were needed after all.
-        at_padding: the part of ``work`` that is for padding.
+        products: of all forwards so far.
         has_padding: whether any padding was skipped.
         calls_compiled: whether a compiled function was called, which the fast path can only run uncompiled.
         lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
-        failure: the reason and the part, if the result cannot be used.
+        failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that only a GPU knows of so far. They must be read before the last `verify`.
     """
 
-    def __init__(self, parts: Collection[str], *, is_trial: bool = False, is_lenient: bool = False) -> None:
-        self.parts, self.is_trial, self.is_lenient = parts, is_trial, is_lenient
-        self.used: set[str] = set()
-        self.work = self.computed = self.repeated = self.at_padding = 0
-        self.has_padding = self.calls_compiled = False
+    def __init__(self, parts: Collection[Feature], *, is_trial: bool = False, is_lenient: bool = False) -> None:
+        self.parts = parts
+        self.is_trial = is_trial
+        self.is_lenient = is_lenient
+        self.used: set[Feature] = set()
+        self.products = Products()
+        self.has_padding = False
+        self.calls_compiled = False
         self.lazy_root: nn.Module | None = None
-        self.failure: tuple[str, str] | None = None
+        self.failure: Refusal | None = None
         self.alarms = Alarms()
 
-    def note(self, reason: str, part: str = TOKENS) -> None:
-        """Record a failure."""
-        self.failure = self.failure or (reason, part)
+    def count_layer(self, total: int, at_padding: int = 0) -> None:
+        """Count the multiplications that a call of a linear layer has in the plain loop."""
+        self.products.total += total
+        self.products.at_padding += at_padding
+
+    def count_computed(self, multiplications: int) -> None:
+        """Count those that were made."""
+        self.products.computed += multiplications
+
+    def count_repeated(self, multiplications: int) -> None:
+        """Count those that have turned out to be made twice."""
+        self.products.repeated += multiplications
+
+    @contextmanager
+    def not_counting(self) -> Iterator[None]:
+        """Surround work that does not belong to the forward, such as its recomputation."""
+        before = replace(self.products)
+        try:
+            yield
+        finally:
+            self.products = before
+
+    def note_padding(self) -> None:
+        """Record that padding was skipped."""
+        self.has_padding = True
+
+    def note_lazy_root(self, module: nn.Module) -> None:
+        """Record that FSDP's root has returned a deferred tensor."""
+        self.lazy_root = module
+
+    def note(self, code: Code, text: str, part: Feature = TOKENS) -> None:
+        """Record a failure. The first one counts, since it may have caused the others."""
+        self.failure = self.failure or Refusal(code, text, part)
 
     def note_compiled_call(self) -> None:
         """Record that a compiled function is called, which fails every part."""
         self.calls_compiled = True
-        self.note(COMPILED_FUNCTION)
+        self.note(COMPILED_FUNCTION.code, COMPILED_FUNCTION.text)
 
-    def stop(self, reason: str, part: str = TOKENS) -> None:
+    def stop(self, code: Code, text: str, part: Feature = TOKENS) -> None:
         """Record a failure, since the loss function may catch the error, and raise unless the forward must go on."""
-        self.note(reason, part)
+        self.note(code, text, part)
         if not self.is_lenient:
             self.verify()
 
-    def forgo(self, reason: str, part: str) -> None:
+    def forgo(self, code: Code, text: str, part: Feature) -> None:
         """Do without a part from now on, which is a failure if it has been used. A check then keeps it."""
         if part not in self.used:
             self.parts = {*self.parts} - {part}
         elif not self.is_trial:
-            self.note(reason, part)
+            self.note(code, text, part)
 
     def verify(self) -> None:
-        """Raise `NotRewritten` if anything has failed."""
+        """Raise `Refused` if anything has failed."""
         if self.failure is not None:
-            raise NotRewritten(*self.failure)
+            raise Refused(*self.failure)

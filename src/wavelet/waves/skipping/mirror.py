@@ -24,6 +24,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from wavelet._utils._torch.tensors import tree_map_only, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import describes_samples, known_values, on_host, send
+from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.ledger import Ledger
 
 _NAMES = (
@@ -68,7 +69,8 @@ class Mirror:
         if copy is None:
             return None
         # A write that no version counts, such as one through ``.data``, leaves the copy stale.
-        failure = partial(self._ledger.note, "token ids or labels have changed in a way that the host cannot see")
+        text = "token ids or labels have changed in a way that the host cannot see"
+        failure = partial(self._ledger.note, Code.HIDDEN_CODE, text)
         self._ledger.alarms.add((tensor != send(copy, tensor.device)).any(), failure)
         return copy.clone()
 

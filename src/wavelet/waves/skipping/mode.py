@@ -1,7 +1,7 @@
 """The mode that sees the operators of a forward, and of each checkpointed block when that is recomputed.
 
-1. An operator goes to its handler, if it has one. Without a handler, or if that returns None, torch runs it on ordinary
-   tensors.
+1. An operator goes to the mode's handler, and then to that of a fast kernel. If it has neither, or both return None,
+   torch runs it on ordinary tensors.
 2. A recomputation must repeat its forward operator by operator. So nothing stays deferred across the edge of a
    checkpointed block, nor across that of a unit: a module whose weights FSDP frees or at which a budget counts memory.
 3. Code that may run again without this mode, such as code under other saved-tensor hooks, gets torch's own operators.
@@ -41,15 +41,14 @@ from wavelet._utils._torch.wrappers import may_return_lazily
 from wavelet._utils.blame import delegate
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.microbatches import cost
-from wavelet.waves.skipping.channels import ChannelsLast, as_written
+from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
 from wavelet.waves.skipping.dropout import Mask, attention
+from wavelet.waves.skipping.kernel import Handler
+from wavelet.waves.skipping.kernels import KERNELS
 from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import CHANNELS_LAST, DROPOUT, PREFIXES, TOKENS, Ledger
-from wavelet.waves.skipping.scope import Scope
-
-Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
-"""Takes an operator and its arguments, and returns the result, or None to leave the call to torch."""
+from wavelet.waves.skipping.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
+from wavelet.waves.skipping.scope import BlockScope
 
 GRADIENT_HOOKS = {Tensor.register_hook, Tensor.retain_grad}
 _NEED_THE_TENSOR = {
@@ -66,13 +65,13 @@ _DROPOUT_P_POSITION = 4
 
 
 class Rewriting(TorchFunctionMode):
-    """Gives one forward the fast dropout and channels-last. It passes layouts on, for a subclass that skips tokens."""
+    """Gives one forward the fast dropout and the fast kernels. It passes layouts on, for a subclass that skips."""
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__()
         self.ledger = ledger
-        self._channels = ChannelsLast(ledger)
-        self._root = Scope()
+        self._kernels = [kernel(ledger) for kernel in KERNELS if kernel.feature in ledger.parts]
+        self._root = BlockScope()
         self._scope = self._root
         self._has_blocks = False  # whether a checkpointed block has run, so that there are several scopes
         self._is_entered = False
@@ -86,16 +85,17 @@ class Rewriting(TorchFunctionMode):
             Tensor.backward: self._own_backward,
             torch.autograd.backward: self._own_backward,
         }
-        if CHANNELS_LAST in ledger.parts:
-            self._handlers |= self._channels.handlers()
 
     @contextmanager
     def forward(self, sharded: Sequence[nn.Module], gates: Sequence[nn.Module]) -> Iterator[None]:
         """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits."""
         self._sharded = sharded
         self._gates = gates
+        for kernel in self._kernels:
+            for func, handler in kernel.handlers().items():
+                self._handlers[func] = partial(self._with_kernel, self._handlers.get(func), handler)
         # A loss that restores the random state expects torch's own masks again, which the fast dropout does not draw.
-        with self._entered(), noticing_replays(partial(self.ledger.forgo, REPLAYS, DROPOUT)):
+        with self._entered(), noticing_replays(partial(self.ledger.forgo, Code.RANDOM_NUMBERS, REPLAYS, DROPOUT)):
             yield
         self._finish()
 
@@ -113,7 +113,7 @@ class Rewriting(TorchFunctionMode):
             has_deferred = Deferred in types
             if has_deferred and saved_tensor_hooks() != self._scope.hooks:
                 # Computing the tensor here would hand these hooks what operators outside of them have saved.
-                self.ledger.stop("the backward recomputes or unpacks activations in a way of its own")
+                self.ledger.stop(Code.RECOMPUTES, "the backward recomputes or unpacks activations in a way of its own")
             # Handlers look for their input in the first position, and cannot write to an ``out``.
             has_usual_form = args and "out" not in kwargs
             handler = self._handlers.get(func) if has_usual_form else None
@@ -138,22 +138,16 @@ class Rewriting(TorchFunctionMode):
                 yield
             return
         self._scope.flush()
-        ledger = self.ledger
         layouts = list(map(self._layout, args))
         kept: set[int] = set()  # the first run fills it, and the recomputation reads it
 
         def recompute(*inputs: Any, **named: Any) -> None:
-            # The first run has already counted this block's work.
-            counts = ledger.work, ledger.computed, ledger.repeated, ledger.at_padding
             input_layouts = layouts[len(layouts) - len(inputs) :]
-            try:
-                with self._block(inputs, input_layouts, kept):
-                    try:
-                        delegate(function, *inputs, **named)
-                    except StopRecomputationError:  # in the context managers it would hold the graph in a cycle
-                        self._scope.clear()
-            finally:
-                ledger.work, ledger.computed, ledger.repeated, ledger.at_padding = counts
+            with self.ledger.not_counting(), self._block(inputs, input_layouts, kept):
+                try:
+                    delegate(function, *inputs, **named)
+                except StopRecomputationError:  # in the context managers it would hold the graph in a cycle
+                    self._scope.clear()
 
         with start(recompute, *self._plain(args), **self._plain(kwargs)), self._block((), (), kept):
             yield
@@ -171,9 +165,10 @@ class Rewriting(TorchFunctionMode):
 
             args = (run_block, *args[1:])
         args, kwargs = self._plain((args, kwargs))
-        if CHANNELS_LAST in self.ledger.used:  # a custom kernel may assume the strides that it gets in the plain loop
-            with without_modes():
-                args = tuple(map(as_written, args))
+        for kernel in self._kernels:
+            if kernel.feature in self.ledger.used:  # the function may assume the strides that it gets in the plain loop
+                with without_modes():
+                    args = tuple(map(kernel.as_plain, args))
         layout = next(filter(None, layouts), None)
         if layout is not None and layout.unshared is not None:
             layout = layout.unshared  # the function's backward may treat each sample in a way of its own
@@ -199,18 +194,26 @@ class Rewriting(TorchFunctionMode):
                 self._dense(func, args, kwargs)  # this raises for an index that is out of range, for example
             raise
 
+    def _with_kernel(self, first: Handler | None, of_kernel: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+        """Handle an operator with ``first``, which may defer it, and otherwise with a fast kernel."""
+        result = None if first is None else first(func, args, kwargs)
+        if result is not None:
+            return result
+        result = of_kernel(func, *computed((args, kwargs)))
+        return None if result is None else self._pass_on(func, args, kwargs, result)
+
     def _finish(self) -> None:
         """End the forward. Deferred tensors that hooks have kept are computed now, before the weights change."""
-        counts = self.ledger.computed, self.ledger.repeated
-        self._channels.finish()
-        self._scope.flush()
-        self.ledger.computed, self.ledger.repeated = counts  # what is still alive may depend on the garbage collector
+        for kernel in self._kernels:
+            kernel.finish()
+        with self.ledger.not_counting():  # what is still alive may depend on the garbage collector
+            self._scope.flush()
 
     @contextmanager
     def _block(self, inputs: Sequence[Any], layouts: Sequence[Layout | None], kept: set[int]) -> Iterator[None]:
         """Surround one run of a checkpointed block with a scope of its own, and add what it flushes to ``kept``."""
         outer = self._scope
-        self._scope = Scope(kept)
+        self._scope = BlockScope(kept)
         self._has_blocks = True
         for block_input, layout in zip(inputs, layouts, strict=True):
             self._mark(block_input, layout)  # a recomputation may get other tensor objects than the first run
@@ -263,7 +266,7 @@ class Rewriting(TorchFunctionMode):
         def hide(lazy: Lazy) -> Tensor:
             placeholder = torch.empty(0, device="cpu")
             self._hidden[id(placeholder)] = lazy
-            self.ledger.lazy_root = module
+            self.ledger.note_lazy_root(module)
             return placeholder
 
         with without_modes():
@@ -338,7 +341,7 @@ class Rewriting(TorchFunctionMode):
     def _refuse_direct_access(self, func: Any, args: Any, kwargs: Any) -> None:
         """Fail if an operator of `_NEED_THE_TENSOR` would see something else than in the plain loop."""
         if Deferred in map(type, tree_leaves((args, kwargs))):
-            self.ledger.stop("the forward uses the gradient or the .data of an activation")
+            self.ledger.stop(Code.HOOK, "the forward uses the gradient or the .data of an activation")
         if func in GRADIENT_HOOKS:  # one copy of a shared prefix gets the gradient of all, and the others get none
             self._require_unshared(args[0], "a hook sees the gradient of each token")
 
@@ -349,13 +352,13 @@ class Rewriting(TorchFunctionMode):
         """
         if TOKENS not in self.ledger.parts:
             for part in sorted(self.ledger.parts):
-                self.ledger.stop("the loss function runs a backward of its own", part)
+                self.ledger.stop(Code.OWN_BACKWARD, "the loss function runs a backward of its own", part)
 
     def _require_unshared(self, value: Any, reason: str) -> None:
         """Fail for ``reason`` if the samples of a tensor share a prefix."""
         layout = self._layout(value)
         if layout is not None and len(layout.shared):
-            self.ledger.stop(reason, PREFIXES)
+            self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
 
     def _mask(self, rate: float) -> Mask:
         """Draw a dropout mask. A check gets one that keeps everything, so that it still sees the same operators."""

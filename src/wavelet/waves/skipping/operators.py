@@ -27,6 +27,7 @@ from wavelet._utils._torch.tensors import base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.waves.microbatches.leaks import READS_PADDING
+from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.arguments import (
     index_of_tokens,
     is_full_slice,
@@ -117,7 +118,7 @@ class Skipping(Rewriting):
     def _finish(self) -> None:
         # A selection is a copy where the plain loop may have a view, so a write to either side would miss the other.
         if any(storage.is_written or version_of(selection) for storage, selection in self._selections):
-            self.ledger.note("the forward writes to tokens that it has selected")
+            self.ledger.note(Code.WRITES_IN_PLACE, "the forward writes to tokens that it has selected")
         self._selections.clear()
         for reference in self._fused_outputs:
             computed(reference())  # an output that is still alive may be read after the weights have changed
@@ -159,7 +160,7 @@ class Skipping(Rewriting):
             reason = "the forward writes to the activations of some samples"
             self._require_unshared(args[0], reason)
             if layout is not None and base_of(args[0]) is not None:  # the target is a view, whose base may share
-                self.ledger.stop(reason, PREFIXES)
+                self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
         return layout
 
     def _rows(self, tensor: Tensor, layout: Layout) -> TokenRows:
@@ -169,7 +170,7 @@ class Skipping(Rewriting):
         rows = self._last_packed(tensor, layout)
         if rows is None:
             rows = TokenRows.of(self.ledger, layout, tensor)
-            self._scope.last_packed = PackedTensor(weakref.ref(tensor), self._state_of(tensor, layout), rows)
+            self._scope.note_packed(PackedTensor(weakref.ref(tensor), self._state_of(tensor, layout), rows))
         return rows
 
     def _existing_rows(self, tensor: Tensor) -> TokenRows | None:
@@ -227,8 +228,7 @@ class Skipping(Rewriting):
                 frozen_weight = weight
         rows = TokenRows(self.ledger, layout, compute, operands, reads, like, work=work, frozen_weight=frozen_weight)
         if func in _LINEAR:
-            self.ledger.work += rows.work * layout.size
-            self.ledger.at_padding += rows.work * len(layout.skipped)
+            self.ledger.count_layer(rows.work * layout.size, at_padding=rows.work * len(layout.skipped))
         return self._deferred(rows, args[token_args[0]])
 
     def _lookup(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -278,8 +278,8 @@ class Skipping(Rewriting):
         if layout is not None and layout.fits(inputs.shape) and self._layout(weight) is None:
             return self._defer(func, args, kwargs, [input_index], layout)
         work = inputs.shape[:-1].numel() * weight.numel()
-        self.ledger.work += work
-        self.ledger.computed += work
+        self.ledger.count_layer(work)
+        self.ledger.count_computed(work)
         return None
 
     def _token_wise(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -465,13 +465,14 @@ class Skipping(Rewriting):
         """Fail if a tensor may have entries for skipped tokens, whose values are made up."""
         layout = self._layout(values)
         if layout is not None and len(layout.skipped) and layout.spans(values.shape):
-            self.ledger.stop("the forward ranks or counts tokens by their activations, as a router does")
+            text = "the forward ranks or counts tokens by their activations, as a router does"
+            self.ledger.stop(Code.READS_PADDING, text)
 
     def _are_real(self, layout: Layout, positions: Tensor) -> bool:
         """Whether none of these flat positions is padding, for which the packed matrix has only a neighbour's row."""
         are_real = bool(layout.real[positions].all())
         if self._is_bounded and not are_real:  # torch's operator needs the dense tensor, which was not measured
-            self.ledger.stop(READS_PADDING)
+            self.ledger.stop(Code.READS_PADDING, READS_PADDING)
         return are_real
 
     def _rows_to_select(self, values: Deferred) -> TokenRows:

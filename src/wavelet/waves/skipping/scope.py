@@ -20,7 +20,7 @@ class PackedTensor(NamedTuple):
     rows: TokenRows
 
 
-class Scope:
+class BlockScope:
     """The whole forward, or one run of a checkpointed block. It numbers its storages in the order of their making.
 
     Args:
@@ -47,6 +47,10 @@ class Scope:
         if self._count in self._kept:
             self._held.append(storage)  # the first run computed it, so the recomputation must too
         self._count += 1
+
+    def note_packed(self, packed: PackedTensor) -> None:
+        """Remember the last ordinary tensor whose rows were taken."""
+        self.last_packed = packed
 
     def clear(self) -> None:
         """Forget all storages and rows."""

@@ -7,13 +7,13 @@ from functools import reduce
 
 from wavelet.devices import num_samples
 from wavelet.engine.synchronous.budget.fitting import Fitting
-from wavelet.engine.synchronous.budget.footprint import elements
 from wavelet.engine.synchronous.budget.resting import Resting
 from wavelet.waves.memory.costs import one_wave_bytes
+from wavelet.waves.memory.footprint import elements
 from wavelet.waves.memory.plan import BudgetError, Plan, at_least
 from wavelet.waves.memory.profile import Profile, Timing, shapes_in
 from wavelet.waves.memory.recorders import BlockBytes
-from wavelet.waves.microbatches.splitter import Split
+from wavelet.waves.microbatches.split import Split
 
 
 def profile_of(

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from wavelet.engine.synchronous.budget.footprint import Footprint
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.waves.faults import is_due_to_the_loss
+from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import BlockBytes
-from wavelet.waves.microbatches.splitter import Split
+from wavelet.waves.microbatches.split import Split
 from wavelet.waves.skipping.fast_path import FastPath
 
 _GROWTH = 4

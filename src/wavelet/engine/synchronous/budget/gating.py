@@ -1,9 +1,16 @@
-"""Makes each forward wait for memory as planned, and stops one that calls modules in a way that was not measured."""
+"""Makes each forward wait for memory as planned, and stops one that calls modules in a way that was not measured.
+
+A forward has a gate before each block of the model. It passes once the backwards before it have freed enough, which an
+`Interlock` says for each gate. For example, with room for one and a half microbatches, the second forward runs its
+first half at once, and then each further block when the first backward has left one.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from wavelet.devices import Device
@@ -13,76 +20,116 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.waves.memory.edges import BlockEdges
 from wavelet.waves.memory.gates import NewPath, Passage
 from wavelet.waves.memory.interlock import Chain, Interlock
-from wavelet.waves.microbatches.splitter import Split
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.refusal import Code, Feature, Refused
 from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Event, Watcher
+from wavelet.waves.watcher import Event, Watcher, timed
+
+
+@dataclass
+class GatedBatch:
+    """The plan of one attempt.
+
+    Args:
+        split, fitting: its microbatches, and what is known of their memory.
+        recomputed: the number of blocks that are.
+        chains, interlocks: for each microbatch, its memory at each block and what its gates wait for.
+        passages: of the forwards so far, the latest first.
+    """
+
+    split: Split
+    fitting: Fitting
+    recomputed: int
+    chains: list[Chain]
+    interlocks: list[Interlock]
+    passages: list[Passage] = field(default_factory=list)
 
 
 class Gating:
-    """Puts gates between the model's blocks during a forward.
-
-    Attributes:
-        log: where to write what the waves do, if anybody wants to know.
-    """
+    """Puts gates between the model's blocks during a forward."""
 
     def __init__(self, model: Model, device: Device, waves: int) -> None:
-        self._model, self._device, self._waves = model, device, waves
-        self.log: list[Event] | None = None
+        self._model = model
+        self._device = device
+        self._waves = waves
+        self._log: list[Event] | None = None
         self._num_passages = 0
-        self._measure_path: Any = None
+        self._measure_path: Callable[[], None] | None = None
 
-    def learn_path(self) -> None:
-        """Measure the microbatch whose forward has raised `NewPath`."""
+    def start_log(self) -> list[Event]:
+        """Return a list into which the waves write what they do."""
+        self._log = []
+        return self._log
+
+    def end_log(self) -> None:
+        """Stop writing, and convert the moments in that list to seconds."""
+        if self._log is not None:
+            self._log[:] = timed(self._log, self._device)
+            self._log = None
+
+    def measure_new_path(self) -> None:
+        """Measure the microbatch whose forward was refused for its path through the model."""
         measure, self._measure_path = self._measure_path, None
+        assert measure is not None
         measure()
 
     @contextmanager
-    def watch(
-        self,
-        split: Split,
-        fitting: Fitting,
-        recomputed: int,
-        chains: list[Chain],
-        interlocks: list[Interlock],
-        passages: list[Passage],
-        index: int,
-        turns: Turns,
-    ) -> Iterator[Watcher]:
+    def watch(self, batch: GatedBatch, index: int, turns: Turns) -> Iterator[Watcher]:
         """Surround a forward, which waits before each block until the backwards before it have freed enough."""
-        footprint, drawn, blocks = fitting.footprint(recomputed), RandomState(self._device), fitting.blocks[:recomputed]
-        interlock, *later = interlocks[index : index + self._waves]
-        self._num_passages += 1 if index else self._waves - self._num_passages % self._waves  # the first is the tick
-        ahead = passages[: self._waves - 1]
-        passages.insert(
-            0, Passage(self._num_passages, 0, interlock, ahead, turns, self._device, self.log, chains[index])
-        )
-        awaited = {position for each in later for entry in each.entries for position in entry}
-        which = {"blocks": interlock.gates(), "positions": awaited} if self.log is None else {}
-        edges = BlockEdges(
-            self._model.module, footprint.blocks, footprint.paths if any(footprint.paths) else None, **which
-        )
-
-        def measure() -> None:
-            now, known = RandomState(self._device), len(footprint.paths)
-            drawn.restore()
-            try:
-                how: Any = {"direct": fitting.direct, "threads": fitting.threads, "fast": fitting.fast}
-                fitting.meter.measure(footprint, split.microbatches[index].batch, blocks, **how)
-            finally:
-                now.restore()
-            if len(footprint.paths) == known:  # it cannot be repeated, and must not stop every attempt
-                footprint.paths.append(
-                    {
-                        name: max(footprint.paths[-1].get(name, 0), edges.calls.get(name, 0))
-                        for name in {*footprint.paths[-1], *edges.calls}
-                    }
-                )
-
+        random_state = RandomState(self._device)
+        passage = self._next_passage(batch, index, turns)
+        edges = self._edges(batch, index)
+        fitting = batch.fitting
         try:
-            with fitting.meter.recomputing(blocks), edges.forward(passages[0]):
-                yield passages[0]
-        except NewPath:
-            self._measure_path = measure
-            raise
+            with fitting.meter.recomputing(fitting.blocks[: batch.recomputed]), edges.forward(passage):
+                yield passage
+        except NewPath:  # which no loss function can catch, unlike a refusal
+            self._measure_path = partial(self._measure, batch, index, random_state, edges)
+            raise Refused(Code.NEW_PATH, "the forward takes a path that was not measured", Feature.PLAN) from None
         finally:
             edges.remove()
+
+    def _next_passage(self, batch: GatedBatch, index: int, turns: Turns) -> Passage:
+        if index:
+            self._num_passages += 1
+        else:  # up to the next multiple, so that a log shows the first microbatch of each batch as the tick
+            self._num_passages += self._waves - self._num_passages % self._waves
+        ahead = batch.passages[: self._waves - 1]
+        interlock, chain = batch.interlocks[index], batch.chains[index]
+        passage = Passage(self._num_passages, 0, interlock, ahead, turns, self._device, self._log, chain)
+        batch.passages.insert(0, passage)
+        return passage
+
+    def _edges(self, batch: GatedBatch, index: int) -> BlockEdges:
+        """Hook the blocks at which this forward or a later one waits; for a log, all of them."""
+        footprint = batch.fitting.footprint(batch.recomputed)
+        interlock, *later = batch.interlocks[index : index + self._waves]
+        needed: dict[str, Any] = {}
+        if self._log is None:
+            awaited = {position for other in later for entry in other.entries for position in entry}
+            needed = {"blocks": interlock.gates(), "positions": awaited}
+        paths = footprint.paths if any(footprint.paths) else None
+        return BlockEdges(self._model.module, footprint.blocks, paths, **needed)
+
+    def _measure(self, batch: GatedBatch, index: int, as_in_forward: RandomState, edges: BlockEdges) -> None:
+        """Measure a microbatch with the random numbers of its real forward, which may have chosen its path."""
+        fitting = batch.fitting
+        footprint = fitting.footprint(batch.recomputed)
+        num_paths = len(footprint.paths)
+        current = RandomState(self._device)
+        as_in_forward.restore()
+        try:
+            fitting.meter.measure(
+                footprint,
+                batch.split.microbatches[index].batch,
+                fitting.blocks[: batch.recomputed],
+                direct=fitting.direct,
+                threads=fitting.threads,
+                fast=fitting.fast,
+            )
+        finally:
+            current.restore()
+        if len(footprint.paths) == num_paths:  # the path cannot be repeated, and must not stop every attempt
+            last = footprint.paths[-1]
+            names = {*last, *edges.calls}
+            footprint.paths.append({name: max(last.get(name, 0), edges.calls.get(name, 0)) for name in names})

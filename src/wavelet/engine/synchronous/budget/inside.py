@@ -1,10 +1,18 @@
-"""Planning a whole batch that does not fit: microbatches inside modules, and recomputation beside them."""
+"""Planning a whole batch that does not fit: microbatches inside modules, and recomputation beside them.
+
+1. The outermost modules that treat their samples independently are tried first. While the batch does not fit with
+   them, they are refused, so that the modules inside them are tried.
+2. If what the loss holds beside the microbatches leaves them too little room, other blocks are recomputed.
+
+For example, a language model under a loss that ranks 64 texts returns logits of shape (64, 100, 50000), which alone
+exceed the budget. It is refused, and its backbone runs as microbatches, whose outputs are (64, 100, 768).
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,34 +20,38 @@ from torch import nn
 
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Device
-from wavelet.engine.synchronous.budget.caches import CacheNeeded
 from wavelet.engine.synchronous.budget.fitting import Fitting
-from wavelet.engine.synchronous.budget.footprint import Footprint, elements, peak_of, single_block
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.engine.synchronous.budget.whole import WholeBatch
-from wavelet.engine.synchronous.inside.modules import Inside, Knowledge
+from wavelet.engine.synchronous.inside.history import ModuleHistory
+from wavelet.engine.synchronous.inside.independence import TWO_DO_NOT_FIT
+from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.executor import Executor
+from wavelet.waves.memory.footprint import Footprint, elements, peak_of, single_block
 from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
-from wavelet.waves.microbatches.check import elements_of
+from wavelet.waves.microbatches.microbatch import elements_of
+from wavelet.waves.microbatches.retry import Retry, may_be_due_to_splitting
 from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.microbatches.splitter import SplitRequest
-from wavelet.waves.microbatches.verification import Retry, may_be_due_to_splitting
+from wavelet.waves.microbatches.split import SplitRequest
+from wavelet.waves.refusal import Code, Feature, Refusal, blames_fast_path, refused_feature
 from wavelet.waves.skipping.fast_path import FastPath
-from wavelet.waves.skipping.ledger import NotRewritten
 
-INSIDE = "microbatches inside modules"
-_FOR_CHECK = 3
-"""The room that a module needs, in activations of one sample."""
-_HELD = 0.6
-"""Blocks are recomputed until what is held beside the microbatches takes at most this part of the room."""
+_OUTPUTS_DO_NOT_FIT = Refusal(Code.OVER_BUDGET, "its outputs do not fit")
+_ROOM_FOR_CHECK = 3
+"""The room that a module needs, in activations of one sample: two samples, and the temporaries of their backward."""
+_MAX_HELD = 0.6
+"""Blocks are recomputed until what is held beside the microbatches takes at most this part of the room. With less
+room the microbatches would be so small that they cost more time than recomputing does."""
 _LARGE_OUTPUTS = 1 / 8
 """The part of the room from which a module's outputs may be what keeps the loss from fitting."""
+_UNTIMED = BlockSeconds(forward=(1.0,), backward=(2.0,), update=0.0)
+"""Stands in for seconds that are not measured. A backward takes about twice as long as its forward."""
 
 
-class Way(NamedTuple):
-    """How a whole batch runs.
+class WholeBatchPlan(NamedTuple):
+    """How a whole batch runs within a budget.
 
     Args:
         inside: the attempt with microbatches inside modules; None if there are none.
@@ -47,156 +59,208 @@ class Way(NamedTuple):
         peak: its bytes. Microbatches take whatever room is left.
     """
 
-    inside: Inside | None
+    inside: InsideModules | None
     recomputed: Sequence[nn.Module]
     peak: int
 
     def as_fitting(self, fitting: Fitting, batch: Any) -> Fitting:
-        """Describe it as one block, whose seconds are not measured."""
-        shapes, seconds = shapes_in(batch), BlockSeconds((1.0,), (2.0,), 0.0)
-        footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), seconds))
+        """Describe it as one block."""
+        shapes = shapes_in(batch)
+        footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), _UNTIMED))
         return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed)
 
 
+@dataclass
+class _Bounds:
+    """Bounds the memory of one batch in each of the ways that are tried.
+
+    Args:
+        footprints: all that are known; those of this batch have keys that start with ``key``.
+        make_inside: makes an attempt with microbatches inside modules, given the room for those.
+    """
+
+    meter: Meter
+    footprints: dict[str, Footprint]
+    key: str
+    history: ModuleHistory
+    rows: Rows
+    fast: FastPath | None
+    make_inside: Callable[[float], InsideModules]
+    room: int
+
+    def of(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
+        """Return the peak, and as ``saved`` what is held while a module runs its microbatches."""
+
+        def footprint() -> Footprint:  # a measurement may refuse modules, and so change the key
+            modules = self.history.checksum() if is_inside else False
+            return self.footprints.setdefault(f"{self.key}/{len(recomputed)}/{modules}", Footprint())
+
+        inside = partial(self.make_inside, self.room) if is_inside else None
+        return WholeBatch(self.meter, footprint, self.rows, recomputed, self.fast, inside, self.room).bound()
+
+    def leaves_room(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> bool:
+        """Whether the batch fits, and leaves enough of the room to microbatches."""
+        bound = self.of(recomputed, is_inside=is_inside)
+        return peak_of(bound) <= self.room and bound.saved[0] <= _MAX_HELD * self.room
+
+
 class InsidePlanner:
-    """Finds the `Way` of each batch.
+    """Finds the `WholeBatchPlan` of each batch.
 
     Attributes:
         executor: runs the second passes.
     """
 
     def __init__(self, model: Model, device: Device, meter: Meter, timeout: float) -> None:
-        self._model, self._device, self._meter, self._timeout = model, device, meter, timeout
-        self.executor = Executor(model.device, timeout, bounded=True)
-        self._known: dict[str, Knowledge] = {}
-        self._footprints: dict[str, Footprint] = {}
+        self._model = model
+        self._device = device
+        self._meter = meter
+        self._timeout = timeout
+        self._histories: dict[str, ModuleHistory] = {}  # by the kind of batch, as the next
         self._needed: dict[str, int] = {}  # the fewest elements of a batch that has not fitted as it is written
-        self._confirmed: dict[str, dict[str, str]] = {}
+        self._footprints: dict[str, Footprint] = {}
+        self.executor = Executor(model.device, timeout, bounded=True)
 
     def choose(
         self, kind: str, rows: Rows, request: SplitRequest, retry: Retry, fitting: Fitting, samples: list[int]
-    ) -> Way | None:
+    ) -> WholeBatchPlan | None:
         """Return how a whole batch runs with microbatches inside modules, or over FSDP; None for any other way.
 
         ``samples`` are all of them, the longest first.
         """
-        model, room = self._model, int(max(0, fitting.room))
-        is_ruled_out = model.wrappers or model.is_compiled() or model.needs_own_backward() or INSIDE in retry.without
-        is_ruled_out = is_ruled_out or self_tests.obstacle(self_tests.MICROBATCHES)
-        request = replace(request, count=1 if is_ruled_out else request.count)
-        plan = partial(self._plan, kind, rows, fitting.fast, request, room, fitting.blocks)
-        if model.is_sharded:
-            return plan()
-        if request.count == 1 or (not self._is_needed(kind, rows.batch) and fitting.peak(samples, 0, room) <= room):
+        room = int(max(0, fitting.room))
+        if not self._may_split_modules(retry):
+            request = replace(request, count=1)
+        if self._model.is_sharded:
+            return self._plan(kind, rows, request, fitting, room)
+        if request.count == 1:
+            return None
+        if not self._is_needed(kind, rows.batch) and fitting.peak(samples, 0, room) <= room:
             return None
         try:
-            way = plan()
-        except Exception as error:  # the loss may reject the imitated outputs
-            if isinstance(error, (NotRewritten, CacheNeeded)) or not may_be_due_to_splitting(error):
+            plan = self._plan(kind, rows, request, fitting, room)
+        except Exception as error:
+            names_other_feature = blames_fast_path(error) or refused_feature(error) is Feature.DROPPED_CACHES
+            if names_other_feature or not may_be_due_to_splitting(error):
                 raise
-            return None
-        return way if way.inside else None
+            return None  # the loss rejects the imitated outputs
+        return plan if plan.inside else None
 
     def obstacle(self, kind: str) -> str:
         """Say, in a sentence that may be empty, why the outermost module that was tried did not run as microbatches."""
-        name, reason = next(iter(self._known.get(kind, Knowledge()).refused.items()), ("", ""))
-        return f" {repr(name) if name else 'The model'} cannot run as microbatches because {reason}." * bool(reason)
+        history = self._histories.get(kind)
+        if history is None or not history.refused:
+            return ""
+        name, refusal = next(iter(history.refused.items()))
+        return f" {repr(name) if name else 'The model'} cannot run as microbatches because {refusal.text}."
 
-    def begin(self) -> None:
+    def begin_batch(self) -> None:
         """Forget the refusals that a batch has caused which then did not run."""
-        for kind, known in self._known.items():
-            known.refused = dict(self._confirmed.get(kind, {}))
+        for history in self._histories.values():
+            history.revert()
 
-    def confirm(self) -> None:
+    def end_batch(self) -> None:
         """Keep those of the batch that has run."""
-        self._confirmed = {kind: dict(known.refused) for kind, known in self._known.items()}
+        for history in self._histories.values():
+            history.confirm()
 
     def state_dict(self) -> dict[str, Any]:
         """Return what later plans depend on."""
-        self.begin()
         return {
-            "modules": {kind: each.state_dict() for kind, each in self._known.items()},
-            "footprints": {key: each.state_dict() for key, each in self._footprints.items()},
+            "modules": {kind: history.state_dict() for kind, history in self._histories.items()},
+            "footprints": {key: footprint.state_dict() for key, footprint in self._footprints.items()},
             "needed": dict(self._needed),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore it."""
-        self._known = {kind: Knowledge.from_state(each) for kind, each in state["modules"].items()}
-        self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
+        self._histories = {kind: ModuleHistory.from_state(stored) for kind, stored in state["modules"].items()}
+        self._footprints = {key: Footprint.from_state(stored) for key, stored in state["footprints"].items()}
         self._needed = dict(state["needed"])
-        self.confirm()
+
+    def _may_split_modules(self, retry: Retry) -> bool:
+        model = self._model
+        if Feature.INSIDE in retry.refusals:
+            return False
+        if model.wrappers:  # DDP would see each microbatch's backward
+            return False
+        if model.is_compiled():  # compiled code does not call the modules' forwards
+            return False
+        return not (model.needs_own_backward() or self_tests.obstacle(self_tests.MICROBATCHES))
 
     def _is_needed(self, kind: str, batch: Any) -> bool:
-        """Whether a batch is about as large as one that has needed this, and so is not worth measuring whole."""
+        """Whether a batch is over half as large as one that has needed this, and so is not worth measuring whole."""
         return kind in self._needed and 2 * elements_of(batch) > self._needed[kind]
 
-    def _plan(
-        self,
-        kind: str,
-        rows: Rows,
-        fast: FastPath | None,
-        request: SplitRequest,
-        room: int,
-        blocks: Sequence[nn.Module],
-    ) -> Way:
-        """Return the first way that fits, or else the last that was tried. An unsharded batch is known not to fit."""
-        known, is_sharded = self._known.setdefault(kind, Knowledge()), self._model.is_sharded
-        make = partial(Inside, self._model, self._device, self.executor, self._timeout, known, request)
-        make = partial(make, is_lenient=is_sharded, keeps_caches=self._meter.keeps_caches)
-        key = f"{kind}/{rows.size}/{fast and sorted(fast.parts)}/{self._meter.keeps_caches}"
+    def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:
+        """Return the first plan that fits, or else the last that was tried. An unsharded batch is known not to fit."""
+        is_sharded = self._model.is_sharded
+        bounds = self._bounds(kind, rows, request, fitting.fast, room)
+        history = bounds.history
+        if is_sharded and not self._is_needed(kind, rows.batch):
+            peak = peak_of(bounds.of((), is_inside=False))
+            if peak <= room:
+                return WholeBatchPlan(None, (), peak)
 
-        def bound(recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
-            def footprint() -> Footprint:
-                way = f"{key}/{len(recomputed)}/{is_inside and known.checksum()}"
-                return self._footprints.setdefault(way, Footprint())
+        if request.count != 1:
+            bound = bounds.of((), is_inside=True)
+            while _refuse_what_does_not_fit(history, bound, rows.size, room):
+                bound = bounds.of((), is_inside=True)
+        is_inside = request.count != 1 and bool(history.used())
+        if not is_inside and not is_sharded:  # the caller recomputes blocks by itself
+            return WholeBatchPlan(None, (), room + 1)
 
-            inside = partial(make, room) if is_inside else None
-            return WholeBatch(self._meter, footprint, rows, recomputed, fast, inside, room).bound()
+        recomputed: Sequence[nn.Module] = ()
+        modules = [self._model.module.get_submodule(name) for name in history.used()] if is_inside else []
+        if not (is_inside and bounds.leaves_room((), is_inside=True)):
+            recomputed = _fewest_recomputed(bounds, _apart_from(fitting.blocks, modules), is_inside=is_inside)
+            bound = bounds.of(recomputed, is_inside=is_inside)
+        if not is_inside or peak_of(bound) > room:
+            return WholeBatchPlan(None, recomputed, peak_of(bound))
+        size = elements_of(rows.batch)
+        self._needed[kind] = min(size, self._needed.get(kind, size))
+        return WholeBatchPlan(bounds.make_inside(room - bound.saved[0]), recomputed, room)
 
-        if (
-            is_sharded
-            and not self._is_needed(kind, rows.batch)
-            and (peak := peak_of(bound((), is_inside=False))) <= room
-        ):
-            return Way(None, (), peak)
-        is_inside, found = request.count != 1, None
-        while is_inside and (found is None or _descend(known, found, rows.size, room)):
-            found = bound((), is_inside=True)
-        is_inside = is_inside and bool(known.used())
-        if not (is_inside or is_sharded):
-            return Way(None, (), room + 1)
-        used = [self._model.module.get_submodule(name) for name in known.used()] if is_inside else []
-        others, count = _apart(blocks, used), 0
-
-        def fits(count: int) -> bool:
-            tried = bound(others[:count], is_inside=is_inside)
-            return peak_of(tried) <= room and tried.saved[0] <= _HELD * room
-
-        if found is None or not is_inside or not fits(0):
-            count = bisect_left(range(len(others)), True, lo=min(1, len(others)), key=fits)
-            found = bound(others[:count], is_inside=is_inside)
-        if not is_inside or peak_of(found) > room:
-            return Way(None, others[:count], peak_of(found))
-        self._needed[kind] = min(elements_of(rows.batch), self._needed.get(kind, 2**62))
-        return Way(make(room - found.saved[0]), others[:count], room)
+    def _bounds(self, kind: str, rows: Rows, request: SplitRequest, fast: FastPath | None, room: int) -> _Bounds:
+        history = self._histories.setdefault(kind, ModuleHistory())
+        keeps_caches = self._meter.keeps_caches
+        make_inside = partial(
+            InsideModules,
+            *(self._model, self._device, self.executor, self._timeout, history, request),
+            is_lenient=self._model.is_sharded,
+            keeps_caches=keeps_caches,
+        )
+        key = f"{kind}/{rows.size}/{fast and fast.key()}/{keeps_caches}"
+        return _Bounds(self._meter, self._footprints, key, history, rows, fast, make_inside, room)
 
 
-def _descend(known: Knowledge, found: BlockBytes, samples: int, room: int) -> bool:
+def _refuse_what_does_not_fit(history: ModuleHistory, bound: BlockBytes, num_samples: int, room: int) -> bool:
     """Refuse the modules that keep a batch from fitting, so that those inside them are tried. Returns whether any."""
-    used = known.used()
-    if peak_of(found) > room:
-        large = [name for name, (_, outputs) in used.items() if samples * outputs > _LARGE_OUTPUTS * room]
-        # The outputs of a block's parts take more than its own. Only something like logits can be left out.
-        refused = {name: "its outputs do not fit" for name in large if len(used) == 1 and not known.refused}
-    else:
-        left = room - found.saved[0]
-        refused = {name: "two of its samples do not fit" for name, (one, _) in used.items() if _FOR_CHECK * one > left}
-    known.refused |= refused
-    return bool(refused)
+    used = history.used()
+    if peak_of(bound) <= room:
+        left = room - bound.saved[0]
+        too_large = [name for name, sample in used.items() if _ROOM_FOR_CHECK * sample.activations > left]
+        history.refuse(dict.fromkeys(too_large, TWO_DO_NOT_FIT))
+        return bool(too_large)
+    # The outputs of a block's parts take more than its own. Only something like the model's logits can be left out.
+    is_outermost = len(used) == 1 and not history.refused
+    large = [name for name, sample in used.items() if num_samples * sample.outputs > _LARGE_OUTPUTS * room]
+    if is_outermost and large:
+        history.refuse(dict.fromkeys(large, _OUTPUTS_DO_NOT_FIT))
+        return True
+    return False
 
 
-def _apart(blocks: Sequence[nn.Module], used: Sequence[nn.Module]) -> list[nn.Module]:
+def _fewest_recomputed(bounds: _Bounds, blocks: list[nn.Module], *, is_inside: bool) -> list[nn.Module]:
+    """Return as few of the first blocks as leave enough room, but at least one; all if that does not suffice."""
+
+    def leaves_room(count: int) -> bool:
+        return bounds.leaves_room(blocks[:count], is_inside=is_inside)
+
+    return blocks[: bisect_left(range(len(blocks)), True, lo=min(1, len(blocks)), key=leaves_room)]
+
+
+def _apart_from(blocks: Sequence[nn.Module], modules: Sequence[nn.Module]) -> list[nn.Module]:
     """Return the blocks that neither lie in one of those modules nor hold one."""
-    within = {id(each) for module in used for each in module.modules()}
+    within = {id(descendant) for module in modules for descendant in module.modules()}
     return [block for block in blocks if within.isdisjoint(map(id, block.modules()))]

@@ -1,14 +1,19 @@
-"""Measuring the memory of a microbatch by a forward and a backward that leave no trace."""
+"""Measuring the memory of a microbatch by a forward and a backward that leave no trace.
+
+A measurement runs the real operators, with dropout, but alone: its collectives are answered locally, DDP is bypassed,
+and gradient hooks are off. Each trained parameter has a gradient of zeros beforehand, so that only activations and
+temporaries count.
+"""
 
 from __future__ import annotations
 
 import gc
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import nn
@@ -17,49 +22,90 @@ from wavelet._utils._torch.autograd import gradient_hook_tables
 from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.wrappers import abandon_forward
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices import Device, bytes_of, move, tensors_in
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.budget.footprint import Footprint, elements, single_block
 from wavelet.engine.synchronous.budget.recompute import recomputing
 from wavelet.engine.synchronous.budget.setup import set_up
-from wavelet.engine.synchronous.gradient import run_loss
-from wavelet.engine.synchronous.inside.modules import Inside, Replan
-from wavelet.engine.synchronous.model import Model, replaced_attributes
+from wavelet.engine.synchronous.inside.modules import InsideModules
+from wavelet.engine.synchronous.loss import run_loss
+from wavelet.engine.synchronous.model import Model
 from wavelet.waves.backward import Accumulation, Backward
+from wavelet.waves.checks.module_state import rehearsal
+from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.executor import use_threads, without_autocast
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.memory.blocks import CallRecorder, find_blocks, order_blocks
 from wavelet.waves.memory.edges import BlockEdges
+from wavelet.waves.memory.footprint import Footprint, elements, single_block
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import NODE_BYTES, BlockBytes, BytesRecorder, SecondsRecorder
-from wavelet.waves.microbatches.module_state import rehearsal
 from wavelet.waves.microbatches.padding import with_padding
 from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.microbatches.sandbox import DroppedActivations
+from wavelet.waves.refusal import Feature, Refused
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 
 _Result = TypeVar("_Result")
+_RETIMED = 3
+"""How many times as large as the timed one a microbatch must be to be timed too. Small ones mostly time overhead."""
+_IN_MODULE = "module"
+"""Marks the moments at which a module would run its microbatches."""
+
+
+class _Step(NamedTuple):
+    """A forward and a backward, as the real ones will run."""
+
+    batch: Any
+    recomputed: Sequence[nn.Module]
+    direct: bool
+    fast: FastPath | None
 
 
 class Meter:
     """Fills a `Footprint`. The gradient buffer is not counted, since it is resting memory.
 
+    Args:
+        model, device, options: the engine's.
+        blocks: the names of the modules that start the blocks, if the user has given them.
+
     Attributes:
         measuring: whether the loss function is being called for a measurement.
-        has_failed: whether the last measurement has raised.
         seconds: how long all measurements took.
         keeps_caches: whether recomputed blocks keep what they add to key-value caches, since something reads it.
         communicates: whether a measured forward or backward has called a collective.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, blocks: tuple[str, ...] | None) -> None:
-        self._model, self._device, self._options, self._blocks = model, device, options, blocks
-        self.measuring, self.has_failed, self.seconds = False, False, 0.0
-        self.keeps_caches = self.communicates = False
+        self._model = model
+        self._device = device
+        self._options = options
+        self._blocks = blocks
+        self._last_error: int | None = None  # its id, since the error itself would hold activations
+        self.measuring = False
+        self.seconds = 0.0
+        self.keeps_caches = False
+        self.communicates = False
+
+    def has_raised(self, error: Exception) -> bool:
+        """Whether an error comes from the last measurement, and so may be due to the samples that it was made on."""
+        return id(error) == self._last_error
+
+    def keep_caches(self, keeps_caches: bool) -> None:
+        """Say whether caches are kept, from now on."""
+        self.keeps_caches = keeps_caches
+
+    def recomputing(self, blocks: Sequence[nn.Module]) -> AbstractContextManager[None]:
+        """Surround a forward in which these blocks are recomputed."""
+        return recomputing(blocks, keeps_caches=self.keeps_caches)
+
+    def set_up(self, rows: Rows) -> bool:
+        """Let the model do its one-time setup, if it has one, and return whether it had."""
+        with self._timed():
+            return set_up(self._model, self._device, partial(run_loss, self._model, self._options), rows)
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
         """Count what a forward would keep for its backward, without keeping it."""
@@ -84,140 +130,167 @@ class Meter:
         fast: FastPath | None,
     ) -> None:
         """Add a measurement; ``direct``, ``threads`` and ``fast`` are as in the real forward and backward."""
-        _padded_if_possible(batch, partial(self._measure, footprint, recomputed, direct, threads, fast))
+
+        def measure(padded: Any) -> None:
+            self._measure_blocks(footprint, _Step(padded, recomputed, direct, fast), threads)
+
+        _padded_if_possible(batch, measure)
 
     def measure_whole(
-        self, batch: Any, recomputed: Sequence[nn.Module], fast: FastPath | None, inside: Inside | None
+        self, batch: Any, recomputed: Sequence[nn.Module], fast: FastPath | None, inside: InsideModules | None
     ) -> BlockBytes | None:
-        """Measure a batch as `WholeBatch.bound` describes; None if a check has run meanwhile, whose memory counts."""
+        """Measure a batch as `WholeBatch.bound` describes; None if it must be measured again.
+
+        That is so if a module was refused meanwhile, or if a check has run, whose memory counts.
+        """
+        direct = fast is not None and not self._model.communicates
 
         def measure(padded: Any) -> BlockBytes | None:
-            own, path, heap = move(padded, None, copy=True), fast and replace(fast), record_heap(self._model.device)
-            imitation = inside and replace(inside, stand_in=partial(heap.mark, "module"), is_lenient=False)
-            with self._rehearsal(has_gradients=True) as stack, suppress(Replan), heap:
-                with (
-                    self.recomputing(recomputed),
-                    imitation.forward(path) if imitation else nullcontext(),
-                    path.forward(own, measuring=True) if path else nullcontext(),
-                ):
-                    loss = run_loss(self._model, self._options, own)[0]
-                graph = Graph(loss)
-                beside = NODE_BYTES * len(graph.nodes) + sum(map(bytes_of, tensors_in(own)))
-                if path is not None:
-                    path.announce(graph)
-                self._backward(loss, stack, Watcher(), direct=not self._model.communicates and path is not None)
-            self._device.give_back()
-            if imitation is not None and (imitation.num_checks or imitation.failure):
-                return None
-            held = max((each.held for each in heap.marks if each.name == "module"), default=0)
-            return single_block(max(each.peak for each in heap.marks) + beside, held + beside)
+            return self._measure_whole(_Step(padded, recomputed, direct, fast), inside)
 
         return _padded_if_possible(batch, measure)
 
-    def set_up(self, rows: Rows) -> bool:
-        """Let the model do its one-time setup, if it has one, and return whether it had."""
-        started, self.measuring = time.perf_counter(), True
-        try:
-            return set_up(self._model, self._device, partial(run_loss, self._model, self._options), rows)
-        finally:
-            self._end(started)
+    def _measure_whole(self, step: _Step, inside: InsideModules | None) -> BlockBytes | None:
+        batch = move(step.batch, None, copy=True)
+        fast = step.fast and replace(step.fast)  # with a ledger of its own
+        heap = record_heap(self._model.device)
+        imitation = inside and replace(inside, stand_in=partial(heap.mark, _IN_MODULE), is_lenient=False)
+        with self._rehearsal(has_gradients=True) as stack, _ending_at_refused_module(), heap:
+            with (
+                self.recomputing(step.recomputed),
+                imitation.forward(fast) if imitation else nullcontext(),
+                fast.forward(batch, measuring=True) if fast else nullcontext(),
+            ):
+                loss = run_loss(self._model, self._options, batch)[0]
+            graph = Graph(loss)
+            outside_heap = NODE_BYTES * len(graph.nodes) + _bytes_in(batch)
+            if fast is not None:
+                fast.announce(graph)
+            self._backward(loss, stack, Watcher(), direct=step.direct)
+        self._device.give_back()
+        if imitation is not None and (imitation.num_checks or imitation.failure):
+            return None
+        peak = max(mark.peak for mark in heap.marks)
+        held = max((mark.held for mark in heap.marks if mark.name == _IN_MODULE), default=0)
+        return single_block(peak + outside_heap, held + outside_heap)
 
-    def recomputing(self, blocks: Sequence[nn.Module]) -> AbstractContextManager[None]:
-        """Surround a forward in which these blocks are recomputed."""
-        return recomputing(blocks, keeps_caches=self.keeps_caches)
+    def _measure_blocks(self, footprint: Footprint, step: _Step, threads: int) -> None:
+        """Find the blocks if they are not known, and measure the bytes and, if need be, the seconds of each."""
+        module = self._model.module
+        shapes = shapes_in(step.batch)
+        is_one_block = bool(step.recomputed) or self._model.is_compiled()  # its modules' calls cannot be followed
+        if not footprint.blocks:
+            footprint.divide((None,) if is_one_block else self._find_blocks(footprint, step))
+        num_blocks = len(footprint.blocks)
 
-    def _measure(
-        self,
-        footprint: Footprint,
-        recomputed: Sequence[nn.Module],
-        direct: bool,
-        threads: int,
-        fast: FastPath | None,
-        batch: Any,
-    ) -> None:
-        module, shapes, is_coarse = self._model.module, shapes_in(batch), bool(recomputed) or self._model.is_compiled()
-
-        def run(watcher: Watcher, recording: Any, *, counts_calls: bool = False) -> dict[str, int]:
-            own = move(batch, None, copy=True)
-            with self._rehearsal(has_gradients=True) as stack:
-                stack.enter_context(recording)
-                edges = BlockEdges(module, footprint.blocks or (None,), () if counts_calls else None)
-                stack.callback(edges.remove)
-                path = replace(fast, gates=footprint.gates(module)) if fast and footprint.blocks else None
-                rewritten = nullcontext() if path is None else path.forward(own, measuring=True)
-                with self.recomputing(recomputed), edges.forward(watcher), rewritten:
-                    loss = run_loss(self._model, self._options, own)[0]
-                self._backward(loss, stack, watcher, direct=direct)
-                watcher.backward_done()
-                watcher.update_done()
-            return edges.calls if counts_calls else {}
-
-        if not footprint.blocks and is_coarse:
-            footprint.blocks = (None,)
-        elif not footprint.blocks:
-            calls = CallRecorder(module, self._model.device)
-            run(calls, calls.recording())
-            tree = calls.tree()
-            footprint.blocks = (
-                (None, *order_blocks(tree, self._blocks))
-                if self._blocks
-                else tuple(each.module for each in find_blocks(tree))
-            )
-        size = len(footprint.blocks)
-        recorder = BytesRecorder(
-            module, size, self._device, sum(map(bytes_of, tensors_in(batch))), gradients_stay=False
-        )
+        recorder = BytesRecorder(module, num_blocks, self._device, _bytes_in(step.batch), gradients_stay=False)
         # A hook would leave a weight's gradient to autograd, whose temporary the real backward does not make.
-        path = run(recorder, recorder.recording(hooked=False), counts_calls=not is_coarse)
-        if footprint.timed is None or elements(shapes) > 3 * footprint.timed[0]:
-            clock = SecondsRecorder(size, self._device)
-            run(clock, _timing(clock, threads))
-            footprint.timed = elements(shapes), clock.result()
+        path = self._run(footprint, step, recorder, recorder.recording(hooked=False), counts_calls=not is_one_block)
+        if footprint.timed is None or elements(shapes) > _RETIMED * footprint.timed[0]:
+            clock = SecondsRecorder(num_blocks, self._device)
+            self._run(footprint, step, clock, _timing(clock, threads))
+            footprint.note_seconds(elements(shapes), clock.result())
         footprint.add(shapes, recorder.result(), path)
         self._device.give_back()  # the profiler's records would stay resident
 
-    def _end(self, started: float) -> None:
-        self.measuring = False
-        self.seconds += time.perf_counter() - started
+    def _find_blocks(self, footprint: Footprint, step: _Step) -> tuple[str | None, ...]:
+        calls = CallRecorder(self._model.module, self._model.device)
+        self._run(footprint, step, calls, calls.recording())
+        if self._blocks:
+            return None, *order_blocks(calls.tree(), self._blocks)
+        return tuple(block.module for block in find_blocks(calls.tree()))
+
+    def _run(
+        self, footprint: Footprint, step: _Step, watcher: Watcher, recording: Any, *, counts_calls: bool = False
+    ) -> dict[str, int]:
+        """Run a step inside ``recording``. If it ``counts_calls``, return how often each module was called."""
+        module = self._model.module
+        batch = move(step.batch, None, copy=True)
+        with self._rehearsal(has_gradients=True) as stack:
+            stack.enter_context(recording)
+            edges = BlockEdges(module, footprint.blocks or (None,), () if counts_calls else None)
+            stack.callback(edges.remove)
+            rewritten: AbstractContextManager[None] = nullcontext()
+            if step.fast is not None and footprint.blocks:  # the blocks are found in the model as it is written
+                rewritten = replace(step.fast, gates=footprint.gates(module)).forward(batch, measuring=True)
+            with self.recomputing(step.recomputed), edges.forward(watcher), rewritten:
+                loss = run_loss(self._model, self._options, batch)[0]
+            self._backward(loss, stack, watcher, direct=step.direct)
+            watcher.backward_done()
+            watcher.update_done()
+        return edges.calls if counts_calls else {}
+
+    def _backward(self, loss: torch.Tensor, stack: ExitStack, watcher: Watcher, *, direct: bool) -> None:
+        graph = Graph(loss)
+        parameters = set(map(id, self._model.parameters))
+        for leaf in graph.leaves.values():
+            if id(leaf) not in parameters:  # the loss trains a tensor outside the model
+                stack.callback(setattr, leaf, "grad", leaf.grad)
+                leaf.grad = None
+        accumulation = Accumulation(Turns(self._options.timeout))
+        stack.callback(accumulation.release)
+        on_complete = watcher.count if isinstance(watcher, BytesRecorder) else None
+        with without_autocast(self._model.device):
+            Backward(loss, graph, accumulation, ordered=False, direct=direct, on_complete=on_complete).run()
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        started = time.perf_counter()
+        self.measuring = True
+        try:
+            yield
+        finally:
+            self.measuring = False
+            self.seconds += time.perf_counter() - started
+
+    @contextmanager
+    def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[ExitStack]:
+        """Surround a measurement, and give it a stack for what else it must undo."""
+        if self._last_error is not None:  # a forward that has raised may have left its activations in a reference cycle
+            self._last_error = None
+            gc.collect()
+        try:
+            with self._timed(), ExitStack() as stack:
+                self._isolate(stack, has_gradients=has_gradients)
+                yield stack
+        except Exception as error:
+            self._last_error = id(error)
+            raise
+
+    def _isolate(self, stack: ExitStack, *, has_gradients: bool) -> None:
+        """Keep a measurement from the modules' state, from the other ranks and from the gradients."""
+        model = self._model
+        is_compiled = model.is_compiled()
+        stack.enter_context(rehearsal(model.module, self._device, list(model.others.values()), watches=not is_compiled))
+        if has_other_ranks() and not is_compiled:  # they may not be measuring
+            stack.callback(self._note_collectives, stack.enter_context(LocalCollectives()))
+        if model.is_sharded:
+            stack.callback(abandon_forward, model.module)
+        for wrapper in model.wrappers:
+            stack.enter_context(replaced_attributes(wrapper, forward=wrapper.module))
+        for parameter in model.parameters:
+            stack.callback(setattr, parameter, "grad", parameter.grad)
+            parameter.grad = torch.zeros_like(parameter) if has_gradients and parameter.requires_grad else None
+            for hooks in gradient_hook_tables(parameter):  # one may step an optimizer
+                stack.callback(hooks.update, dict(hooks))
+                hooks.clear()
 
     def _note_collectives(self, collectives: LocalCollectives) -> None:
         self.communicates |= bool(collectives.count)
 
-    def _backward(self, loss: torch.Tensor, stack: ExitStack, watcher: Watcher, *, direct: bool) -> None:
-        graph, own = Graph(loss), set(map(id, self._model.parameters))
-        for leaf in (each for each in graph.leaves.values() if id(each) not in own):
-            stack.callback(setattr, leaf, "grad", leaf.grad)
-            leaf.grad = None
-        accumulation = Accumulation(Turns(self._options.timeout))
-        stack.callback(accumulation.release)
-        count = watcher.count if isinstance(watcher, BytesRecorder) else None
-        with without_autocast(self._model.device):
-            Backward(loss, graph, accumulation, ordered=False, direct=direct, on_complete=count).run()
 
-    @contextmanager
-    def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[ExitStack]:
-        model = self._model
-        if self.has_failed:  # a forward that has raised may have left its activations in a reference cycle
-            gc.collect()
-        with ExitStack() as stack:
-            stack.callback(self._end, time.perf_counter())
-            self.measuring = self.has_failed = True
-            others, is_compiled = list(model.others.values()), model.is_compiled()
-            stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
-            if has_other_ranks() and not is_compiled:  # they may not be measuring
-                stack.callback(self._note_collectives, stack.enter_context(LocalCollectives()))
-            if model.is_sharded:
-                stack.callback(abandon_forward, model.module)
-            for wrapper in model.wrappers:
-                stack.enter_context(replaced_attributes(wrapper, forward=wrapper.module))
-            for each in model.parameters:
-                stack.callback(setattr, each, "grad", each.grad)
-                each.grad = torch.zeros_like(each) if has_gradients and each.requires_grad else None
-                for hooks in gradient_hook_tables(each):  # one may step an optimizer
-                    stack.callback(hooks.update, dict(hooks))
-                    hooks.clear()
-            yield stack
-            self.has_failed = False
+def _bytes_in(batch: Any) -> int:
+    return sum(map(bytes_of, tensors_in(batch)))
+
+
+@contextmanager
+def _ending_at_refused_module() -> Iterator[None]:
+    """Swallow the refusal with which an imitation asks to be planned again."""
+    try:
+        yield
+    except Refused as error:
+        if error.refusal.feature is not Feature.PLAN:
+            raise
 
 
 def _padded_if_possible(batch: Any, measure: Callable[[Any], _Result]) -> _Result:

@@ -1,4 +1,14 @@
-"""Planning each batch before it runs, so that it stays within the budget in every state that the waves can reach."""
+"""Planning each batch before it runs, so that it stays within the budget in every state that the waves can reach.
+
+1. The budget less the resting memory, such as weights and optimizer state, is the room for activations.
+2. The batch is split as without a budget, and its microbatches are cut further until they fit.
+3. Blocks are recomputed only if the smallest microbatch does not fit without that.
+4. A batch that must stay whole gets microbatches inside its modules, or else recomputation.
+5. A second wave gets whatever room is left, and its forwards wait at gates for the rest.
+
+For example, a budget of 1,000 MB with 600 MB resting leaves 400 MB. A microbatch of eight texts takes 440 MB, so it is
+cut into two of 220 MB. The second forward then runs until it holds 180 MB, and goes on as the first backward frees.
+"""
 
 from __future__ import annotations
 
@@ -9,50 +19,85 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import pairwise
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim import Optimizer
 
 from wavelet.devices import Device, bytes_of, local, tensors_in
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.budget.caches import CacheNeeded
+from wavelet.engine.synchronous.budget.cutting import cut_to_fit, fitting_for, rows_or_one
 from wavelet.engine.synchronous.budget.describing import profile_of, too_small
 from wavelet.engine.synchronous.budget.fitting import Fitting
-from wavelet.engine.synchronous.budget.footprint import Footprint, elements, peak_of
-from wavelet.engine.synchronous.budget.gating import Gating
-from wavelet.engine.synchronous.budget.inside import InsidePlanner, Way
+from wavelet.engine.synchronous.budget.gating import GatedBatch, Gating
+from wavelet.engine.synchronous.budget.inside import InsidePlanner, WholeBatchPlan
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.engine.synchronous.budget.recompute import recomputable
 from wavelet.engine.synchronous.budget.resting import Resting
-from wavelet.engine.synchronous.chooser import BatchChoice, Chooser
-from wavelet.engine.synchronous.inside.modules import Inside
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.chooser import Chooser
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model
 from wavelet.exchange import Exchange
 from wavelet.waves import schedules
 from wavelet.waves.memory.available import resident_bytes
 from wavelet.waves.memory.costs import SMALL_BYTES, chain_of, one_wave_bytes, predict
+from wavelet.waves.memory.footprint import Footprint, elements, peak_of
 from wavelet.waves.memory.interlock import Interlock, least_budget
 from wavelet.waves.memory.plan import BudgetError, Plan, at_least
 from wavelet.waves.memory.profile import Profile, model_print
 from wavelet.waves.memory.search import best_interlock, interlock_between
-from wavelet.waves.microbatches.check import Room
-from wavelet.waves.microbatches.cost import largest_first
-from wavelet.waves.microbatches.padding import needed_widths, sample_lengths, trim
-from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.microbatches.splitter import Split, SplitRequest
+from wavelet.waves.microbatches.check import CheckLimit
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.split import Split, SplitRequest
 from wavelet.waves.microbatches.verdict import Verdict
-from wavelet.waves.microbatches.verification import Retry
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
+from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
-from wavelet.waves.skipping.ledger import TOKENS
 
-_ROOM_FOR_OVERLAP, _LEAST_FOR_OVERLAP = 1.7, 1.25
-"""Room, in microbatches: at the first two waves hardly wait for each other, and below the second one wave is faster."""
-_FITS = "the whole batch fits in the budget"
+logger = logging.getLogger("wavelet")
+
+_FITS = Refusal(Code.SLOWER_ON_GPU, "the whole batch fits in the budget")
+_NO_ROOM_TO_PACK = Refusal(
+    Code.OVER_BUDGET, "the budget has no room for the packed tokens", Feature.TOKENS, Scope.THIS_BATCH
+)
+_LEAST_FOR_OVERLAP = 1.25
+"""The room, in microbatches, below which two waves wait so much for each other that one is faster."""
 _ALLOWANCE = 128 * 2**20
 """For kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""
+_HOLES = 8
+"""The heap is taken to have holes of one part in so many of what is allocated."""
+_SAVED_BUDGET_EXCESS = 1.1
+"""How much more than an automatic budget the saved one may be. Free memory varies a little between runs."""
 
-_best_interlock, _least_budget = lru_cache(best_interlock), lru_cache(least_budget)
+_best_interlock = lru_cache(best_interlock)
+_least_budget = lru_cache(least_budget)
+
+
+class _Memory(NamedTuple):
+    """The bytes that one batch has to plan with.
+
+    Args:
+        resting: what is held beside activations.
+        batch: for the batch itself.
+        allowed: for activations; infinite under a ratio, which follows from the microbatches.
+        room: the same, but less after an allocation has failed.
+    """
+
+    resting: Resting
+    batch: int
+    allowed: float
+    room: float
+
+
+class _Fit(NamedTuple):
+    """Microbatches whose memory is known, and the number of blocks that they recompute."""
+
+    split: Split
+    fitting: Fitting
+    recomputed: int
+    whole: WholeBatchPlan | None = None
 
 
 class BudgetPlanner:
@@ -60,10 +105,10 @@ class BudgetPlanner:
 
     Attributes:
         plan: of the batch that has taken the most memory so far.
+        meter: measures microbatches.
         gating: holds each forward to the plan.
         inside: plans microbatches inside modules.
         num_checks: of those modules.
-        fuses: whether the engine makes the optimizer step, with a fused kernel where it can.
     """
 
     def __init__(
@@ -77,303 +122,328 @@ class BudgetPlanner:
         waves: int,
     ) -> None:
         assert options.request is not None
-        self._model, self._device, self._options, self._chooser, self._waves = model, device, options, chooser, waves
-        self._budget, self._given = options.request.budget, options.request.plan
-        self._resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
-        self.meter = Meter(model, device, options, options.request.blocks)
-        self.inside = InsidePlanner(model, device, self.meter, options.timeout)
-        self.num_checks, self._are_set_up = 0, set[str]()
-        self.plan = self._given
-        self.gating = Gating(model, device, waves)
-        self.fuses = options.tuning.fused
+        self._model = model
+        self._options = options
+        self._chooser = chooser
+        self._waves = waves
+        self._budget = options.request.budget
+        self._given_plan = options.request.plan
+        self._count_resting = partial(Resting.of, model, optimizer, device, exchange, waves=waves)
         self._footprints: dict[str, Footprint] = {}
-        self._cap = math.inf  # on the bytes for activations, after an allocation has failed
-        self._used = 0
-        self._count, self._min_count = 1, 1  # of microbatches: in the last batch, and since a failed allocation
-        self._other_bytes: int | None = None
+        self._kinds_set_up: set[str] = set()
+        self._baseline: int | None = None  # the process's other memory
+        self._inside_seconds = 0.0
+        self._last_bytes = 0  # for activations, in the last plan
+        self._last_count = 1  # of its microbatches
+        self._cap = math.inf  # on those bytes, after an allocation has failed
+        self._min_count = 1  # likewise
+        self.plan = self._given_plan
+        self.meter = Meter(model, device, options, options.request.blocks)
+        self.gating = Gating(model, device, waves)
+        self.inside = InsidePlanner(model, device, self.meter, options.timeout)
+        self.num_checks = 0
+
         if model.device.type not in ("cpu", "cuda"):
             raise ValueError(
                 f"memory cannot be measured on {model.device.type!r}: leave the budget out, and pass microbatches=N."
             )
         if model.is_sharded and self._budget is not None and self._budget.bytes is None:
             raise ValueError("a sharded model needs its budget in bytes, such as '2GiB', or 'auto'.")
-        if self._given is not None:
-            self._given.check_exchange(exchange.resting_bytes())
+        if self._given_plan is not None:
+            self._given_plan.check_exchange(exchange.resting_bytes())
 
-    def choose(self, batch: Any, retry: Retry, *, accumulates: bool, given: BatchChoice | None = None) -> BatchChoice:
+    @property
+    def seconds(self) -> float:
+        """How long the measurements and the checks of modules have taken."""
+        return self.meter.seconds + self._inside_seconds
+
+    def choose(self, context: BatchContext, retry: Retry, *, given: BatchChoice | None = None) -> BatchChoice:
         """Plan a batch; ``given`` has microbatches and a fast path that must stay as they are.
 
         Raises:
+            Refused: the batch must be planned again without a feature.
             BudgetError: nothing fits; the message gives the smallest budget that would.
         """
-        resting = self._resting(accumulates=accumulates, fused=self.fuses)
-        if self._other_bytes is None:
-            self._other_bytes = self._measure_baseline(resting)
-        # The batch is held twice: as it was given, and as microbatches.
-        held = 2 * sum(bytes_of(each) for each in tensors_in(batch) if each.device == self._model.device)
-        allowed, blocks = self._allowed(resting, held), recomputable(self._model.module)
-        room, split_request, verdict = min(self._cap, allowed), self._chooser.split_request(), None
-        split_request.min_count = (
-            max(2, self._min_count) if room < math.inf else math.ceil(self._waves / self._options.settings.accumulate)
-        )
-        split_request.room = Room(
-            int(max(0, room) if room < math.inf else self._used), partial(self.meter.recomputing, blocks)
-        )
-        split, verdict = (given.split, None) if given else self._split(batch, split_request, retry, room)
-        fast = given.fast if given else None
-        if not (given or self._given):  # a given plan was measured as the model is written
-            fast = self._chooser.rewrite(batch, split, verdict, retry, split_request.room.recomputing)[0]
-        fitting, groups = self._fitting(batch, split, room, fast)
-        recomputed, way = 0, self._way(batch, split, split_request, retry, fitting, groups[0])
-        if way is not None:
-            fitting, recomputed = way.as_fitting(fitting, batch), len(way.recomputed)
-        elif room == math.inf:
-            for each in split.microbatches:
-                fitting.measure(each.batch, 0, exactly=split.is_whole and not self._used)
+        memory = self._memory_for(context)
+        request = self._split_request(context, memory.room)
+        if given is not None:
+            split, verdict, fast = given.split, None, given.fast
         else:
-            if split.verdict is not None and not split_request.count:
-                split, groups = self._cut(batch, split, split_request, fitting, groups)
-                if not groups:
-                    return self.choose(batch, replace(retry, refusal=split.reason), accumulates=accumulates)
-            recomputed = fitting.fewest_recomputed(groups)
-            for group in groups:
-                fitting.settle(group, recomputed)
-        bounds = fitting.bounds(split, recomputed)
+            split, verdict = self._split(context, request, retry, memory.room)
+            fast = None
+            if self._given_plan is None:  # which was measured as the model is written
+                split, fast, _ = self._chooser.fast_path(context, split, verdict, retry, self.saving)
+
+        fit = self._fit(context, split, request, retry, memory.room, fast)
         profile = profile_of(
-            split,
-            fitting,
-            recomputed,
-            resting,
-            held,
+            fit.split,
+            fit.fitting,
+            fit.recomputed,
+            memory.resting,
+            memory.batch,
             device=self._model.device.type,
             waves=self._waves,
-            given=self._given,
+            given=self._given_plan,
         )
-        if profile.peak > allowed and fast is not None and given is None:
-            without = {**retry.without, TOKENS: "the budget has no room for the packed tokens"}
-            return self.choose(batch, replace(retry, without=without), accumulates=accumulates)
-        if profile.peak > allowed:
-            error = too_small(profile, resting, split, recomputed)
-            raise BudgetError(f"{error}{self.inside.obstacle(self._chooser.kind(batch))}")
-        typical = median(map(peak_of, bounds)) if self._waves == 2 else profile.peak
-        is_tight = room < _LEAST_FOR_OVERLAP * typical and self._given is None
-        schedule = self._schedule(split, verdict, recomputed, len(blocks), is_tight=is_tight)
-        chains = [chain_of(replace(profile, bytes=each), self._waves) for each in bounds]
-        interlocks = [self._plan(profile, schedule, resting, allowed, is_timed=way is None)] * len(bounds)
-        if schedule.waves == self._waves == 2 and self._given is None:  # small ones need not wait as the largest must
-            interlocks[1:] = [interlock_between(*pair, self._used) for pair in pairwise(chains)]
-        watch = partial(self.gating.watch, split, fitting, recomputed, chains, interlocks, [])
-        gates = fitting.footprint(recomputed).gates(self._model.module)
-        fast, inside = fast and replace(fast, gates=gates), way.inside if way else None
-        return BatchChoice(split, schedule, verdict, watch, fast=fast, inside=inside)
+        if profile.peak <= memory.allowed:
+            return self._gated_choice(fit, verdict, profile, memory)
+        if fast is not None and given is None:
+            raise Refused(*_NO_ROOM_TO_PACK)
+        if verdict := self._chooser.verdicts.get(context.kind):
+            verdict.count_batch(was_split=False)  # an inconclusive check must come due again, although nothing runs
+        error = too_small(profile, memory.resting, fit.split, fit.recomputed)
+        raise BudgetError(f"{error}{self.inside.obstacle(context.kind)}") from retry.cause
 
     def saving(self) -> AbstractContextManager[None]:
         """Surround the forward of a check, in which all blocks are then recomputed."""
         return self.meter.recomputing(recomputable(self._model.module))
 
-    def keep_caches(self, error: CacheNeeded) -> None:
-        """Plan from now on without dropping key-value caches. Raises ``error`` if they were kept already."""
+    def keep_caches(self) -> bool:
+        """Plan from now on without dropping key-value caches, or return False if they were kept already."""
         if self.meter.keeps_caches:
-            raise error
-        self.meter.keeps_caches = True
-        for verdict in self._chooser.verdicts.values():
+            return False
+        self.meter.keep_caches(True)
+        for verdict in self._chooser.verdicts.values():  # a check may have failed for the same reason
             verdict.forget()
-
-    def concluded(self, inside: Inside | None) -> None:
-        """A batch has run."""
-        self.inside.confirm()
-        if inside is not None:
-            self.num_checks += inside.num_checks
-            self.meter.seconds += inside.seconds
+        return True
 
     def shrink(self) -> None:
         """An allocation has failed: plan with half of what the last batch was allowed to hold."""
-        if self._used:
-            self._cap, self._min_count = min(self._cap, self._used) / 2, 2 * self._count
+        if self._last_bytes:
+            self._cap = min(self._cap, self._last_bytes) / 2
+            self._min_count = 2 * self._last_count
+
+    def end_batch(self, inside: InsideModules | None) -> None:
+        """Note that a batch has run, perhaps with microbatches ``inside`` modules."""
+        self.inside.end_batch()
+        if inside is not None:
+            self.num_checks += inside.num_checks
+            self._inside_seconds += inside.seconds
 
     def state_dict(self) -> dict[str, Any]:
         """Return what later plans depend on."""
-        footprints = {key: each.state_dict() for key, each in self._footprints.items()}
         return {
             "bytes": self._budget and self._budget.bytes,
             "cap": self._cap,
-            "used": self._used,
+            "used": self._last_bytes,
             "min_count": self._min_count,
-            "footprints": footprints,
+            "footprints": {key: footprint.state_dict() for key, footprint in self._footprints.items()},
             "inside": self.inside.state_dict(),
             "keeps_caches": self.meter.keeps_caches,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore it, unless the budget is another. An automatic budget is the saved one while that still fits."""
-        if (
-            (budget := self._budget)
-            and budget.is_auto
-            and budget.bytes
-            and state["bytes"]
-            and state["bytes"] <= 1.1 * budget.bytes
-        ):
-            self._budget = budget = replace(budget, bytes=state["bytes"])
-            logging.getLogger("wavelet").info("budget='auto' continues with the saved %s", at_least(state["bytes"]))
-        if state["bytes"] == (budget and budget.bytes):
-            self._footprints = {key: Footprint.from_state(each) for key, each in state["footprints"].items()}
-            self._cap, self._used, self._min_count = state["cap"], state["used"], state["min_count"]
-            if "inside" in state:
-                self.inside.load_state_dict(state["inside"])
-                self.meter.keeps_caches = state["keeps_caches"]
+        budget, saved_bytes = self._budget, state["bytes"]
+        may_grow_to = _SAVED_BUDGET_EXCESS * (budget.bytes or 0) if budget and budget.is_auto else 0
+        if budget and saved_bytes and saved_bytes <= may_grow_to:
+            self._budget = replace(budget, bytes=saved_bytes)
+            logger.info("budget='auto' continues with the saved %s", at_least(saved_bytes))
+        if saved_bytes != (self._budget and self._budget.bytes):
+            return
+        self._footprints = {key: Footprint.from_state(stored) for key, stored in state["footprints"].items()}
+        self._cap = state["cap"]
+        self._last_bytes = state["used"]
+        self._min_count = state["min_count"]
+        if "inside" in state:  # from state version 6 on
+            self.inside.load_state_dict(state["inside"])
+            self.meter.keep_caches(state["keeps_caches"])
 
-    def _split(
-        self, batch: Any, split_request: SplitRequest, retry: Retry, room: float
-    ) -> tuple[Split, Verdict | None]:
-        """Split a batch. An undecided check is repeated at once if it has met a forward's one-time setup."""
-        (split, verdict), kind = self._chooser.split(batch, split_request, retry), self._chooser.kind(batch)
-        if room == math.inf or verdict is None or not verdict.retries or kind in self._are_set_up:
-            return split, verdict
-        self._are_set_up.add(kind)
-        if not self.meter.set_up(_rows_of(batch, self._options)):
-            return split, verdict
-        verdict.forget()
-        return self._chooser.split(batch, split_request, retry)
-
-    def _way(
-        self, batch: Any, split: Split, split_request: SplitRequest, retry: Retry, fitting: Fitting, samples: list[int]
-    ) -> Way | None:
-        if not split.is_whole or fitting.room == math.inf or self._given is not None:
-            return None
-        rows, split_request = (
-            _rows_of(batch, self._options),
-            replace(split_request, overlaps=split_request.overlaps and self._waves > 1),
-        )
-        return self.inside.choose(self._chooser.kind(batch), rows, split_request, retry, fitting, samples)
-
-    def _schedule(
-        self, split: Split, verdict: Verdict | None, recomputed: int, blocks: int, *, is_tight: bool
-    ) -> schedules.Schedule:
-        """Return the chooser's schedule, or one wave with the reason added to that of ``split``."""
-        if not (recomputed or is_tight):
-            return self._chooser.schedule(split, verdict, shares_work=False)
-        if recomputed:
-            split.reason += f"; the budget needs {recomputed} of {blocks} blocks recomputed"
-        elif not split.is_whole:
-            split.reason += "; the budget has room for one wave"
-        return schedules.serial(len(split.microbatches), torch.get_num_threads())
-
-    def _allowed(self, resting: Resting, held: int) -> float:
-        """Return the bytes for activations; infinite under a ratio, which follows from the microbatches."""
-        if self._given is not None:
-            return self._given.budget_bytes - self._given.resting_bytes - self._given.profile.batch_bytes - SMALL_BYTES
-        assert self._budget is not None
-        return math.inf if self._budget.bytes is None else self._budget.bytes - resting.total - held - SMALL_BYTES
+    def _memory_for(self, context: BatchContext) -> _Memory:
+        resting = self._count_resting(accumulates=context.accumulates, fused=context.fuses_update)
+        if self._baseline is None:
+            self._baseline = self._measure_baseline(resting)
+        # The batch is held twice: as it was given, and as microbatches.
+        on_device = (tensor for tensor in tensors_in(context.batch) if tensor.device == self._model.device)
+        batch_bytes = 2 * sum(map(bytes_of, on_device))
+        allowed: float
+        if (plan := self._given_plan) is not None:
+            allowed = plan.budget_bytes - plan.resting_bytes - plan.profile.batch_bytes - SMALL_BYTES
+        elif self._budget is not None and self._budget.bytes is not None:
+            allowed = self._budget.bytes - resting.total - batch_bytes - SMALL_BYTES
+        else:
+            allowed = math.inf
+        return _Memory(resting, batch_bytes, allowed, room=min(self._cap, allowed))
 
     def _measure_baseline(self, resting: Resting) -> int:
+        """Return the resident memory of the process beside the model's tensors; 0 where that is not known."""
         if self._model.device.type != "cpu" or not resident_bytes():
             return 0
-        for each in self._model.parameters:  # weights in a mapped file are resident only once they have been read
-            local(each).detach().sum()
+        for parameter in self._model.parameters:  # weights in a mapped file are resident only once they have been read
+            local(parameter).detach().sum()
         return max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
-    def _fitting(self, batch: Any, split: Split, room: float, fast: FastPath | None) -> tuple[Fitting, list[list[int]]]:
-        """Return the fitting for a batch, and the samples of its microbatches, the longest first."""
-        rows, verdict = _rows_of(batch, self._options), split.verdict
-        sides, kind = verdict.sides if verdict else [], f"{self._chooser.kind(batch)}/{verdict is not None}"
-        kind += "/caches" * self.meter.keeps_caches
-        kind += "" if fast is None else f"/{sorted(fast.parts)}"
+    def _split_request(self, context: BatchContext, room: float) -> SplitRequest:
+        if room < math.inf:
+            min_count = max(2, self._min_count)
+            for_checks = int(max(0, room))
+        else:  # a ratio is relative to one wave's part of an update
+            min_count = math.ceil(self._waves / self._options.settings.accumulate)
+            for_checks = self._last_bytes
+        request = self._chooser.split_request(context)
+        return replace(request, min_count=min_count, limit=CheckLimit(for_checks, self.saving))
 
-        def select(samples: list[int]) -> Any:
-            some = batch if split.is_whole and len(samples) == rows.size else rows.select(samples)
-            return trim(some, sides, needed_widths(some, sides))[0]
+    def _split(
+        self, context: BatchContext, request: SplitRequest, retry: Retry, room: float
+    ) -> tuple[Split, Verdict | None]:
+        """Split a batch. An inconclusive check is repeated at once if it has met a forward's one-time setup."""
+        split, verdict = self._chooser.split(context, request, retry)
+        if verdict is None or not verdict.checks.num_inconclusive:
+            return split, verdict
+        if room == math.inf or context.kind in self._kinds_set_up:
+            return split, verdict
+        self._kinds_set_up.add(context.kind)
+        if not self.meter.set_up(rows_or_one(context)):
+            return split, verdict
+        verdict.forget()
+        return self._chooser.split(context, request, retry)
 
-        def footprint(recomputed: int) -> Footprint:
-            return self._footprints.setdefault(f"{kind}/{recomputed}", Footprint())
+    def _fit(
+        self,
+        context: BatchContext,
+        split: Split,
+        request: SplitRequest,
+        retry: Retry,
+        room: float,
+        fast: FastPath | None,
+    ) -> _Fit:
+        """Measure the microbatches, and cut them or recompute blocks until they fit, as far as that is possible."""
+        footprints = partial(self._footprint, self._key(context, split, fast))
+        fitting, groups = fitting_for(context, split, self.meter, footprints, room, self._waves, fast)
+        if room == math.inf:
+            for microbatch in split.microbatches:
+                fitting.measure(microbatch.batch, 0, exactly=split.is_whole and not self._last_bytes)
+            return _Fit(split, fitting, recomputed=0)
 
-        if self._given is not None and not self._footprints:
-            known = self._given.profile
-            timed = elements(known.shapes[0]), known.timing(self._waves).seconds
-            self._footprints[f"{kind}/0"] = Footprint(
-                known.blocks, [(each, known.bytes) for each in known.shapes], list(known.paths), timed=timed
-            )
-        threads = max(1, torch.get_num_threads() // (self._waves if verdict else 1))
-        blocks = [] if self._model.is_compiled() else recomputable(self._model.module)
-        min_rows = verdict.min_rows if verdict else rows.size if self._model.is_compiled() else 2
-        lengths = sample_lengths(rows, sides).sum(1).tolist()
-        groups = [sorted(each.rows or range(rows.size), key=lambda row: -lengths[row]) for each in split.microbatches]
-        groups.sort(key=lambda group: -max((lengths[row] for row in group), default=0))
-        direct = verdict is not None or fast is not None
-        return Fitting(self.meter, footprint, blocks, select, min_rows, room, direct, threads, fast), groups
+        request = replace(request, overlaps=request.overlaps and self._waves > 1 and self._given_plan is None)
+        if split.is_whole and self._given_plan is None:
+            whole = self.inside.choose(context.kind, rows_or_one(context), request, retry, fitting, groups[0])
+            if whole is not None:
+                return _Fit(split, whole.as_fitting(fitting, context.batch), len(whole.recomputed), whole)
+        if split.verdict is not None and not request.count:
+            split, groups = self._cut(context, split, request, retry, fitting, groups)
+        recomputed = fitting.fewest_recomputed(groups)
+        for group in groups:
+            fitting.settle(group, recomputed)
+        return _Fit(split, fitting, recomputed)
 
     def _cut(
-        self, batch: Any, split: Split, split_request: SplitRequest, fitting: Fitting, groups: list[list[int]]
+        self,
+        context: BatchContext,
+        split: Split,
+        request: SplitRequest,
+        retry: Retry,
+        fitting: Fitting,
+        groups: list[list[int]],
     ) -> tuple[Split, list[list[int]]]:
-        """Make the microbatches small enough. Returns no groups if the check does not cover the smaller ones."""
-        rows = Rows.of(batch, self._options.tuning.split)
-        assert not isinstance(rows, str)
+        """Return microbatches that are small enough, and their samples. Raises `Refused` if they may not run."""
         assert split.verdict is not None
-        recomputed = fitting.fewest_recomputed([groups[0][: fitting.min_rows]])
-        is_serial = recomputed or (split.verdict.cost and split.verdict.cost.is_serial)
-        overlaps = split_request.overlaps and self._waves > 1 and not is_serial and self._given is None
+        wants_fewest = request.is_on_gpu and self._min_count == 1  # its kernels should stay large
+        cut = cut_to_fit(context, split.verdict.evidence, fitting, groups, request.overlaps, wants_fewest=wants_fewest)
+        if cut.in_order is None:
+            return split, cut.longest_first
+        split = self._chooser.checked_split(context, split.verdict, replace(request, fixed=cut.in_order), retry)
+        if split.refusal is not None:
+            raise Refused(*(_FITS if wants_fewest and len(cut.in_order) == 1 else split.refusal))
+        return split, cut.longest_first
 
-        def within(limit: float) -> list[list[int]]:
-            return [each for group in groups for each in fitting.cut(group, recomputed, limit)]
+    def _key(self, context: BatchContext, split: Split, fast: FastPath | None) -> str:
+        """Return what a measurement is valid for, apart from its shapes and its recomputation."""
+        key = f"{context.kind}/{split.verdict is not None}"
+        if self.meter.keeps_caches:
+            key += "/caches"
+        return key if fast is None else f"{key}/{fast.key()}"
 
-        if split_request.is_on_gpu and self._min_count == 1:  # as few as fit, since its kernels should stay large
-            lengths = sample_lengths(rows, split.verdict.sides).sum(1).tolist()
-            fewest = fitting.cut(sorted(range(rows.size), key=lambda row: -lengths[row]), recomputed, fitting.room)
-            found = self._chooser.splitter.split(rows, split.verdict, replace(split_request, fixed=fewest))
-            found.reason = _FITS if found.is_whole and len(fewest) == 1 else found.reason
-            return found, [] if found.is_whole else fewest
-        smaller = within(fitting.room / (_ROOM_FOR_OVERLAP if overlaps else 1))
-        # Where most of the memory does not shrink with the microbatch, room for a second wave costs too many of them.
-        if overlaps and len(smaller) > 3 * len(groups) and max(map(len, smaller)) < 2 * fitting.min_rows:
-            larger = within(fitting.room)
-            smaller = larger if len(smaller) > 3 * len(larger) else smaller
-        if len(smaller) > len(groups):
-            ordered = largest_first(sample_lengths(rows, split.verdict.sides).numpy(), smaller)
-            split = self._chooser.splitter.split(rows, split.verdict, replace(split_request, fixed=ordered))
-        return split, [] if split.is_whole else smaller
+    def _footprint(self, key: str, recomputed: int) -> Footprint:
+        if self._given_plan is not None and not self._footprints:  # it was measured for the first batch's kind
+            profile = self._given_plan.profile
+            measured = [(shapes, profile.bytes) for shapes in profile.shapes]
+            timed = elements(profile.shapes[0]), profile.timing(self._waves).seconds
+            self._footprints[f"{key}/0"] = Footprint(profile.blocks, [*measured], list(profile.paths), timed=timed)
+        return self._footprints.setdefault(f"{key}/{recomputed}", Footprint())
 
-    def _plan(
-        self, profile: Profile, schedule: schedules.Schedule, resting: Resting, allowed: float, *, is_timed: bool
-    ) -> Interlock:
-        one_wave, chain = one_wave_bytes(profile), chain_of(profile, self._waves)
-        beside = one_wave - profile.peak
-        if self._budget is not None:
-            allowed = self._budget.step_bytes(one_wave=one_wave, resting=resting.total) - beside
+    def _gated_choice(self, fit: _Fit, verdict: Verdict | None, profile: Profile, memory: _Memory) -> BatchChoice:
+        """Choose the schedule of microbatches that fit, and the gates at which their forwards wait."""
+        bounds = fit.fitting.bounds(fit.split, fit.recomputed)
+        # With two waves each pair of microbatches has its own gates, so that small ones need not wait as the largest.
+        has_gates_by_pair = self._waves == 2 and self._given_plan is None
+        typical_peak = median(map(peak_of, bounds)) if has_gates_by_pair else profile.peak
+        is_tight = self._given_plan is None and memory.room < _LEAST_FOR_OVERLAP * typical_peak
+        split, schedule = self._schedule(fit, verdict, is_tight=is_tight)
+
+        interlock = self._interlock(profile, schedule, memory, is_timed=fit.whole is None)
+        chains = [chain_of(replace(profile, bytes=bound), self._waves) for bound in bounds]
+        interlocks = [interlock] * len(bounds)
+        if has_gates_by_pair and schedule.waves == 2:
+            interlocks[1:] = [interlock_between(ahead, behind, self._last_bytes) for ahead, behind in pairwise(chains)]
+        watch = partial(self.gating.watch, GatedBatch(split, fit.fitting, fit.recomputed, chains, interlocks))
+
+        fast = fit.fitting.fast
+        if fast is not None:
+            fast = replace(fast, gates=fit.fitting.footprint(fit.recomputed).gates(self._model.module))
+        inside = None if fit.whole is None else fit.whole.inside
+        return BatchChoice(split, schedule, verdict, watch, fast=fast, inside=inside)
+
+    def _schedule(self, fit: _Fit, verdict: Verdict | None, *, is_tight: bool) -> tuple[Split, Schedule]:
+        """Return the chooser's schedule, or one wave with the reason added to that of the split."""
+        split = fit.split
+        if not fit.recomputed and not is_tight:
+            schedule = self._chooser.schedule(split, verdict, shares_work=False)  # postponed work would hold memory
+            schedules.validate(schedule, microbatches=len(split.microbatches), bounded=True)
+            return split, schedule
+        if fit.recomputed:
+            num_blocks = len(recomputable(self._model.module))
+            split = split.with_note(f"the budget needs {fit.recomputed} of {num_blocks} blocks recomputed")
+        elif not split.is_whole:
+            split = split.with_note("the budget has room for one wave")
+        return split, schedules.serial(len(split.microbatches), torch.get_num_threads())
+
+    def _interlock(self, profile: Profile, schedule: Schedule, memory: _Memory, *, is_timed: bool) -> Interlock:
+        """Return the gates that the largest microbatch needs, and keep `plan` up to date."""
+        one_wave = one_wave_bytes(profile)
+        beside_activations = one_wave - profile.peak
+        allowed = memory.allowed
+        if self._budget is not None:  # a ratio is known only now
+            allowed = self._budget.step_bytes(one_wave=one_wave, resting=memory.resting.total) - beside_activations
+        chain = chain_of(profile, self._waves)
         if schedule.waves > 1:
             interlock = _best_interlock(chain, self._waves, int(max(profile.peak, min(self._cap, allowed))))
-        else:  # every microbatch waits until those before it are done
-            interlock = Interlock(((profile.num_blocks + 1,) * (self._waves - 1),) * profile.num_blocks)
-        self._used, self._count = _least_budget(chain, interlock), schedule.microbatches
-        peak, total, known = self._used + beside, resting.total + int(allowed) + beside, self.plan
-        if (
-            known is None
-            or peak > known.peak_step_bytes
-            or (
-                known is not self._given
-                and (resting.total != known.resting_bytes or one_wave > known.one_wave_step_bytes)
-            )
-        ):
-            profile = replace(profile, model=model_print(self._model.module))
+        else:  # at every gate a forward waits until those before it are done
+            all_done = (profile.num_blocks + 1,) * (self._waves - 1)
+            interlock = Interlock((all_done,) * profile.num_blocks)
+        self._last_bytes = _least_budget(chain, interlock)
+        self._last_count = schedule.microbatches
+
+        peak = self._last_bytes + beside_activations
+        if self._outgrows_plan(peak, one_wave, memory.resting):
             speed = predict(profile, interlock, "synchronous", schedule.microbatches) if is_timed else 0.0
-            baseline = self._other_bytes and self._other_bytes + total // 8  # an eighth for holes in the heap
-            peak = min(max(peak, known.peak_step_bytes if known else 0), int(allowed) + beside)
-            self.plan = Plan(
-                self._waves,
-                "synchronous",
-                self._options.settings.accumulate,
-                interlock,
-                total,
-                resting.total,
-                one_wave,
-                peak,
-                speed,
-                None,
-                profile,
-                baseline or 0,
-            )
+            self._publish(profile, interlock, memory.resting, peak, int(allowed) + beside_activations, speed)
         return interlock
 
+    def _outgrows_plan(self, peak: int, one_wave: int, resting: Resting) -> bool:
+        """Whether `plan` no longer describes the largest batch. A given one stays unless it is exceeded."""
+        if self.plan is None or peak > self.plan.peak_step_bytes:
+            return True
+        if self.plan is self._given_plan:
+            return False
+        return resting.total != self.plan.resting_bytes or one_wave > self.plan.one_wave_step_bytes
 
-def _rows_of(batch: Any, options: Options) -> Rows:
-    """A batch whose samples cannot be told apart counts as one."""
-    found = Rows.of(batch, options.tuning.split)
-    return Rows(batch, 1, lambda _: batch, is_aligned=False) if isinstance(found, str) else found
+    def _publish(
+        self, profile: Profile, interlock: Interlock, resting: Resting, peak: int, step_budget: int, speed: float
+    ) -> None:
+        total = resting.total + step_budget
+        earlier_peak = 0 if self.plan is None else self.plan.peak_step_bytes
+        self.plan = Plan(
+            self._waves,
+            "synchronous",
+            self._options.settings.accumulate,
+            interlock,
+            total,
+            resting.total,
+            one_wave_bytes(profile),
+            min(max(peak, earlier_peak), step_budget),
+            speed,
+            None,
+            replace(profile, model=model_print(self._model.module)),
+            self._baseline + total // _HOLES if self._baseline else 0,
+        )

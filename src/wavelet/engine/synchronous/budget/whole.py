@@ -13,10 +13,10 @@ from typing import Any
 
 from torch import nn
 
-from wavelet.engine.synchronous.budget.footprint import Footprint, peak_of, single_block
 from wavelet.engine.synchronous.budget.meter import Meter
-from wavelet.engine.synchronous.inside.modules import Inside
+from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.waves.faults import is_due_to_the_loss
+from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
 from wavelet.waves.memory.profile import fits, shapes_in
 from wavelet.waves.memory.recorders import BlockBytes
 from wavelet.waves.microbatches.rows import Rows
@@ -53,7 +53,7 @@ class WholeBatch:
     rows: Rows
     recomputed: Sequence[nn.Module]
     fast: FastPath | None
-    inside: Callable[[], Inside] | None
+    inside: Callable[[], InsideModules] | None
     room: float
 
     def bound(self) -> BlockBytes:

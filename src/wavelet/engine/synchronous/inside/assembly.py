@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.tensors import storage_id
-from wavelet.engine.synchronous.budget.caches import take_over
+from wavelet.engine.synchronous.caches import take_over
 from wavelet.engine.synchronous.inside.calls import (
     NOTHING,
     ModuleCall,
@@ -33,9 +33,9 @@ from wavelet.engine.synchronous.inside.calls import (
     listed,
     rebuilt,
 )
-from wavelet.waves.microbatches.microbatch import Mismatch
 from wavelet.waves.microbatches.outputs import is_cache, is_same_output
 from wavelet.waves.microbatches.rows import fields_of
+from wavelet.waves.refusal import Code, Mismatch
 
 
 class Placement(NamedTuple):
@@ -62,7 +62,7 @@ def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[Modu
     whole_leaves = leaves_of(whole.result)
     leaves_of_parts = [leaves_of(part.result) for part in parts]
     if any(len(leaves) != len(whole_leaves) for leaves in leaves_of_parts):
-        raise Mismatch("its result has another structure for fewer samples")
+        raise Mismatch(Code.OUTPUT, "its result has another structure for fewer samples")
     placements = {}
     for index, output in enumerate(whole_leaves):
         is_argument = any(output is tensor for tensor in whole.given.values())
@@ -76,7 +76,7 @@ def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[Modu
         if placement is not None:
             placements[index] = placement
         else:
-            raise Mismatch("its result cannot be put together from microbatches")
+            raise Mismatch(Code.OUTPUT, "its result cannot be put together from microbatches")
     return placements
 
 
@@ -127,7 +127,7 @@ class Assembly:
             self._drop_caches(run, leaves)
             self._allocate(run, leaves, originals)
         if paths != self._paths or len(leaves) != len(self.leaves):
-            raise Mismatch("its result has another structure for other samples")
+            raise Mismatch(Code.COUPLES_SAMPLES, "its result has another structure for other samples")
         for index, (part, whole) in enumerate(zip(leaves, self.leaves, strict=True)):
             if index in self._placements and index in self.made:
                 self._write(self._placements[index], run.piece, part, whole)
@@ -135,7 +135,7 @@ class Assembly:
                 continue
             is_same_object = originals.get(id(part), part) is whole
             if not (is_same_object or is_cache(part) or is_same_output(part, whole, 0)):
-                raise Mismatch("it returns a value for the whole batch, such as a loss")
+                raise Mismatch(Code.OUTPUT, "it returns a value for the whole batch, such as a loss")
 
     def result(self, args: Any, kwargs: Any) -> Any:
         """Return the whole result, and leave in the caller's arguments what the module would have left there."""
@@ -205,7 +205,7 @@ class Assembly:
             shape[axis] = microbatch.widths[placement.side]
         # The assignment below would broadcast or cast in silence.
         if not isinstance(part, Tensor) or list(part.shape) != shape or part.dtype != whole.dtype:
-            raise Mismatch("its result has other shapes than in the check")
+            raise Mismatch(Code.OUTPUT, "its result has other shapes than in the check")
         is_trimmed = axis and shape[axis] < whole.size(axis)
         if is_trimmed and math.prod(shape):
             # What was trimmed repeats a real token, as what is skipped does, since zeros would hide ``x ** 2``.
@@ -218,5 +218,5 @@ def _argument_leaves(run: ModuleResult, call: ModuleCall) -> list[Any]:
     """Return the leaves of a microbatch's arguments, at the indexes that they have in the call."""
     leaves = leaves_of(run.arguments)
     if len(leaves) != len(leaves_of(call.arguments)):  # a dict that the module has filled shifts those indexes
-        raise Mismatch("it changes its arguments")
+        raise Mismatch(Code.WRITES_IN_PLACE, "it changes its arguments")
     return leaves

@@ -27,12 +27,12 @@ from torch import Tensor, nn
 from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices import map_tensors
-from wavelet.engine.synchronous.budget.caches import entries_of, with_copies
+from wavelet.engine.synchronous.caches import entries_of, with_copies
 from wavelet.waves.memory.profile import Shapes
-from wavelet.waves.microbatches.microbatch import Unchecked
 from wavelet.waves.microbatches.outputs import is_cache
 from wavelet.waves.microbatches.padding import Side
 from wavelet.waves.microbatches.rows import fields_of
+from wavelet.waves.refusal import Code, Refused
 
 _CONSTANTS = (bool, int, float, str, NoneType, enum.Enum, slice, torch.dtype, torch.device, nn.Module)
 """Arguments of these types hold no samples, so all microbatches can share them."""
@@ -114,16 +114,16 @@ class ModuleCall:
 
     @classmethod
     def of(cls, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> ModuleCall:
-        """Take the first tensor's first dimension for the samples. Raises `Unchecked` if they cannot be told."""
+        """Take the first tensor's first dimension for the samples. Raises `Refused` if they cannot be told."""
         # The containers are copied, since the caller may change its own before the backward repeats the call.
         arguments = with_copies(rebuilt((args, kwargs), lambda leaf: leaf))
         tensors = _distinct_tensors(arguments)
         size = next((len(tensor) for tensor in tensors.values() if tensor.dim()), 0)
         for leaf in leaves_of(arguments):
             if not _is_understood(leaf):
-                raise Unchecked(f"it takes a {type(leaf).__name__}, which cannot be split")
+                raise Refused(Code.UNKNOWN_SAMPLES, f"it takes a {type(leaf).__name__}, which cannot be split")
         if size > _PAIR and any(len(items) == size for items in _lists_in([*args, *kwargs.values()])):
-            raise Unchecked("it takes a list that may have an entry for each sample")
+            raise Refused(Code.UNKNOWN_SAMPLES, "it takes a list that may have an entry for each sample")
         with_rows = [name for name, tensor in tensors.items() if tensor.shape[:1] == (size,)]
         lengths = torch.ones(size, 1, dtype=torch.long, device="cpu")
         return cls(module, forward, arguments, tensors, size, with_rows, (), lengths)
@@ -192,7 +192,7 @@ class ModuleCall:
         }
 
     def run(self, microbatch: ModuleMicrobatch, given: Mapping[str, Tensor]) -> ModuleResult:
-        """Call the module with ``given`` in the place of those tensors. Raises `Unchecked` if it changes them."""
+        """Call the module with ``given`` in the place of those tensors. Raises `Refused` if it changes them."""
         given = {**self.tensors, **given}
         arguments = with_copies(self._arguments_with(given))
         leaves_before = list(map(leaves_of, listed(arguments)))
@@ -203,7 +203,7 @@ class ModuleCall:
             for argument, leaves in zip(listed(arguments), leaves_before, strict=True)
         )
         if has_changed_container or versions_before != list(map(version_of, given.values())):
-            raise Unchecked("it changes its arguments")
+            raise Refused(Code.WRITES_IN_PLACE, "it changes its arguments")
         return ModuleResult(microbatch, given, arguments, result)
 
     def _arguments_with(self, given: Mapping[str, Tensor]) -> Any:

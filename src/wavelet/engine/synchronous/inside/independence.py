@@ -1,40 +1,60 @@
-"""The sampled check that a module treats its samples independently, in its outputs and in its gradient."""
+"""The sampled check that a module treats its samples independently, in its outputs and in its gradient.
+
+1. Up to four samples run as one call, and as two microbatches whose outputs are put together.
+2. The outputs must agree at the real tokens. So must the gradient of one fixed random combination of them, which
+   stands in for the loss.
+3. Padding is trimmed only if the loss is known not to read it from the outputs.
+
+For example, an encoder gets ids of shape (256, 40). The check takes four rows, and runs them as (4, 40), and as (1, 6)
+and (3, 40). The hidden states have the shapes (4, 40, 384), (1, 6, 384) and (3, 40, 384), so they are placed by rows
+and along their second dimension.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.autograd import next_node_number, node_number
 from wavelet._utils._torch.modules import BatchNorm, hook_tables
 from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.engine.synchronous.inside.assembly import Assembly, Placement, learn_placements
-from wavelet.engine.synchronous.inside.calls import ModuleCall, ModuleResult, leaves_of
-from wavelet.waves.executor import without_autocast
+from wavelet.engine.synchronous.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult, leaves_of
+from wavelet.waves.checks.history import operators_of
+from wavelet.waves.checks.probe import Probe, probing
+from wavelet.waves.checks.projection import Projection
+from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
-from wavelet.waves.microbatches.check import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
-from wavelet.waves.microbatches.cost import Cost
-from wavelet.waves.microbatches.microbatch import Mismatch, Unchecked, reason_for
-from wavelet.waves.microbatches.module_state import rehearsal
+from wavelet.waves.microbatches.cost import Cost, work_of
 from wavelet.waves.microbatches.outputs import is_same_output
 from wavelet.waves.microbatches.padding import Side
-from wavelet.waves.microbatches.projection import Comparison, Projection, norm_of, projector
-from wavelet.waves.microbatches.sandbox import DroppedActivations, Sandbox
-from wavelet.waves.microbatches.verdict import operators_of
+from wavelet.waves.microbatches.selecting import at_quantiles
+from wavelet.waves.refusal import Code, Mismatch, Refusal, Refused, refusal_for
 from wavelet.waves.skipping.deferred import computed
 from wavelet.waves.skipping.fast_path import FastPath
 
-_SAMPLES = 4
+EARLIER_GRAPH = Refusal(Code.EARLIER_GRAPH, "it uses a tensor with a gradient that is none of its arguments")
+TWO_DO_NOT_FIT = Refusal(Code.OVER_BUDGET, "two of its samples do not fit")
+_QUANTILES = (0.6, 0.0, 1.0, 0.3)
+"""The checked samples by their length. They are in no order, which a module that sorts them would depend on."""
 _WORTHWHILE = 2
-"""How many times the size of its outputs a module's activations must have."""
-_CAPTURING, _CAPTURES = "transformers.utils.output_capturing", "_output_capturing_hooks_installed"
+"""How many times the size of its outputs a module's activations must have, since the outputs stay in memory."""
+_BYTES_PER_SAVED_BYTE = 1.5
+"""What a sample takes in the check: its activations, and the temporaries of its backward."""
+_CAPTURING_MODULE = "transformers.utils.output_capturing"
+_CAPTURING_FLAG = "_output_capturing_hooks_installed"
+
+
+class SampleBytes(NamedTuple):
+    """The memory of one sample in a module."""
+
+    activations: int
+    outputs: int
 
 
 @dataclass
@@ -48,7 +68,7 @@ class Finding:
         cost: of a forward, in which a token or else a sample counts as an element.
         tolerance: for comparing its outputs.
         operators: the kinds of autograd node that the check has seen.
-        sample: the bytes of one sample's activations, and of its outputs.
+        sample: the memory of the longest sample.
     """
 
     with_rows: Sequence[str]
@@ -57,32 +77,39 @@ class Finding:
     cost: Cost
     tolerance: float
     operators: set[str]
-    sample: tuple[int, int] = 0, 0
+    sample: SampleBytes
 
 
-def obstacle(module: nn.Module) -> str:
-    """Say why a module cannot run as microbatches, whatever its arguments are; empty if it may."""
-    if any(isinstance(each, BatchNorm) and each.training for each in module.modules()):
-        return "BatchNorm uses the statistics of the whole batch"
-    return "a hook inside it expects the whole batch" if any(_hooks_below(module, False)) else ""
+def obstacle(module: nn.Module) -> Refusal | None:
+    """Return why a module cannot run as microbatches, whatever its arguments are, if it cannot."""
+    if any(isinstance(layer, BatchNorm) and layer.training for layer in module.modules()):
+        return Refusal(Code.BATCH_STATISTICS, "BatchNorm uses the statistics of the whole batch")
+    if any(_hooks_below(module, returns_captured=False)):
+        return Refusal(Code.HOOK, "a hook inside it expects the whole batch")
+    return None
 
 
-def _hooks_below(module: nn.Module, returns_captured: bool) -> Iterator[Any]:
-    """Those with which a model of transformers collects its own outputs do not count."""
-    returns_captured |= vars(module).get(_CAPTURES, False)
+def _hooks_below(module: nn.Module, *, returns_captured: bool) -> Iterator[Any]:
+    """Yield the hooks of a module's descendants, except those with which transformers collects what it returns."""
+    returns_captured |= vars(module).get(_CAPTURING_FLAG, False)
     for child in module.children():
-        hooks = (hook for table in hook_tables(child) for hook in table.values())
-        yield from (each for each in hooks if not (returns_captured and getattr(each, "__module__", "") == _CAPTURING))
-        yield from _hooks_below(child, returns_captured)
+        for table in hook_tables(child):
+            for hook in table.values():
+                is_capturing = getattr(hook, "__module__", "") == _CAPTURING_MODULE
+                if not (is_capturing and returns_captured):
+                    yield hook
+        yield from _hooks_below(child, returns_captured=returns_captured)
 
 
-def sample_bytes(call: ModuleCall, device: Device) -> tuple[int, int]:
-    """Return the bytes of the longest sample's activations and of its outputs, without keeping the former."""
-    one, dropped = call.subset([int(call.lengths.sum(1).argmax())]), DroppedActivations(call.module)
-    with rehearsal(call.module, device, (), watches=False), Sandbox(call.module), dropped:
-        outputs = leaves_of(one.run(one.piece([0]), {}).result)
-    made = {id(each): each for each in outputs if isinstance(each, Tensor)}
-    return dropped.bytes, sum(bytes_of(made[key]) for key in made.keys() - set(map(id, one.tensors.values())))
+def sample_bytes(call: ModuleCall, device: Device) -> SampleBytes:
+    """Return the memory of the longest sample, without keeping its activations."""
+    longest = call.subset([int(call.lengths.sum(1).argmax())])
+    dropped = DroppedActivations(call.module)
+    with probing(call.module, device, watches=False), Sandbox(call.module), dropped:
+        leaves = leaves_of(longest.run(longest.piece([0]), {}).result)
+    arguments = set(map(id, longest.tensors.values()))
+    outputs = {id(leaf): leaf for leaf in leaves if isinstance(leaf, Tensor) and id(leaf) not in arguments}
+    return SampleBytes(dropped.bytes, sum(map(bytes_of, outputs.values())))
 
 
 def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, fast: FastPath | None) -> Finding:
@@ -96,92 +123,136 @@ def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, 
         fast: the batch's fast path, if it skips tokens.
 
     Raises:
-        Unchecked: the module cannot run as microbatches, or would save no memory.
+        Refused: the module cannot run as microbatches, or would save no memory.
     """
-    failure = Unchecked()
-    flat = [name for name in call.with_rows if call.tensors[name].dim() > 1]  # positions may be as many as the samples
-    options = [(call.with_rows, sides), (call.with_rows, ()), (flat, sides), (flat, ())]
-    for at, (with_rows, trimmed) in enumerate(options):
-        if not with_rows or (list(with_rows), list(trimmed)) in [(list(a), list(b)) for a, b in options[:at]]:
-            continue
+    refusal = Refusal(Code.UNKNOWN_SAMPLES, "it takes no tensor with a row for each sample")
+    for with_rows, trimmed in _ways_to_split(call, sides):
         try:
-            tried = replace(call, with_rows=with_rows)
-            few = _few(tried, sides, sample := sample_bytes(tried, device), room)
-            with rehearsal(call.module, device, (), watches=False) as state:
-                finding = _compare(few, few.trimming(trimmed))
-                if changed := state.changed():
-                    raise Unchecked(f"its forward changes {changed!r}")
+            candidate = replace(call, with_rows=with_rows)
+            sample = sample_bytes(candidate, device)
+            few = _checked_samples(candidate, sides, sample, room)
+            with probing(call.module, device, watches=False) as probe:
+                finding = _compare(probe, few, few.trimming(trimmed), sample)
                 if _is_padding_unread(few, few.trimming(trimmed), finding, fast):
-                    return replace(finding, sample=sample)
+                    return finding
         except Mismatch as error:
-            failure = Unchecked(str(error))  # without the traceback, which holds activations
-        except Unchecked:
+            refusal = error.refusal
+        except Refused as error:
+            if error.refusal.code is Code.EARLIER_GRAPH:  # said of the module, and not of the loss
+                raise Refused(*EARLIER_GRAPH) from None
             raise
         except Exception as error:
             if not is_due_to_the_loss(error):
                 raise
-            failure = Unchecked(reason_for(error, "a microbatch"))
-    raise failure
+            refusal = refusal_for(error, "a microbatch")
+    raise Refused(*refusal)
 
 
-def _few(call: ModuleCall, sides: Sequence[Side], sample: tuple[int, int], room: float) -> ModuleCall:
-    """Return samples of several lengths, in no order, which a module that sorts them would depend on."""
-    saved, outputs = sample
-    if torch.is_grad_enabled() and 0 < saved < _WORTHWHILE * outputs:
-        raise Unchecked("its outputs take about as much memory as its activations")
-    count = int(min(_SAMPLES, call.size, room / max(1, 1.5 * saved)))
+def _ways_to_split(call: ModuleCall, sides: Sequence[Side]) -> list[tuple[list[str], list[Side]]]:
+    """Return which arguments may have a row for each sample, and which sides may be trimmed; the best way first."""
+    # A vector of positions may happen to be as long as the samples are many.
+    without_vectors = [name for name in call.with_rows if call.tensors[name].dim() > 1]
+    ways: list[tuple[list[str], list[Side]]] = []
+    for with_rows in (list(call.with_rows), without_vectors):
+        for trimmed in (list(sides), []):
+            if with_rows and (with_rows, trimmed) not in ways:
+                ways.append((with_rows, trimmed))
+    return ways
+
+
+def _checked_samples(call: ModuleCall, sides: Sequence[Side], sample: SampleBytes, room: float) -> ModuleCall:
+    """Return a call of a few samples of several lengths. Raises `Refused` if the module is not worth a check."""
+    if torch.is_grad_enabled() and 0 < sample.activations < _WORTHWHILE * sample.outputs:
+        raise Refused(Code.MORE_MEMORY, "its outputs take about as much memory as its activations")
+    fitting = room / max(1, _BYTES_PER_SAVED_BYTE * sample.activations)
+    count = int(min(len(_QUANTILES), call.size, fitting))
     if count < 2:
-        raise Unchecked("two of its samples do not fit")
+        raise Refused(*TWO_DO_NOT_FIT)
     order = call.trimming(sides).lengths.sum(1).argsort(stable=True).tolist()
-    chosen = [order[int(place * (len(order) - 1))] for place in (0.6, 0.0, 1.0, 0.3)]
-    return call.subset(list(dict.fromkeys([*chosen, *order]))[:count])
+    return call.subset(list(dict.fromkeys([*at_quantiles(order, _QUANTILES), *order]))[:count])
 
 
-def _compare(whole: ModuleCall, cut: ModuleCall) -> Finding:
-    """The parts are one sample and the others in reverse, which leaves no pairs or halves as they were."""
-    sandbox, first_node, rows = Sandbox(whole.module), next_node_number(), list(range(whole.size))
-    pieces = [cut.piece([1]), cut.piece([row for row in rows[::-1] if row != 1])]
-
-    def run(call: ModuleCall, piece: Any) -> ModuleResult:
-        with sandbox:
-            return call.run(piece, {name: call.tensors[name][call.index(piece, name)] for name in call.with_rows})
-
-    with DroppedActivations(whole.module):  # the shapes come first, so that the graphs need not exist together
-        outline = run(whole, whole.piece(rows))
-        per_element = sandbox.work / (whole.size * _elements(cut))
-        cost = Cost(per_element, sandbox.operators, sandbox.weights, 0, 0)
-        runs = [outline, *(run(cut, each) for each in pieces)]
-        placements = learn_placements(cut, outline, runs[1:])
-    operators = operators_of(Graph(*tensors_in([each.result for each in runs])))
+def _compare(probe: Probe, whole: ModuleCall, cut: ModuleCall, sample: SampleBytes) -> Finding:
+    """Raise `Mismatch` unless the microbatches of ``cut`` give the outputs and the gradient of ``whole``."""
+    rows = list(range(whole.size))
+    all_rows = whole.piece(rows)
+    # One sample and the others in reverse, which leaves no pairs or halves as they were.
+    microbatches = [cut.piece([1]), cut.piece([row for row in reversed(rows) if row != 1])]
+    placements, cost, operators = _outline(whole, cut, microbatches)
     if not placements:
-        raise Mismatch("it returns nothing for each sample")
-    del outline, runs
-    found = []
-    for call, parts, own in (
-        (whole, [whole.piece(rows)], dict.fromkeys(placements, Placement())),
-        (cut, pieces, placements),
-    ):
-        assembly = Assembly(call, own)
-        for piece in parts:
-            assembly.add(run(call, piece))
-        values = [_at_real_tokens(assembly.leaves[at], placements.get(at), cut) for at in assembly.made]
-        sandbox.in_forward = False
+        raise Mismatch(Code.OUTPUT, "it returns nothing for each sample")
+
+    untrimmed = dict.fromkeys(placements, Placement())
+    outputs, gradient = _run(probe, Assembly(whole, untrimmed), whole, [all_rows], cut, placements)
+    outputs_of_parts, gradient_of_parts = _run(probe, Assembly(cut, placements), cut, microbatches, cut, placements)
+    tolerance = probe.output_tolerance
+    if not is_same_output(outputs_of_parts, outputs, tolerance):
+        raise Mismatch(Code.COUPLES_SAMPLES, "its outputs depend on the other samples")
+    if (gradient or gradient_of_parts) and not probe.is_same_gradient(gradient, gradient_of_parts, tolerance):
+        raise Mismatch(Code.COUPLES_SAMPLES, "its gradient depends on the other samples")
+    return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance, operators, sample)
+
+
+def _outline(
+    whole: ModuleCall, cut: ModuleCall, microbatches: Sequence[ModuleMicrobatch]
+) -> tuple[dict[int, Placement], Cost, set[str]]:
+    """Return the placements of the outputs, the cost and the kinds of node. No activations are kept for that."""
+    sandbox = Sandbox(whole.module)
+    with DroppedActivations(whole.module):
         with sandbox:
-            gradient = _gradient(whole.module, values, first_node)
-        sandbox.in_forward = True
-        found.append(([each.detach() for each in values], gradient))
-    if sandbox.refusal:
-        raise Unchecked(sandbox.refusal)
-    on_cpu = all(each.is_cpu for each in whole.tensors.values())
-    tolerance = TOLERANCE_IN_16_BITS if sandbox.has_rounded else TOLERANCE if on_cpu else TOLERANCE_ON_GPU
-    (wanted, gradient), (values, of_parts) = found
-    if not is_same_output(values, wanted, tolerance):
-        raise Mismatch("its outputs depend on the other samples")
-    if gradient or of_parts:
-        errors = Comparison(whole.module, gradient, [of_parts], 0).errors([1.0])[:2]
-        if not (math.isfinite(norm_of(gradient)) and max(errors) <= tolerance):
-            raise Mismatch("its gradient depends on the other samples")
-    return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance, operators)
+            of_whole = _call(whole, whole.piece(list(range(whole.size))))
+        counts = sandbox.counts
+        width = max(1, sum(side.width(cut.fields) or 0 for side in cut.sides))
+        cost = Cost(work_of(counts) / (whole.size * width), counts.operators, counts.weights, largest=0, saved=0)
+        with sandbox:
+            of_parts = [_call(cut, microbatch) for microbatch in microbatches]
+        placements = learn_placements(cut, of_whole, of_parts)
+    graph = Graph(*tensors_in([run.result for run in (of_whole, *of_parts)]))
+    return placements, cost, operators_of(graph)
+
+
+def _call(call: ModuleCall, microbatch: ModuleMicrobatch) -> ModuleResult:
+    """Run a microbatch whose rows stay in the graph of the call's tensors, so that their gradients are compared too."""
+    return call.run(microbatch, {name: call.tensors[name][call.index(microbatch, name)] for name in call.with_rows})
+
+
+def _run(
+    probe: Probe,
+    assembly: Assembly,
+    call: ModuleCall,
+    microbatches: Sequence[ModuleMicrobatch],
+    cut: ModuleCall,
+    placements: Mapping[int, Placement],
+) -> tuple[list[Tensor], Projection]:
+    """Return the assembled outputs, with zeros at what ``cut`` trims, and the gradient of their random combination."""
+
+    def forward() -> tuple[Tensor, list[Tensor]]:
+        for microbatch in microbatches:
+            assembly.add(_call(call, microbatch))
+        outputs = [_at_real_tokens(assembly.leaves[index], placements.get(index), cut) for index in assembly.made]
+        return _random_combination(outputs), outputs
+
+    probed = probe.forward(forward)
+    gradient = probe.gradient(probed) if probed.loss.requires_grad else {}
+    return [output.detach() for output in probed.extra], gradient
+
+
+def _random_combination(outputs: Sequence[Tensor]) -> Tensor:
+    """Return a stand-in for the loss, which is the same function of the outputs each time."""
+    terms = []
+    for seed, output in enumerate(outputs):
+        if output.requires_grad:
+            direction = torch.from_numpy(numpy.random.default_rng(seed).standard_normal(output.shape, numpy.float32))
+            terms.append((output * direction.to(output)).sum().real)
+    return sum(terms[1:], terms[0]) if terms else torch.zeros((), device="cpu")
+
+
+def _at_real_tokens(output: Tensor, placement: Placement | None, call: ModuleCall) -> Tensor:
+    if placement is None or not placement.axis:
+        return output
+    padding = call.sides[placement.side].padding(call.fields).to(output.device)
+    shape = [size if axis in (0, placement.axis) else 1 for axis, size in enumerate(output.shape)]
+    return output.masked_fill(padding.view(shape), 0)
 
 
 def _is_padding_unread(whole: ModuleCall, cut: ModuleCall, finding: Finding, fast: FastPath | None) -> bool:
@@ -190,52 +261,22 @@ def _is_padding_unread(whole: ModuleCall, cut: ModuleCall, finding: Finding, fas
     That is so where skipping changes all of it, since the loss has passed that check. It does not change a returned
     mask, or features that the module has set to zero, on which the loss may rely.
     """
-    trimmed = {at: each for at, each in finding.placements.items() if each.axis}
-    if not trimmed or fast is None:
-        return not trimmed
-    piece, trial = whole.piece(list(range(whole.size))), replace(fast, is_trial=True)
+    trimmed = {index: placement for index, placement in finding.placements.items() if placement.axis}
+    if not trimmed:
+        return True
+    if fast is None:
+        return False
+    all_rows = whole.piece(list(range(whole.size)))
+    trial = replace(fast, is_trial=True)
     with Sandbox(whole.module), DroppedActivations(whole.module):
-        plain = leaves_of(whole.run(piece, {}).result)
+        plain = leaves_of(whole.run(all_rows, {}).result)
         with trial.microbatch(whole.tensors, (), measuring=False):
-            skipped = whole.run(piece, {}).result
+            skipped = whole.run(all_rows, {}).result
         skipped = computed(leaves_of(skipped))
-    for at, placement in trimmed.items():
-        differs = ~torch.isclose(plain[at], skipped[at], rtol=finding.tolerance, atol=0)
-        by_token = differs.movedim(placement.axis, 1).unsqueeze(-1).flatten(2).any(2).cpu()
-        if not by_token[cut.sides[placement.side].padding(cut.fields)].all():
+    for index, placement in trimmed.items():
+        differs = ~torch.isclose(plain[index], skipped[index], rtol=finding.tolerance, atol=0)
+        differs_by_token = differs.movedim(placement.axis, 1).unsqueeze(-1).flatten(2).any(2).cpu()  # (samples, width)
+        padding = cut.sides[placement.side].padding(cut.fields)
+        if not differs_by_token[padding].all():
             return False
     return True
-
-
-def _elements(call: ModuleCall) -> int:
-    return max(1, sum(side.width(call.fields) or 0 for side in call.sides))
-
-
-def _at_real_tokens(value: Tensor, placement: Placement | None, call: ModuleCall) -> Tensor:
-    if placement is None or not placement.axis:
-        return value
-    padding = call.sides[placement.side].padding(call.fields).to(value.device)
-    shape = [size if axis in (0, placement.axis) else 1 for axis, size in enumerate(value.shape)]
-    return value.masked_fill(padding.view(shape), 0)
-
-
-def _gradient(module: nn.Module, values: Sequence[Tensor], first_node: int) -> Projection:
-    """Return the gradient of a fixed random combination of the outputs."""
-    directions = (
-        (each, torch.from_numpy(numpy.random.default_rng(at).standard_normal(each.shape, numpy.float32)))
-        for at, each in enumerate(values)
-        if each.requires_grad
-    )
-    if not (terms := [(each * direction.to(each)).sum().real for each, direction in directions]):
-        return {}
-    total = sum(terms[1:], terms[0])
-    graph = Graph(total)
-    require_own(graph, first_node)
-    with without_autocast(total.device):
-        return projector(module, graph)(total)
-
-
-def require_own(graph: Graph, first_node: int) -> None:
-    """Raise `Unchecked` if a graph reaches beyond the call that has made it."""
-    if any(node_number(node) < first_node for node in graph.nodes):
-        raise Unchecked("it uses a tensor with a gradient that is none of its arguments")

@@ -27,7 +27,6 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import Device
 from wavelet.devices.device import RandomState
-from wavelet.engine.synchronous.budget.as_called import AsCalled
 from wavelet.engine.synchronous.inside.assembly import Assembly
 from wavelet.engine.synchronous.inside.calls import (
     ModuleCall,
@@ -37,16 +36,18 @@ from wavelet.engine.synchronous.inside.calls import (
     leaves_of,
     rebuilt,
 )
-from wavelet.engine.synchronous.inside.independence import Finding, require_own
+from wavelet.engine.synchronous.inside.independence import EARLIER_GRAPH, Finding
+from wavelet.waves.checks.history import operators_of
+from wavelet.waves.checks.probe import reaches_back
+from wavelet.waves.checks.projection import projected
 from wavelet.waves.executor import Executor, Forwarded
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.leaks import READS_PADDING
-from wavelet.waves.microbatches.microbatch import Unchecked
-from wavelet.waves.microbatches.projection import projected
-from wavelet.waves.microbatches.verdict import operators_of
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.deferred import computed
 from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.snapshot import Snapshot
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 
@@ -54,10 +55,6 @@ _TOLERANCE_FACTOR = 10
 """A recomputed output may differ by so many times the check's tolerance, so that rounding does not fail a batch."""
 _MAX_DIFFERENCE = 0.02
 """The largest relative difference in any precision. It must be less than that under other dropout masks."""
-
-
-class ReadsPadding(Unchecked):
-    """A gradient has reached what was trimmed from an output."""
 
 
 @dataclass
@@ -129,7 +126,7 @@ class _FirstRun(NamedTuple):
 
 
 class Passes:
-    """One call as microbatches. Its methods raise `Unchecked` if the batch must be repeated in another way.
+    """One call as microbatches. Its methods raise `Refused` if the batch must be repeated in another way.
 
     Attributes:
         trained: the leaves of its graphs that are no arguments, by their ids.
@@ -141,7 +138,7 @@ class Passes:
         self._call = forwards.call
         self._placements = forwards.finding.placements
         self._versions = list(map(version_of, self._call.tensors.values()))
-        self._as_called = AsCalled(self._call.module)
+        self._as_called = Snapshot(self._call.module.named_modules())
         self._first_runs: list[_FirstRun] = []
         self.trained: dict[int, Tensor] = {}
         self.operators: set[str] = set()
@@ -159,7 +156,8 @@ class Passes:
                 assembly.add(run)
             outputs = _outputs_with_gradients(run)
             graph = Graph(*outputs.values())
-            require_own(graph, first_node)
+            if reaches_back(graph, first_node):
+                raise Refused(*EARLIER_GRAPH)
             self.operators |= operators_of(graph)
             trained = _trained_leaves(graph, run)
             self.trained |= trained
@@ -168,14 +166,16 @@ class Passes:
             del run, outputs, graph  # they would stay alive during the next forward
         return assembly
 
-    def second(self, gradients: Mapping[int, Tensor], executor: Executor, schedule: Schedule) -> tuple[Any, str]:
+    def second(
+        self, gradients: Mapping[int, Tensor], executor: Executor, schedule: Schedule
+    ) -> tuple[Any, Refusal | None]:
         """Add the gradients of the weights to ``.grad``, given those of the outputs.
 
         Returns:
             The gradients of the call's tensors, and why there was one wave in spite of ``schedule``, if so.
         """
         if self._versions != list(map(version_of, self._call.tensors.values())):
-            raise Unchecked("the loss changes its arguments after the call")
+            raise Refused(Code.WRITES_IN_PLACE, "the loss changes its arguments after the call")
         for index, gradient in gradients.items():
             self._require_no_padding(index, gradient)
         # A weight that the loss has frozen since the call is no leaf of the new graphs.
@@ -184,7 +184,7 @@ class Passes:
         work = _Recomputation(self._forwards, first_runs, gradients)
         random = RandomState(self._forwards.device)  # the recomputation rewinds it, which later draws must not notice
         try:
-            with self._as_called.restored(unfreezes=False):
+            with self._as_called.rewound(unfreezes=False):
                 obstacle = executor.run(schedule, work)
         finally:
             random.restore()
@@ -200,7 +200,7 @@ class Passes:
         return [torch.zeros_like(tensor) if tensor.requires_grad else None for tensor in self._call.tensors.values()]
 
     def _require_no_padding(self, index: int, gradient: Tensor) -> None:
-        """Raise `ReadsPadding` if an output's gradient is nonzero where no microbatch has computed that output."""
+        """Raise `Refused` if an output's gradient is nonzero where no microbatch has computed that output."""
         placement = self._placements.get(index)
         if placement is None or not placement.axis:
             return
@@ -208,7 +208,7 @@ class Passes:
             gradient[placement.of(self._call, run.microbatch)].count_nonzero() for run in self._first_runs
         )
         if num_covered != gradient.count_nonzero() and gradient.sum().isfinite():  # an overflow reaches everything
-            raise ReadsPadding(READS_PADDING)
+            raise Refused(Code.READS_PADDING, READS_PADDING, Feature.TRIM)
 
 
 class _Recomputation:
@@ -239,7 +239,7 @@ class _Recomputation:
         run = self._forwards.run(microbatch, self.shared)
         outputs = _outputs_with_gradients(run)
         if not self._repeats(first_run, run, outputs):
-            raise Unchecked("its forward gives another result when it is repeated")
+            raise Refused(Code.DIFFERENT_RESULT, "its forward gives another result when it is repeated")
         gradients = self._gradients_of(outputs, microbatch, is_first=index == 0)
         if not gradients:
             return Forwarded(None, None, Watcher())
@@ -337,7 +337,7 @@ def _is_close(summary: Tensor, expected: Tensor, tolerance: float) -> bool:
 
 def _refuse_to_unpack(_: None) -> NoReturn:
     """A backward reaches a graph of the first pass only through a tensor that has left the module on the side."""
-    raise Unchecked("the loss uses an activation that no module has returned")
+    raise Refused(Code.HIDDEN_CODE, "the loss uses an activation that no module has returned")
 
 
 class Recomputed(torch.autograd.Function):

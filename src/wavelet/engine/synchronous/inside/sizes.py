@@ -10,19 +10,19 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from wavelet.engine.synchronous.budget.footprint import Footprint, single_block
 from wavelet.engine.synchronous.inside.calls import ModuleMicrobatch, leaves_of
 from wavelet.engine.synchronous.inside.independence import sample_bytes
 from wavelet.engine.synchronous.inside.passes import Forwards, weighted_sum
 from wavelet.waves.backward import Accumulation, Backward
+from wavelet.waves.checks.module_state import rehearsal
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
+from wavelet.waves.memory.footprint import Footprint, single_block
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.recorders import NODE_BYTES
 from wavelet.waves.microbatches import cost
-from wavelet.waves.microbatches.microbatch import Unchecked
-from wavelet.waves.microbatches.module_state import rehearsal
-from wavelet.waves.microbatches.splitter import SplitRequest
+from wavelet.waves.microbatches.split import SplitRequest
+from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.turns import Turns
 
 _GROWTH = 4
@@ -46,7 +46,7 @@ class Sizes:
     timeout: float
 
     def choose(self, request: SplitRequest) -> tuple[list[ModuleMicrobatch], int]:
-        """Return the microbatches, and the number of waves. Raises `Unchecked` if one sample does not fit."""
+        """Return the microbatches, and the number of waves. Raises `Refused` if one sample does not fit."""
         call = self.forwards.call
         lengths = call.lengths.numpy()
         longest = [int(lengths.sum(1).argmax())]
@@ -55,7 +55,7 @@ class Sizes:
             if activation_bytes <= self.room:  # otherwise the measurement itself would break the budget
                 self._measure(longest, exactly=True)
             if self._peak(longest) > self.room:
-                raise Unchecked("one of its samples does not fit")
+                raise Refused(Code.OVER_BUDGET, "one of its samples does not fit")
         can_overlap = request.overlaps and self.forwards.has_gradients
         waves = 2 if can_overlap and 2 * self._peak(longest) <= self.room else 1
 
@@ -64,7 +64,7 @@ class Sizes:
             microbatches += self._cut(group, self.room / waves)
         largest = max(map(self._peak, microbatches))
         if largest > self.room:
-            raise Unchecked("one of its samples does not fit")
+            raise Refused(Code.OVER_BUDGET, "one of its samples does not fit")
         waves = min(waves, len(microbatches), int(self.room // largest))
         return [call.piece(sorted(samples)) for samples in cost.largest_first(lengths, microbatches)], waves
 

@@ -14,7 +14,7 @@ import torch
 from wavelet._utils._torch.compiler import num_compiled_graphs
 from wavelet.devices import num_samples, tensors_in
 from wavelet.devices.allocator import allocator_in_use, install_from_environment
-from wavelet.engine.synchronous.runtime import InPlaceRuntime
+from wavelet.engine.synchronous.runtime import SynchronousRuntime
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, PlainLoop, WavesLoop
 from wavelet.jobs.position import LoaderPosition
@@ -23,7 +23,6 @@ from wavelet.tools.bench.launch import pause, serve
 from wavelet.tools.bench.paired.limit import useful_flops
 from wavelet.tools.bench.paired.task import ENGINE_OPTIONS, RUN_STEPS, TUNED, PairedTask
 from wavelet.tools.report.machine import available_cores, peak_resident_bytes
-from wavelet.waves.microbatches.verification import Retry
 
 _GROUPING_WINDOW = 50
 """Batches that are sorted together, as by the length-grouped sampler of transformers."""
@@ -146,19 +145,18 @@ def _checks_of_run(loop: Loop, job: Job) -> float:
     """Make the checks that the rest of a run over the job's data would, without training; return the seconds of all."""
     if (runtime := _runtime(loop)) is not None:
         for batch in itertools.islice(LoaderPosition(job.loader), RUN_STEPS - 1):
-            if verdict := runtime.chooser.choose(batch, Retry()).verdict:
-                verdict.count(was_split=True)
+            runtime.check_without_training(batch)
     return _check_seconds(loop)
 
 
 def _has_failed_batches(loop: Loop) -> bool:
     runtime = _runtime(loop)
-    return runtime is not None and any(each.rechecks for each in runtime.chooser.verdicts.values())
+    return runtime is not None and any(verdict.setbacks.num_rechecks for verdict in runtime.chooser.verdicts.values())
 
 
-def _runtime(loop: Loop) -> InPlaceRuntime | None:
+def _runtime(loop: Loop) -> SynchronousRuntime | None:
     runtime = loop.engine.runtime if isinstance(loop, WavesLoop) else None
-    return runtime if isinstance(runtime, InPlaceRuntime) else None
+    return runtime if isinstance(runtime, SynchronousRuntime) else None
 
 
 def _check_seconds(loop: Loop) -> float:

@@ -14,22 +14,20 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.devices import map_tensors
-from wavelet.waves.microbatches.microbatch import Unchecked
 from wavelet.waves.microbatches.outputs import is_cache
+from wavelet.waves.refusal import Code, Feature, Refused
 from wavelet.waves.skipping.deferred import Lazy
-
-
-class CacheNeeded(Unchecked):
-    """Something reads an entry of a cache that was dropped."""
 
 
 class Dropped(Lazy):
     """Has the shape of an entry that was dropped, from which a cache tells its length."""
 
     def value(self) -> Tensor:
-        raise CacheNeeded(
+        raise Refused(
+            Code.READS_CACHE,
             "a key-value cache is read, which a budget drops where it recomputes. To keep it, use it inside the loss "
-            "function"
+            "function",
+            Feature.DROPPED_CACHES,
         )
 
 

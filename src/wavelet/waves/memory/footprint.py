@@ -80,6 +80,14 @@ class Footprint:
             self.paths.append(path)
         self.measured.append((shapes, block_bytes))
 
+    def divide(self, blocks: tuple[str | None, ...]) -> None:
+        """Say where the blocks start, before the first measurement."""
+        self.blocks = blocks
+
+    def note_seconds(self, size: int, seconds: BlockSeconds) -> None:
+        """Keep the seconds of a microbatch of ``size`` elements."""
+        self.timed = size, seconds
+
     def seconds(self, size: float) -> BlockSeconds:
         """Estimate the seconds of a microbatch of ``size`` elements."""
         assert self.timed is not None
@@ -102,7 +110,13 @@ class Footprint:
         if self.timed is not None:
             size, timing = self.timed
             timed = size, astuple(timing)
-        return {**vars(self), "measured": measured, "timed": timed}
+        return {
+            "blocks": self.blocks,
+            "measured": measured,
+            "paths": list(self.paths),
+            "surcharge": self.surcharge,
+            "timed": timed,
+        }
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> Footprint:

@@ -23,7 +23,7 @@ from wavelet._utils._torch.autograd import has_gradient_hooks
 from wavelet._utils._torch.modules import parameter_table
 from wavelet._utils.blame import delegate
 from wavelet.waves.graph import Graph
-from wavelet.waves.microbatches.microbatch import Unchecked
+from wavelet.waves.refusal import Code, Refused
 
 Projection = dict[int, Tensor]
 """By the id of each trained tensor."""
@@ -45,16 +45,16 @@ def projector(model: nn.Module, graph: Graph) -> Callable[..., Projection]:
     """Return a function that takes the arguments of ``torch.autograd.backward``, and leaves ``.grad`` as it is.
 
     Raises:
-        Unchecked: the backward cannot be split.
+        Refused: the backward cannot be split.
     """
     leaves = {id(leaf): leaf for leaf in (*model.parameters(), *graph.leaves.values()) if leaf.requires_grad}
     # A hook that is not linear, such as one that clips, gives another sum when it sees each microbatch alone.
     if any(map(has_gradient_hooks, leaves.values())):
-        raise Unchecked("a trained tensor has a gradient hook, which expects the whole gradient")
+        raise Refused(Code.HOOK, "a trained tensor has a gradient hook, which expects the whole gradient")
     has_ddp = any(isinstance(module, nn.parallel.DistributedDataParallel) for module in model.modules())
     # Under DDP the check uses ``torch.autograd.grad``, which reentrant checkpointing does not support.
     if has_ddp and any(kind.__name__ == "CheckpointFunctionBackward" for kind in graph.kinds):
-        raise Unchecked("under DDP, microbatches need activation checkpointing with use_reentrant=False")
+        raise Refused(Code.RECOMPUTES, "under DDP, microbatches need activation checkpointing with use_reentrant=False")
 
     def project(start: Any, gradient: Any = None, *, retain_graph: bool = False) -> Projection:
         projection: Projection = {}

@@ -1,0 +1,125 @@
+"""Cutting the microbatches that the cost model has chosen into smaller ones, which fit a budget."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+
+from wavelet.engine.synchronous.budget.fitting import Fitting
+from wavelet.engine.synchronous.budget.meter import Meter
+from wavelet.engine.synchronous.budget.recompute import recomputable
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.memory.footprint import Footprint
+from wavelet.waves.microbatches.cost import largest_first
+from wavelet.waves.microbatches.padding import needed_widths, sample_lengths, trim
+from wavelet.waves.microbatches.rows import Rows
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.microbatches.verdict import Evidence
+from wavelet.waves.skipping.fast_path import FastPath
+
+_ROOM_FOR_OVERLAP = 1.7
+"""The room, in microbatches, at which two waves hardly wait for each other."""
+_TOO_MANY = 3
+"""How many times as many microbatches the room for a second wave may cost, before their overhead outweighs it."""
+_MIN_ROWS_UNCHECKED = 2
+"""A loss that no check has run on one sample is not measured on one, since many raise there."""
+
+
+class Cut(NamedTuple):
+    """The samples of each microbatch.
+
+    Args:
+        longest_first: in the order in which they are measured.
+        in_order: in the order in which they run; None if no microbatch had to be cut.
+    """
+
+    longest_first: list[list[int]]
+    in_order: list[list[int]] | None
+
+
+def rows_or_one(context: BatchContext) -> Rows:
+    """Return a batch's samples. A batch whose samples cannot be told apart counts as one."""
+    if isinstance(context.rows, Rows):
+        return context.rows
+    return Rows(context.batch, 1, lambda _: context.batch, is_aligned=False)
+
+
+def fitting_for(
+    context: BatchContext,
+    split: Split,
+    meter: Meter,
+    footprint: Callable[[int], Footprint],
+    room: float,
+    waves: int,
+    fast: FastPath | None,
+) -> tuple[Fitting, list[list[int]]]:
+    """Return the fitting for a batch, and the samples of its microbatches, the longest first."""
+    rows = rows_or_one(context)
+    model = context.model
+    sides = split.sides
+
+    def select(samples: list[int]) -> Any:
+        is_everything = split.is_whole and len(samples) == rows.size
+        batch = context.batch if is_everything else rows.select(samples)
+        return trim(batch, sides, needed_widths(batch, sides))[0]
+
+    threads = torch.get_num_threads()
+    if split.verdict is not None:
+        min_rows = split.verdict.evidence.min_rows
+        threads = max(1, threads // waves)
+    elif model.is_compiled():  # every other size would compile it again
+        min_rows = rows.size
+    else:
+        min_rows = _MIN_ROWS_UNCHECKED
+    blocks = [] if model.is_compiled() else recomputable(model.module)
+    direct = split.verdict is not None or fast is not None
+    fitting = Fitting(meter, footprint, blocks, select, min_rows, room, direct, threads, fast)
+
+    lengths = sample_lengths(rows, sides).sum(1).tolist()
+    groups = [_longest_first(microbatch.rows or list(range(rows.size)), lengths) for microbatch in split.microbatches]
+    groups.sort(key=lambda group: -max((lengths[row] for row in group), default=0))
+    return fitting, groups
+
+
+def cut_to_fit(
+    context: BatchContext,
+    evidence: Evidence,
+    fitting: Fitting,
+    groups: list[list[int]],
+    overlaps: bool,
+    *,
+    wants_fewest: bool,
+) -> Cut:
+    """Cut ``groups`` until each fits, with room for a second wave if that ``overlaps`` and is worth it.
+
+    A caller that ``wants_fewest`` gets the whole batch cut anew, into as few microbatches as fit.
+    """
+    rows = rows_or_one(context)
+    lengths = sample_lengths(rows, evidence.sides)
+    smallest = groups[0][: fitting.min_rows]  # with the longest sample
+    recomputed = fitting.fewest_recomputed([smallest])
+    if wants_fewest:
+        fewest = fitting.cut(_longest_first(list(range(rows.size)), lengths.sum(1).tolist()), recomputed, fitting.room)
+        return Cut(fewest, fewest)
+
+    def within(limit: float) -> list[list[int]]:
+        return [part for group in groups for part in fitting.cut(group, recomputed, limit)]
+
+    is_serial = recomputed > 0 or (evidence.cost is not None and evidence.cost.is_serial)
+    if is_serial or not overlaps:
+        parts = within(fitting.room)
+    else:
+        parts = within(fitting.room / _ROOM_FOR_OVERLAP)
+        # Where most of the memory does not shrink with the microbatch, room for a second wave costs too many of them.
+        are_tiny = max(map(len, parts)) < 2 * fitting.min_rows
+        if are_tiny and len(parts) > _TOO_MANY * len(groups):
+            for_one_wave = within(fitting.room)
+            if len(parts) > _TOO_MANY * len(for_one_wave):
+                parts = for_one_wave
+    return Cut(parts, largest_first(lengths.numpy(), parts) if len(parts) > len(groups) else None)
+
+
+def _longest_first(samples: list[int], lengths: list[int]) -> list[int]:
+    return sorted(samples, key=lambda row: -lengths[row])

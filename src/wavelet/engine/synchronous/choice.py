@@ -1,0 +1,60 @@
+"""How one attempt at a batch will run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
+
+import torch
+
+from wavelet.engine.synchronous.inside.modules import InsideModules
+from wavelet.waves import schedules
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.refusal import Refusal
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.turns import Turns
+from wavelet.waves.watcher import Watcher
+
+
+def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
+    return nullcontext(Watcher())
+
+
+class BatchChoice(NamedTuple):
+    """The features of one attempt.
+
+    Args:
+        split: its microbatches.
+        schedule: their order.
+        verdict: what is known about batches of its kind, unless nothing needs to be.
+        watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
+        prepare: called before each forward.
+        fast: how its operators are rewritten, if they are.
+        inside: how modules run as microbatches under its whole loss, if any do.
+    """
+
+    split: Split
+    schedule: Schedule
+    verdict: Verdict | None = None
+    watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
+    prepare: Callable[[], None] | None = None
+    fast: FastPath | None = None
+    inside: InsideModules | None = None
+
+    @classmethod
+    def plain(cls, batch: Any, refusal: Refusal) -> BatchChoice:
+        """Run a batch as the plain loop does."""
+        return cls(Split.whole(batch, refusal), schedules.serial(1, torch.get_num_threads()))
+
+    @property
+    def is_checked_split(self) -> bool:
+        """Whether a check has allowed its microbatches, each of which is then verified."""
+        return self.split.verdict is not None
+
+    @property
+    def skips(self) -> bool:
+        """Whether it skips tokens."""
+        return self.fast is not None and self.fast.skips

@@ -1,0 +1,65 @@
+"""What is known about one batch before it runs. It is computed once, and passed down to all that decide or run it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from wavelet.engine.common.options import Tuning
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves.microbatches.microbatch import elements_of
+from wavelet.waves.microbatches.padding import padding_ids_of
+from wavelet.waves.microbatches.rows import Rows, structure_of
+from wavelet.waves.refusal import Refusal
+
+
+@dataclass
+class BatchContext:
+    """One batch, and its place in the training. The properties are computed at their first use, if there is one.
+
+    Args:
+        batch: as the user gave it.
+        model, tuning: the engine's.
+        number: of the batch, counting from 0.
+        is_last: whether an update follows it.
+        accumulates: whether memory must be left for the gradient of earlier batches.
+        fuses_update: whether the engine makes the optimizer step, with a fused kernel where it can.
+        can_repeat: whether it can be repeated, or its gradient corrected, after its last backward.
+        overlapped_bytes: how much the ranks can send during that backward.
+    """
+
+    batch: Any
+    model: Model
+    tuning: Tuning
+    number: int = 0
+    is_last: bool = True
+    accumulates: bool = False
+    fuses_update: bool = False
+    can_repeat: bool = True
+    overlapped_bytes: int = 0
+
+    @cached_property
+    def elements(self) -> int:
+        """The number of elements in its tensors."""
+        return elements_of(self.batch)
+
+    @cached_property
+    def structure(self) -> int:
+        """A checksum of what it consists of, apart from sizes and values."""
+        return structure_of(self.batch)
+
+    @cached_property
+    def kind(self) -> str:
+        """What a check of it is valid for: its structure, and the modes of the model, which must be refreshed."""
+        return f"{self.structure:08x}{self.model.modes():08x}"
+
+    @cached_property
+    def rows(self) -> Rows | Refusal:
+        """Its samples, or why they cannot be told apart."""
+        return Rows.of(self.batch, self.tuning.split)
+
+    @cached_property
+    def padding_ids(self) -> list[int]:
+        """The token ids that may mean padding."""
+        return padding_ids_of(self.model.modules)

@@ -1,0 +1,67 @@
+"""Keeping the gradients of earlier batches apart from that of an attempt, so that abandoning it loses nothing else."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from wavelet.devices.gradients import add_, multiply_
+
+
+class EarlierGradients:
+    """What ``.grad`` held before an attempt. While that is set aside, ``.grad`` is the attempt's alone."""
+
+    def __init__(self) -> None:
+        self._aside: dict[int, tuple[Tensor, Tensor | None]] = {}  # by the id of the tensor
+
+    def set_aside(self, tensors: Iterable[Tensor]) -> None:
+        """Take the gradients of those tensors that have not been seen yet."""
+        for tensor in tensors:
+            if id(tensor) not in self._aside:
+                self._aside[id(tensor)] = tensor, tensor.grad
+                tensor.grad = None
+
+    def merge(self, factor: float, tensors: Iterable[Tensor] | None = None) -> None:
+        """Multiply the attempt's gradients by ``factor`` and add the earlier ones to them; by default for all."""
+        keys = list(self._aside) if tensors is None else [key for key in map(id, tensors) if key in self._aside]
+        if keys:
+            _merge([self._aside.pop(key) for key in keys], factor)
+
+    def put_back(self) -> None:
+        """Drop the attempt's gradients, and restore the earlier ones."""
+        for tensor, earlier in self._aside.values():
+            tensor.grad = earlier
+        self._aside.clear()
+
+    def take_partial(self) -> dict[int, Tensor | None]:
+        """Take what the attempt has accumulated so far, so that a backward inside the next forward stands alone."""
+        partial = {}
+        for key, (tensor, _) in self._aside.items():
+            partial[key] = tensor.grad
+            tensor.grad = None
+        return partial
+
+    def scale_own(self, factor: float, multiplier: Tensor | None, partial: dict[int, Tensor | None]) -> None:
+        """Weigh what the loss function has left in ``.grad`` by a backward of its own, and add ``partial`` again."""
+        if not self._aside:
+            return
+        if multiplier is not None:
+            for tensor, _ in self._aside.values():
+                if tensor.grad is not None:
+                    tensor.grad.mul_(multiplier.to(tensor.grad.device))
+        _merge([(tensor, partial.get(key)) for key, (tensor, _) in self._aside.items()], factor)
+
+
+@torch.no_grad()
+def _merge(pairs: Sequence[tuple[Tensor, Tensor | None]], factor: float) -> None:
+    """For each tensor and another gradient of it, make ``.grad`` that gradient plus ``factor`` times itself."""
+    new = [tensor.grad for tensor, _ in pairs]
+    totals = [other for _, other in pairs]
+    if not math.isclose(factor, 1.0, rel_tol=1e-9):  # a quotient of equal counts may be off in its last bits
+        multiply_(new, factor)
+    add_(totals, new)
+    for (tensor, _), total in zip(pairs, totals, strict=True):
+        tensor.grad = total

@@ -1,0 +1,144 @@
+"""What is known about running the modules of a model as microbatches, under one kind of batch."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from wavelet.engine.synchronous.inside.independence import Finding, SampleBytes
+from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.memory.footprint import Footprint
+from wavelet.waves.microbatches.cost import Cost
+from wavelet.waves.microbatches.verdict import cost_to_state
+from wavelet.waves.refusal import Feature, Refusal, refusal_from_state, refusal_to_state
+
+_WIDER = 2
+"""How many times as large as in any checked call the samples must be to be checked again."""
+
+
+@dataclass
+class CallVerdict:
+    """What is known about one kind of call of one module.
+
+    Args:
+        checks: the timing of its check.
+        cost: as the first check has measured it, so that later ones do not change the microbatches.
+        checked_operators: the kinds of autograd node that the checks have seen.
+        width: the most elements per sample in a checked call; 0 before the first.
+        finding: of the last check. It is not stored, since repeating the check decides nothing anew.
+        run_operators: the kinds of node that its microbatches have had, with those that skipping adds. Not stored.
+    """
+
+    checks: CheckSchedule = field(default_factory=CheckSchedule)
+    cost: Cost | None = None
+    checked_operators: set[str] = field(default_factory=set)
+    width: int = 0
+    finding: Finding | None = None
+    run_operators: set[str] | None = None
+
+    def is_due(self, width: int) -> bool:
+        """Whether a call with so many elements per sample needs a check."""
+        return self.checks.is_due or 0 < _WIDER * self.width < width
+
+    def note_finding(self, finding: Finding) -> None:
+        """Keep what a check has found."""
+        self.cost = self.cost or finding.cost
+        self.finding = replace(finding, cost=self.cost)
+
+    def note_pass(self, width: int) -> None:
+        """Count the last finding as a pass, since its call was a real one."""
+        assert self.finding is not None
+        self.checks.postpone()
+        self.checks.note_pass(self.checks.num_batches)
+        self.checked_operators |= self.finding.operators
+        self.width = max(self.width, width)
+
+    def note_operators(self, operators: set[str]) -> bool:
+        """Keep the kinds of node in a call's microbatches, and return whether an earlier call has lacked any."""
+        earlier = operators if self.run_operators is None else self.run_operators
+        self.run_operators = earlier | operators
+        return not operators <= earlier
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            **self.checks.state_dict(),
+            "cost": self.cost and cost_to_state(self.cost),
+            "operators": sorted(self.checked_operators),
+            "largest": self.width,
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> CallVerdict:
+        """Restore what `state_dict` returned."""
+        return cls(
+            checks=CheckSchedule.from_state(state),
+            cost=state["cost"] and Cost(*state["cost"]),
+            checked_operators=set(state["operators"]),
+            width=state["largest"],
+        )
+
+
+@dataclass
+class ModuleHistory:
+    """Which modules run as microbatches, and how.
+
+    Args:
+        refused: why a module does not, by its name.
+        untrimmed: the modules whose outputs the loss reads at the padding.
+        samples: the memory of one sample, for the modules that have passed a check.
+        footprints, verdicts: for each module and kind of call.
+    """
+
+    refused: dict[str, Refusal] = field(default_factory=dict)
+    untrimmed: list[str] = field(default_factory=list)
+    samples: dict[str, SampleBytes] = field(default_factory=dict)
+    footprints: dict[str, Footprint] = field(default_factory=dict)
+    verdicts: dict[str, CallVerdict] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._confirmed = dict(self.refused)
+
+    def used(self) -> dict[str, SampleBytes]:
+        """Return the `samples` of the modules that run as microbatches."""
+        return {name: sample for name, sample in self.samples.items() if name not in self.refused}
+
+    def refuse(self, refusals: Mapping[str, Refusal]) -> None:
+        """Run these modules as they are written, so that those inside them are tried."""
+        for name, refusal in refusals.items():
+            self.refused[name] = refusal.of(Feature.INSIDE)
+
+    def confirm(self) -> None:
+        """Keep the refusals so far, since a batch has run with them."""
+        self._confirmed = dict(self.refused)
+
+    def revert(self) -> None:
+        """Forget the refusals of a batch that then did not run, such as one that was too large."""
+        self.refused = dict(self._confirmed)
+
+    def checksum(self) -> int:
+        """Return what changes when other modules run as microbatches."""
+        return zlib.crc32(repr(sorted(self.refused)).encode())
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            "refused": {name: refusal_to_state(refusal) for name, refusal in self._confirmed.items()},
+            "untrimmed": list(self.untrimmed),
+            "samples": {name: (sample.activations, sample.outputs) for name, sample in self.samples.items()},
+            "footprints": {key: footprint.state_dict() for key, footprint in self.footprints.items()},
+            "verdicts": {key: verdict.state_dict() for key, verdict in self.verdicts.items()},
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> ModuleHistory:
+        """Restore what `state_dict` returned."""
+        return cls(
+            refused={name: refusal_from_state(stored) for name, stored in state["refused"].items()},
+            untrimmed=list(state["untrimmed"]),
+            samples={name: SampleBytes(*stored) for name, stored in state["samples"].items()},
+            footprints={key: Footprint.from_state(stored) for key, stored in state["footprints"].items()},
+            verdicts={key: CallVerdict.from_state(stored) for key, stored in state["verdicts"].items()},
+        )

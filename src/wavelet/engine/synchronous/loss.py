@@ -1,0 +1,27 @@
+"""Calling the user's loss function as the options say."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils.blame import delegate
+from wavelet.devices import move
+from wavelet.devices.device import autocasting
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves.loss import split_result
+
+
+def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
+    """Call the loss function on the model's device, compiled and under autocast if the options say so."""
+    with model.compiled(), autocasting(model.device, options.autocast):
+        return split_result(delegate(options.loss, model.module, move(batch, model.device)))
+
+
+def is_autocast(model: Model, options: Options) -> bool:
+    """Whether the engine or its caller has the loss computed under autocast."""
+    return options.autocast is not None or torch.is_autocast_enabled(model.device.type)

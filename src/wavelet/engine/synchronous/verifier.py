@@ -1,0 +1,80 @@
+"""The verifications of all features of one attempt, in their order. Each raises `Refused` if it must be abandoned."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+
+from torch import Tensor
+
+from wavelet.devices.host import Alarms
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.inside.modules import ADDED_OPERATORS
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves.graph import Graph
+from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.microbatches.verification import Verification
+from wavelet.waves.refusal import Refusal
+
+
+class Verifier:
+    """Verifies an attempt that may have to be repeated, and restores the modules if it is.
+
+    Attributes:
+        alarms: the failures that only a GPU knows of so far. All are read at once, so that the host waits only once.
+    """
+
+    def __init__(self, model: Model, options: Options, choice: BatchChoice) -> None:
+        self._choice = choice
+        self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
+        self._verification = Verification(
+            model.module,
+            list(model.others.values()),
+            choice.split.verdict,
+            is_compiled=model.is_compiled(),
+            loss=options.loss,
+            covers_model=choice.fast is not None or choice.inside is not None,
+            alarms=self.alarms,
+        )
+
+    def forward(self) -> AbstractContextManager[None]:
+        """Surround a call of the loss function."""
+        return self._verification.forward()
+
+    def after_forward(self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool) -> Result:
+        """Verify a forward, and return its result with what that has shown."""
+        choice, fast = self._choice, self._choice.fast
+        if fast is not None and fast.skips:
+            if choice.split.is_whole:  # microbatches are held to more, below
+                with fast.verifying():
+                    self._verification.require_same_buffers(fast.ledger.note)
+            added = frozenset() if choice.inside is None else ADDED_OPERATORS
+            fast.before_backward(graph, is_whole=choice.split.is_whole, added=added)
+        if not choice.is_checked_split:
+            return result
+        rewritten = set() if fast is None else fast.added_operators
+        return self._verification.after_forward(result, loss, graph, is_last=is_last, added=rewritten)
+
+    def end_backwards(self) -> None:
+        """Add the alarms that the backwards have left."""
+        self._verification.add_leak_alarm()
+
+    def noted_failure(self) -> Refusal | None:
+        """Return a failure that was noted and not raised, because the forward had to go on or had already ended."""
+        fast, inside = self._choice.fast, self._choice.inside
+        if fast is not None and fast.ledger.failure:
+            return fast.ledger.failure
+        return None if inside is None else inside.failure
+
+    def after_backwards(self, *, can_repeat: bool) -> None:
+        """Verify the whole attempt, once the alarms have been read."""
+        fast, inside = self._choice.fast, self._choice.inside
+        if fast is not None:
+            fast.ledger.verify()
+        if inside is not None:
+            inside.verify()
+        self._verification.after_backwards(can_repeat=can_repeat)
+
+    def undo(self) -> None:
+        """Restore the modules."""
+        self._verification.undo()

@@ -1,0 +1,58 @@
+"""Counting what a forward computes, for the cost models. No clock is read, so every run makes the same choices."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+
+@dataclass
+class OperatorCounts:
+    """The totals of one forward.
+
+    Args:
+        operators: how many were called, views included.
+        launches: how many of them have made a tensor.
+        elements, bytes_written: the size of those tensors together.
+        largest: the bytes of the largest.
+        product_flops, other_flops: the operations of matrix products, and of convolutions and recurrent layers.
+        weights: how many weights all of those have read.
+    """
+
+    operators: int = 0
+    launches: int = 0
+    elements: int = 0
+    bytes_written: int = 0
+    largest: int = 0
+    product_flops: int = 0
+    other_flops: int = 0
+    weights: int = 0
+
+    def add(self, name: str, args: Any, made: list[Tensor]) -> None:
+        """Count an operator, given the tensors that it has allocated."""
+        self.operators += 1
+        if not made or made[0].is_nested or name == "_unsafe_view":  # that view pretends to allocate
+            return
+        elements = made[0].numel()
+        size = elements * made[0].element_size()
+        self.launches += 1
+        self.elements += elements
+        self.bytes_written += size
+        self.largest = max(self.largest, size)
+
+        if name in ("mm", "addmm", "bmm", "baddbmm"):
+            right = args[-1]
+            self.product_flops += 2 * elements * right.size(-2)
+            if right.dim() == 2:  # a batched operand is an activation, such as attention's keys
+                self.weights += right.numel()
+        elif name == "convolution":
+            kernel = args[1]
+            self.other_flops += 2 * elements * kernel.shape[1:].numel()
+            self.weights += kernel.numel()
+        elif name == "mkldnn_rnn_layer":
+            sequence, input_weight, hidden_weight = args[:3]
+            weights = input_weight.numel() + hidden_weight.numel()
+            self.other_flops += 2 * sequence.shape[:2].numel() * weights
+            self.weights += weights * len(sequence)  # they are read again at every time step

@@ -1,0 +1,106 @@
+"""Turning dropout off in a check, and leaving every other random mask as it is.
+
+On a CPU dropout is no operator of its own: it fills a tensor with ``bernoulli_(keep)``. A mask of the user's may be
+drawn in the same way, but choose what the loss is a mean over. Turning that one off would hide it from the check. So a
+mask counts as dropout only by what is done with it:
+
+1. It is drawn inside ``torch.nn``, which also has variants that scale in other ways, such as alpha dropout; or
+2. the very next operator divides it by ``keep``, which gives it a mean of one; or
+3. the very next operator multiplies it with another tensor, and the one after that divides the product by ``keep``.
+
+Since that shows only afterwards, each mask first holds ``keep`` everywhere, which the division turns into one. If any
+other operator follows, the mask is drawn after all, and its product is computed again. For example, stochastic depth
+draws a mask of shape (batch, 1, 1) with ``keep=0.9`` and calls ``mask.div_(0.9)``, so the check sees ones.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from types import FrameType
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+_PASSES_OPERATORS_ON = ("torch._", "torch.utils.", "wavelet.waves.", "wavelet._utils.")
+"""The modules whose frames lie between an operator's caller and the sandbox."""
+_ROUNDING = 1e-6
+"""``keep`` may have passed through float32 on one of its two ways."""
+
+
+class _Undecided(NamedTuple):
+    """A mask that holds ``keep``, and, once they exist, the operands and the result of its product."""
+
+    mask: Tensor
+    keep: float
+    factors: tuple[Tensor, ...] = ()
+    product: Tensor | None = None
+
+
+class DropoutMasks:
+    """Follows the Bernoulli masks in one sandbox.
+
+    Attributes:
+        undecided: the last mask, while it may still turn out to be no dropout.
+    """
+
+    def __init__(self) -> None:
+        self.undecided: _Undecided | None = None
+
+    def fill(self, mask: Tensor, keep: float) -> Tensor:
+        """Stand in for ``mask.bernoulli_(keep)``."""
+        if not _is_called_by_torch_nn():
+            self.undecided = _Undecided(mask, keep)
+        return mask.fill_(keep)
+
+    def before(self, name: str, args: tuple[Any, ...]) -> None:
+        """Decide on the last mask, given the operator that is about to run."""
+        assert self.undecided is not None
+        mask, keep, _, product = self.undecided
+        if _divides(name, args, mask if product is None else product, keep):
+            self.undecided = None
+        elif product is not None or not _multiplies(name, args, mask):
+            self.draw()
+
+    def after(self, args: tuple[Any, ...], result: Tensor) -> None:
+        """Note the product, which is the only operator that `before` lets pass without a decision."""
+        assert self.undecided is not None
+        self.undecided = self.undecided._replace(factors=args, product=result)
+
+    def draw(self) -> None:
+        """Take the last mask for no dropout, if it is still undecided."""
+        if self.undecided is None:
+            return
+        mask, keep, factors, product = self.undecided
+        self.undecided = None
+        # Through ``.data`` autograd counts no write, although it may have saved these tensors already.
+        mask.data.bernoulli_(keep)
+        if product is not None:
+            torch.mul(factors[0].data, factors[1].data, out=product.data)
+
+
+def _divides(name: str, args: tuple[Any, ...], tensor: Tensor, keep: float) -> bool:
+    """Whether an operator divides ``tensor`` by ``keep``, or multiplies it by the inverse."""
+    if len(args) != 2 or args[0] is not tensor or not isinstance(args[1], (int, float)):
+        return False
+    if name in ("div", "div_"):
+        return math.isclose(args[1], keep, rel_tol=_ROUNDING)
+    return name in ("mul", "mul_") and math.isclose(args[1] * keep, 1, rel_tol=_ROUNDING)
+
+
+def _multiplies(name: str, args: tuple[Any, ...], mask: Tensor) -> bool:
+    """Whether an operator makes a new tensor that is the product of ``mask`` and another."""
+    if name != "mul" or not all(isinstance(operand, Tensor) for operand in args):
+        return False
+    return any(operand is mask for operand in args)
+
+
+def _is_called_by_torch_nn() -> bool:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith(_PASSES_OPERATORS_ON):
+            return module.startswith("torch.nn.")
+        frame = frame.f_back
+    return False

@@ -1,0 +1,144 @@
+"""When a kind of batch is checked, and whether its loss still has the operators that were checked.
+
+A kind is checked at its first batch, and again after 8, 64, 512, ... batches, so the checks take an ever smaller share
+of a run. After an inconclusive check the next one comes 1, 4, 16, ... batches later, but never after a regular one.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Set
+from dataclasses import dataclass
+from typing import Any
+
+from wavelet.waves.graph import Graph
+from wavelet.waves.refusal import Code, Refused, Scope
+
+FIRST_RECHECK = 8
+"""By then the weights have moved, so terms and adapters that start at zero have a gradient."""
+GROWTH = 8
+"""The factor between regular checks, which makes three of them in a run of 300 steps."""
+_RETRY_GROWTH = 4
+_NEVER = sys.maxsize
+_RESHAPING = (
+    *("View", "UnsafeView", "Reshape", "Clone", "Expand", "Alias"),
+    *("Slice", "Squeeze", "Unsqueeze", "ToCopy", "AsStrided"),
+)
+"""The beginnings of the names of the nodes that come and go with a batch's shape."""
+
+
+@dataclass
+class CheckSchedule:
+    """The timing of one check for one kind of batch.
+
+    Args:
+        num_batches: how many such batches there have been.
+        due_at: the value of ``num_batches`` at the next check.
+        num_inconclusive: how many checks in a row were.
+        passed_at: the number of the batch at which the check last passed; None if no later one can withdraw that.
+    """
+
+    num_batches: int = 0
+    due_at: int = 0
+    num_inconclusive: int = 0
+    passed_at: int | None = None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the next batch must be checked."""
+        return self.num_batches >= self.due_at
+
+    @property
+    def has_run(self) -> bool:
+        """Whether there has been a check since the start, or since `restart`."""
+        return self.due_at > 0
+
+    @property
+    def is_over(self) -> bool:
+        """Whether there will be no further check."""
+        return self.due_at == _NEVER
+
+    def count_batch(self) -> None:
+        """Count a batch of this kind."""
+        self.num_batches += 1
+
+    def restart(self) -> None:
+        """Check the next batch as if it were the first."""
+        self.due_at = 0
+        self.withdraw()
+
+    def check_next_batch(self) -> None:
+        """Make a check due."""
+        self.due_at = self.num_batches
+
+    def note_pass(self, batch_number: int) -> None:
+        """Remember a pass, so that a later failure can say since when gradients may be wrong."""
+        self.passed_at = batch_number
+
+    def withdraw(self) -> None:
+        """Forget the last pass."""
+        self.passed_at = None
+
+    def note_decided(self) -> None:
+        """End a series of inconclusive checks."""
+        self.num_inconclusive = 0
+
+    def postpone(self, scope: Scope = Scope.UNTIL_NEXT_CHECK, *, is_urgent: bool = False, earliest: int = 0) -> None:
+        """Set when the next check is due, after a pass or after a refusal with ``scope``.
+
+        Args:
+            scope: of the refusal.
+            is_urgent: check after 1, 2 and 4 batches too.
+            earliest: the fewest batches before a regular check.
+        """
+        regular = max(earliest, self._next_regular(is_urgent=is_urgent))
+        if scope is Scope.FOREVER:
+            self.due_at = _NEVER
+        elif scope is Scope.UNTIL_RETRY:
+            self.due_at = min(regular, self.num_batches + _RETRY_GROWTH**self.num_inconclusive)
+            self.num_inconclusive += 1
+        else:
+            self.due_at = regular
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the entries that each stored verdict has."""
+        return {
+            "seen": self.num_batches,
+            "due": self.due_at,
+            "retries": self.num_inconclusive,
+            "passed_at": self.passed_at,
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> CheckSchedule:
+        """Read those entries."""
+        return cls(
+            num_batches=state["seen"],
+            due_at=state["due"],
+            num_inconclusive=state["retries"],
+            passed_at=state["passed_at"],
+        )
+
+    def _next_regular(self, *, is_urgent: bool) -> int:
+        if is_urgent and self.num_batches < FIRST_RECHECK:
+            return min(FIRST_RECHECK, max(1, 2 * self.num_batches))
+        due_at = FIRST_RECHECK
+        while due_at <= self.num_batches:
+            due_at *= GROWTH
+        return due_at
+
+
+def operators_of(graph: Graph) -> set[str]:
+    """Return the kinds of node in a graph, without those that come and go with the shapes."""
+    return {kind.__name__ for kind in graph.kinds if not kind.__name__.startswith(_RESHAPING)}
+
+
+def require_checked_operators(graph: Graph, checked: set[str], added: Set[str] = frozenset()) -> None:
+    """Raise `Refused` if a loss has a kind of node that was neither ``checked`` nor ``added`` by Wavelet.
+
+    The new kinds join ``checked``, since the check that follows the refusal covers them.
+    """
+    new = operators_of(graph) - checked - added
+    if new:
+        checked.update(new)
+        raise Refused(Code.LOSS_CHANGED, f"the loss has changed since it was checked, and now uses {min(new)}")

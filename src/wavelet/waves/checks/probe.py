@@ -1,0 +1,216 @@
+"""The one way to compare a candidate with a reference on a few samples, without leaving a trace.
+
+The checks of splitting, of skipping and of microbatches inside modules differ only in the forwards that they run:
+
+    with probing(model, device) as probe:
+        reference = probe.gradient(probe.forward(run_plainly))
+        candidate = probe.gradient(probe.forward(run_with_the_feature))
+        passed = probe.is_same_gradient(reference, candidate)
+
+The rules:
+
+1. Each forward and backward runs in a `Sandbox`, uncompiled, and with the gradients set aside.
+2. A forward is refused if it has a side effect, changes a module, or reaches a graph that is older than itself.
+   Comparing it would mean nothing, since the second run would not start where the first did.
+3. A gradient is kept as a projection: a weight of shape (3072, 768) becomes 3,072 numbers.
+4. The tolerance follows the precision in which the forwards have computed.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.autograd import next_node_number, node_number
+from wavelet._utils._torch.compiler import eager
+from wavelet.devices import Device
+from wavelet.waves.checks.module_state import ModuleState, rehearsal
+from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
+from wavelet.waves.checks.sandbox import Sandbox
+from wavelet.waves.executor import without_autocast
+from wavelet.waves.graph import Graph
+from wavelet.waves.refusal import Code, Refused, Scope
+
+TOLERANCE = 5e-5
+"""The relative difference that counts as rounding in float32, whose sums depend on their order."""
+TOLERANCE_ON_GPU = 3e-3
+"""A GPU may multiply in TF32, which has 10 bits of mantissa."""
+TOLERANCE_IN_16_BITS = 4e-2
+"""bfloat16 has 7."""
+FLOOR = 10
+"""Once the checked samples are learned, their gradient and loss shrink, but their rounding errors do not. So a
+difference is measured against at least the size at the first check, divided by this."""
+
+_Extra = TypeVar("_Extra")
+
+
+@dataclass
+class Probed(Generic[_Extra]):
+    """A forward that has passed rule 2.
+
+    Args:
+        loss, extra: what it has returned.
+        graph: of the loss.
+        sandbox: in which it ran, and in which its backward will.
+    """
+
+    loss: Tensor
+    extra: _Extra
+    graph: Graph
+    sandbox: Sandbox
+
+
+class Probe:
+    """Runs the forwards and backwards of one check; `probing` makes it.
+
+    Args:
+        is_sharded: whether FSDP gathers weights in the forwards, and so changes the modules' attributes by itself.
+
+    Attributes:
+        state: of the modules, before the check.
+        tolerance: for losses and gradients.
+        output_tolerance: for the other outputs, which may be in 16 bits although the loss is not.
+    """
+
+    def __init__(self, model: nn.Module, device: Device, state: ModuleState, *, is_sharded: bool = False) -> None:
+        self._model = model
+        self._device = device.device
+        self._is_sharded = is_sharded
+        self.state = state
+        self.tolerance = TOLERANCE if self._device.type == "cpu" else TOLERANCE_ON_GPU
+        self.output_tolerance = self.tolerance
+
+    def forward(self, run: Callable[[], tuple[Tensor, _Extra]]) -> Probed[_Extra]:
+        """Call ``run``, which returns a loss and anything else. Raises `Refused` if it breaks rule 2."""
+        sandbox = Sandbox(self._model, lets_fsdp_work=self._is_sharded)
+        first_node = next_node_number()
+        torch.clear_autocast_cache()  # a cached cast would be a node of an earlier forward
+        with sandbox:
+            loss, extra = run()
+        sandbox.end_forward()
+
+        if sandbox.refusal:  # the loss function has caught the exception
+            raise Refused(*sandbox.refusal)
+        changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
+        if changed:  # perhaps only at the first call, which sets something up
+            raise Refused(Code.CHANGES_STATE, f"the forward changes {changed!r}", scope=Scope.UNTIL_RETRY)
+        graph = Graph(loss)
+        if reaches_back(graph, first_node):
+            raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
+
+        if sandbox.is_rounded(loss) or any(leaf.element_size() == 2 for leaf in graph.leaves.values()):
+            self.tolerance = self.output_tolerance = TOLERANCE_IN_16_BITS
+        if sandbox.has_rounded:
+            self.output_tolerance = TOLERANCE_IN_16_BITS
+        return Probed(loss, extra, graph, sandbox)
+
+    def trained_graph(self, probed: Probed[Any]) -> Graph:
+        """Return the graph without the leaves that the forward has made, as checkpointing does for frozen inputs."""
+
+        def is_trained(leaf: Tensor) -> bool:
+            is_gathered_weight = self._is_sharded and isinstance(leaf, nn.Parameter)
+            return is_gathered_weight or not probed.sandbox.has_made(leaf)
+
+        return probed.graph.with_leaves(is_trained)
+
+    def backward_of(self, probed: Probed[Any]) -> Callable[..., Projection]:
+        """Return a function that takes the arguments of ``torch.autograd.backward``, and returns the gradient.
+
+        Raises:
+            Refused: this forward's backward cannot be probed.
+        """
+        project = projector(self._model, self.trained_graph(probed))
+
+        def backward(*args: Any, **kwargs: Any) -> Projection:
+            with probed.sandbox, without_autocast(self._device):
+                return project(*args, **kwargs)
+
+        return backward
+
+    def gradient(self, probed: Probed[Any]) -> Projection:
+        """Return the gradient of a forward's loss."""
+        return self.backward_of(probed)(probed.loss)
+
+    def compare(self, reference: Projection, parts: Sequence[Projection], first_norm: float = 0.0) -> Comparison:
+        """Compare a gradient with weighted sums of others; ``first_norm`` is its norm at the first check, if known."""
+        return Comparison(self._model, reference, parts, first_norm / FLOOR)
+
+    def is_same_gradient(
+        self, reference: Projection, candidate: Projection, tolerance: float, first_norm: float = 0.0
+    ) -> bool:
+        """Whether two gradients are equal up to rounding, both overall and for each parameter."""
+        overall, worst_parameter, _ = self.compare(reference, [candidate], first_norm).errors([1.0])
+        return math.isfinite(norm_of(reference)) and max(overall, worst_parameter) <= tolerance
+
+
+@contextmanager
+def probing(
+    model: nn.Module,
+    device: Device,
+    others: Iterable[nn.Module] = (),
+    *,
+    watches: bool = True,
+    is_sharded: bool = False,
+) -> Iterator[Probe]:
+    """Surround a check, and afterwards restore all that it has changed. The arguments are those of `rehearsal`."""
+    with rehearsal(model, device, others, watches=watches) as state, eager():
+        yield Probe(model, device, state, is_sharded=is_sharded)
+
+
+def reaches_back(graph: Graph, first_node: int) -> bool:
+    """Whether a graph has a node that was made before the one with this number."""
+    return any(node_number(node) < first_node for node in graph.nodes)
+
+
+class Checker:
+    """The base of the classes that check the engine's loss function.
+
+    Args:
+        model, loss, device: the engine's.
+        others: where to note the modules outside the model that the loss calls, by their ids.
+
+    Attributes:
+        checking: whether the loss function is being called for a check.
+        num_checks, seconds: how many checks have run, and how long they took together.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        loss: Callable[[nn.Module, Any], Any],
+        device: Device,
+        others: MutableMapping[int, nn.Module],
+    ) -> None:
+        self._model = model
+        self._loss = loss
+        self._device = device
+        self._others = others
+        self.checking = False
+        self.num_checks = 0
+        self.seconds = 0.0
+
+    @contextmanager
+    def _probing(self, *, is_sharded: bool = False) -> Iterator[Probe]:
+        """Surround one check. It leaves the caller's autocast, since 16 bits would hide small errors."""
+        started = time.perf_counter()
+        self.checking = True
+        try:
+            with (
+                probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
+                without_autocast(self._device.device),
+            ):
+                try:
+                    yield probe
+                finally:
+                    self._others.update((id(module), module) for module in probe.state.called)
+        finally:
+            self.checking = False
+            self.num_checks += 1
+            self.seconds += time.perf_counter() - started

@@ -1,0 +1,291 @@
+"""Running the loss function for a check: without dropout, side effects or kept activations.
+
+The sandbox is a dispatch mode, so it sees each operator before that runs. Its rules:
+
+1. An operator may write only to tensors that were allocated inside the sandbox.
+2. Collectives, generators of the user's, running statistics and a backward inside the forward are refused.
+3. Dropout is off, but the modules stay in training mode, so what a loss does only in training is checked too.
+4. A refusal is remembered as well as raised, since the loss function may catch the exception.
+
+For example, ``self.queue[:8] = keys`` dispatches ``copy_`` on a view of a buffer. Its storage was not allocated here,
+so the write never happens, and the check fails with "the forward writes to 'queue'".
+"""
+
+from __future__ import annotations
+
+import traceback
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.autograd import ActivationDropped, is_in_backward, not_a_users_hook
+from wavelet._utils._torch.replays import REPLAYS, noticing_replays
+from wavelet._utils._torch.tensors import (
+    EagerDispatchMode,
+    is_higher_order,
+    schema_of,
+    storage_id,
+    unknown_higher_order,
+)
+from wavelet._utils.blame import delegate
+from wavelet.waves.checks.counts import OperatorCounts
+from wavelet.waves.checks.dropout import DropoutMasks
+from wavelet.waves.refusal import Code, Refusal, Refused
+
+MAX_KEPT_ELEMENTS = 64
+"""The largest activation that `DroppedActivations` keeps. The loss's divisors and the weights of its terms fit."""
+
+_OWN_BACKWARD = Refusal(Code.OWN_BACKWARD, "the loss function runs a backward of its own")
+_HALVES = (torch.bfloat16, torch.float16)
+_COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embedding", "_to_copy", "copy_", "lift_fresh")
+"""Operators that only move values, so that a result in 16 bits is exact unless an input has 32."""
+_READ_WEIGHTS = ("mm", "addmm", "convolution")
+_DEFAULT_KEEP = 0.5
+"""Of ``bernoulli_`` without an argument."""
+
+
+@contextmanager
+def refusing_replays() -> Iterator[None]:
+    """Raise `Refused` after a forward that may replay its dropout masks, since microbatches draw other ones."""
+    noticed: list[None] = []
+    with noticing_replays(lambda: noticed.append(None)):
+        yield
+    if noticed:
+        raise Refused(Code.RANDOM_NUMBERS, REPLAYS)
+
+
+class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
+    """Makes a forward as cheap in memory as ``no_grad`` does, while it takes the path that it takes in training.
+
+    Attributes:
+        bytes: of the activations that it would have kept.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(self._drop, _unpack)
+        resting = (tensor for tensor in (*model.parameters(), *model.buffers()) if tensor.layout == torch.strided)
+        self._counted = weakref.WeakSet(tensor.untyped_storage() for tensor in resting)
+        self.bytes = 0
+
+    def __exit__(self, *exception: Any) -> None:
+        super().__exit__(*exception)
+        if isinstance(exception[1], ActivationDropped):  # only a backward asks for an activation
+            raise Refused(*_OWN_BACKWARD) from None
+
+    @not_a_users_hook
+    def _drop(self, saved: Tensor) -> Tensor | None:
+        if saved.layout == torch.strided:
+            storage = saved.untyped_storage()
+            if storage not in self._counted:
+                self._counted.add(storage)
+                self.bytes += storage.nbytes()
+        return saved.detach() if saved.numel() <= MAX_KEPT_ELEMENTS else None
+
+
+def _unpack(saved: Tensor | None) -> Tensor:
+    if saved is None:
+        raise ActivationDropped
+    return saved
+
+
+class _Operator(NamedTuple):
+    """What an operator's schema says, which is slow to read for each call."""
+
+    name: str
+    arguments: list[str]
+    written: list[str]
+    allocates: bool
+    communicates: bool
+    is_view: bool
+
+
+@cache
+def _describe(func: Any) -> _Operator:
+    name = func.overloadpacket.__name__
+    schema = schema_of(func)
+    # ``torch.tensor`` shows its new tensor through ``lift_fresh``, which calls itself a view.
+    allocates = name == "lift_fresh" or not (func.is_view or schema.is_mutable)
+    return _Operator(
+        name,
+        arguments=[argument.name for argument in schema.arguments],
+        written=[
+            argument.name for argument in schema.arguments if argument.alias_info and argument.alias_info.is_write
+        ],
+        allocates=allocates,
+        communicates="c10d" in func.namespace,
+        is_view=func.is_view and not allocates,
+    )
+
+
+class Sandbox(EagerDispatchMode):
+    """Surrounds one forward and, after `end_forward`, its backward.
+
+    Args:
+        model: whose tensors a refusal names.
+        lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
+
+    Attributes:
+        refusal: of the side effect that was stopped, if any was.
+        counts: of the forward's operators.
+        freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
+        has_rounded: whether anything was computed in 16 bits.
+        casts_weights: whether the forward has made 16-bit copies of weights, under an autocast of its own.
+    """
+
+    supports_higher_order_operators = True  # so that it can refuse them by name
+
+    def __init__(self, model: nn.Module, *, lets_fsdp_work: bool = False) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._model = model
+        self._lets_fsdp_work = lets_fsdp_work
+        self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self._allocated: set[int] = set()  # the ids of storages, as in the next
+        self._rounded: set[int] = set()
+        self._masks = DropoutMasks()
+        self._is_in_forward = True
+        self.refusal: Refusal | None = None
+        self.counts = OperatorCounts()
+        self.freezes = False
+        self.has_rounded = False
+        self.casts_weights = False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if self._lets_fsdp_work and _is_in_fsdp():
+            return delegate(func, *args, **kwargs)
+        if is_higher_order(func):
+            self._refuse_higher_order(func.name())
+        operator = _describe(func)
+        if self._masks.undecided is not None:
+            self._masks.before(operator.name, args)
+        if operator.is_view:  # most operators are, and have nothing to stop or to count but themselves
+            self.counts.operators += self._is_in_forward
+            return delegate(func, *args, **kwargs)
+
+        arguments = dict(zip(operator.arguments, args, strict=False)) | kwargs
+        if refusal := self._side_effect(operator, arguments):
+            self._refuse(refusal)
+        if operator.name == "bernoulli_" and _may_be_dropout_mask(arguments):
+            return self._masks.fill(args[0], arguments.get("p", _DEFAULT_KEEP))
+        _set_dropout_to_zero(operator, arguments)
+        positional = list(arguments.values())[: len(args)]
+        result = delegate(func, *positional, **{name: arguments[name] for name in kwargs})
+        if self._masks.undecided is not None:
+            self._masks.after(args, result)
+        self._note(operator, args, arguments, result)
+        return result
+
+    def __exit__(self, *exception: Any) -> None:
+        super().__exit__(*exception)  # type: ignore[no-untyped-call]
+        self._masks.draw()
+        if name := unknown_higher_order(exception[1]):
+            self._refuse_higher_order(name)
+
+    def end_forward(self) -> None:
+        """Allow a backward from now on, and stop counting."""
+        self._is_in_forward = False
+
+    def has_made(self, tensor: Tensor) -> bool:
+        """Whether the tensor was allocated inside the sandbox."""
+        return tensor.layout == torch.strided and _storage_of(tensor) in self._allocated
+
+    def is_rounded(self, tensor: Tensor) -> bool:
+        """Whether arithmetic in 16 bits has reached the tensor."""
+        return _storage_of(tensor) in self._rounded
+
+    def _refuse(self, refusal: Refusal) -> NoReturn:
+        self.refusal = refusal
+        raise Refused(*refusal)
+
+    def _refuse_higher_order(self, name: str) -> None:
+        text = f"the loss uses the higher-order operator {name}, into which the check cannot see"
+        self._refuse(Refusal(Code.HIDDEN_CODE, text))
+
+    def _side_effect(self, operator: _Operator, arguments: dict[str, Any]) -> Refusal | None:
+        """Return why an operator must not run, if it would have an effect that a rehearsal cannot undo."""
+        if operator.communicates:
+            return Refusal(Code.COMMUNICATES, "the loss communicates with other ranks")
+        if arguments.get("generator") is not None:
+            return Refusal(Code.RANDOM_NUMBERS, "the loss draws from a random generator of its own")
+        if self._is_in_forward and is_in_backward():
+            return _OWN_BACKWARD
+        if _updates_running_statistics(operator, arguments):
+            return Refusal(Code.BATCH_STATISTICS, "the forward updates running statistics")
+        for name in operator.written:
+            for tensor in _tensors_in(arguments.get(name)):
+                if _storage_of(tensor) not in self._allocated:
+                    return Refusal(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
+        return None
+
+    def _name_of(self, written: Tensor) -> str:
+        for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers()):
+            if _storage_of(tensor) == _storage_of(written):
+                return repr(name)
+        return "a tensor outside the model"
+
+    def _note(self, operator: _Operator, args: Any, arguments: dict[str, Any], result: Any) -> None:
+        """Record what an operator has allocated, rounded and computed."""
+        made = _tensors_in(result) if operator.allocates else []
+        self._allocated.update(map(_storage_of, made))
+        if not self._is_in_forward:
+            return
+        written = _tensors_in(result) if operator.written else []
+        self._follow_rounding(operator.name, arguments, made, written)
+        self.counts.add(operator.name, args, made)
+        if operator.name == "_to_copy" and isinstance(args[0], nn.Parameter) and made[0].dtype in _HALVES:
+            self.casts_weights = True
+        if operator.name in _READ_WEIGHTS and made and not self.freezes:
+            self.freezes = not all(parameter.requires_grad for parameter in self._trained)
+
+    def _follow_rounding(self, name: str, arguments: dict[str, Any], made: list[Tensor], written: list[Tensor]) -> None:
+        """Mark the results as rounded if the operator computes in 16 bits, or if any of its inputs is marked."""
+        results = (*made, *written)
+        has_half_result = any(tensor.dtype in _HALVES for tensor in results)
+        if not has_half_result and not self._rounded:
+            return
+        inputs = [tensor for value in arguments.values() for tensor in _tensors_in(value)]
+        is_exact_copy = name in _COPIES and not any(tensor.dtype == torch.float32 for tensor in inputs)
+        rounds = has_half_result and bool(inputs) and not is_exact_copy
+        self.has_rounded |= rounds
+        if rounds or any(map(self.is_rounded, inputs)):
+            self._rounded.update(map(_storage_of, results))
+        else:
+            self._rounded.difference_update(map(_storage_of, made))  # a new storage may get the id of a freed one
+
+
+def _may_be_dropout_mask(arguments: dict[str, Any]) -> bool:
+    return arguments["self"].is_floating_point() and not isinstance(arguments.get("p"), Tensor)
+
+
+def _set_dropout_to_zero(operator: _Operator, arguments: dict[str, Any]) -> None:
+    """Turn off the dropout that is an operator of its own, or part of a fused attention or recurrent kernel."""
+    for name in ("p",) if operator.name == "native_dropout" else ("dropout", "dropout_p"):
+        if name in arguments:
+            arguments[name] = 0.0
+
+
+def _updates_running_statistics(operator: _Operator, arguments: dict[str, Any]) -> bool:
+    """BatchNorm's schemas do not say that they write."""
+    if "batch_norm" not in operator.name or arguments.get("running_mean") is None:
+        return False
+    return bool(arguments.get("training", "with_update" in operator.name))
+
+
+def _is_in_fsdp() -> bool:
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    return any(module.startswith("torch.distributed.fsdp") for module in modules)
+
+
+def _tensors_in(value: Any) -> list[Tensor]:
+    values = value if isinstance(value, (list, tuple)) else (value,)
+    return [item for item in values if isinstance(item, Tensor)]
+
+
+def _storage_of(tensor: Tensor) -> int:
+    """Return the id of a tensor's storage. All sparse tensors share one, since they have none."""
+    return storage_id(tensor) if tensor.layout == torch.strided else 0

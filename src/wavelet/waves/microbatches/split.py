@@ -1,0 +1,185 @@
+"""A batch as it will run, and how the options, the device and the cost model want it to be divided."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from wavelet.exchange.counts import REPORTED
+from wavelet.waves.microbatches import cost
+from wavelet.waves.microbatches.check import CheckLimit
+from wavelet.waves.microbatches.microbatch import Microbatch, elements_of
+from wavelet.waves.microbatches.padding import Side, sample_lengths
+from wavelet.waves.microbatches.rows import Rows, fields_of
+from wavelet.waves.microbatches.verdict import Evidence, Verdict
+from wavelet.waves.refusal import Code, Refusal
+
+NOT_FASTER = Refusal(Code.NOT_FASTER, "microbatches would not be faster")
+TOO_SMALL = Refusal(Code.TOO_SMALL, "the model and the batch are too small to gain from microbatches or from skipping")
+
+
+class Split(NamedTuple):
+    """A batch as it will run.
+
+    Args:
+        microbatches: in the order of their forwards.
+        reason: for ``engine.schedule``.
+        refusal: why the one microbatch is the user's batch itself; None if the batch is split or trimmed.
+        shares: of each microbatch in the loss; only an estimate if there is a ``weighting``.
+        weighting: what counts instead of ``shares``, if only the forwards tell it: `REPORTED` or `DIVISOR`.
+        verdict: of the check that allows this split; None for a whole batch and for a split that the user forced.
+        counts_targets: whether a cross-entropy reports its targets, or only whether it has any.
+        needs_skipping: False if the microbatches were chosen to run without, since that is as fast in less memory.
+        overlapped_bytes: how much the ranks can send during its last backward.
+    """
+
+    microbatches: list[Microbatch]
+    reason: str
+    refusal: Refusal | None = None
+    shares: Sequence[float] = (1.0,)
+    weighting: str = ""
+    verdict: Verdict | None = None
+    counts_targets: bool = True
+    needs_skipping: bool = True
+    overlapped_bytes: int = 0
+
+    @classmethod
+    def whole(cls, batch: Any, refusal: Refusal) -> Split:
+        """Leave a batch as it is."""
+        return cls([Microbatch(batch, [], {})], refusal.text, refusal)
+
+    @classmethod
+    def unchecked(cls, rows: Rows, groups: Sequence[list[int]], reason: str, *, counts_targets: bool = True) -> Split:
+        """Split without a check, taking the loss for a mean over what it reports, or else over samples."""
+        microbatches = [Microbatch(rows.select(group), group, {}) for group in groups]
+        shares = [len(group) / rows.size for group in groups]
+        return cls(microbatches, reason, shares=shares, weighting=REPORTED, counts_targets=counts_targets)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the one microbatch is the user's batch itself."""
+        return self.refusal is not None
+
+    @property
+    def sides(self) -> Sequence[Side]:
+        """The padding that is removed from the microbatches."""
+        return () if self.verdict is None else self.verdict.evidence.sides
+
+    @property
+    def is_trimmed(self) -> bool:
+        """Whether there is any such padding."""
+        return bool(self.sides)
+
+    def elements(self) -> int:
+        """Return the number of elements in all microbatches."""
+        return sum(elements_of(microbatch.batch) for microbatch in self.microbatches)
+
+    def is_whole_because(self, *codes: Code) -> bool:
+        """Whether the batch stays whole for one of these causes."""
+        return self.refusal is not None and self.refusal.code in codes
+
+    def with_note(self, note: str) -> Split:
+        """Return the same split with a further clause in its reason."""
+        return self._replace(reason=f"{self.reason}; {note}")
+
+
+@dataclass(frozen=True)
+class SplitRequest:
+    """How a batch should be split, if the check allows it.
+
+    Args:
+        count: the number of microbatches that the user asked for; None to choose.
+        min_count: the fewest that a budget wants, even if they are slower.
+        trim: whether padding may be trimmed.
+        threads: of one wave.
+        overlaps: whether the device has room for two waves.
+        padding_ids: the token ids that may mean padding.
+        limit: what a check may take, under a budget.
+        fixed: the samples of each microbatch, where a budget has chosen them.
+        can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
+        skipping: the time of a real token if the model skips, relative to that if it does not; None if it cannot.
+        is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
+        batch_number: for warnings.
+    """
+
+    count: int | None
+    min_count: int
+    trim: bool
+    threads: int
+    overlaps: bool
+    padding_ids: Sequence[int]
+    limit: CheckLimit | None = None
+    fixed: list[list[int]] | None = None
+    can_repeat: bool = True
+    skipping: float | None = None
+    is_on_gpu: bool = False
+    batch_number: int = 0
+
+    def is_worthwhile(self, rows: Rows, evidence: Evidence) -> bool:
+        """Whether the batch would be split at all."""
+        if self.count or self.min_count > 1 or evidence.cost is None:
+            return True
+        elements = elements_of(rows.batch)
+        is_large = cost.is_large(elements * evidence.cost.per_element, 1)  # trimming needs no second wave
+        return is_large and evidence.cost.max_microbatches(elements, 1) > 1
+
+    def groups(self, rows: Rows, evidence: Evidence) -> tuple[list[list[int]], bool]:
+        """Return the samples of each microbatch, and whether skipping is worth its cost in them."""
+        if self.fixed:
+            return self.fixed, True
+        return self._free_groups(rows, evidence)
+
+    def checked_groups(self, rows: Rows, evidence: Evidence, is_repeat: bool) -> list[list[int]]:
+        """Return the microbatches for a check, which needs at least two. For a repeat, two are enough."""
+        if not is_repeat:
+            groups, _ = self._free_groups(rows, evidence)
+            if len(groups) > 1:
+                return groups
+        groups, _ = replace(self, count=2)._free_groups(rows, evidence)
+        return groups
+
+    def _free_groups(self, rows: Rows, evidence: Evidence) -> tuple[list[list[int]], bool]:
+        lengths = sample_lengths(rows, evidence.sides).numpy()
+        wanted = self.count or self.min_count
+        # For a single sample, a count of the samples cannot be told from a count of zero that is clamped to one.
+        needs_pairs = evidence.form is not None and evidence.form.counts_samples and rows.size >= 2 * wanted
+        min_rows = 2 if needs_pairs else evidence.min_rows
+        if self.count or self.is_on_gpu or evidence.cost is None:
+            return cost.group(lengths, wanted, min_rows), True
+        groups, skips = self._fastest_groups(rows, evidence, lengths, min_rows)
+        if len(groups) < self.min_count:
+            groups = cost.group(lengths, self.min_count, min_rows)
+        return groups, skips
+
+    def _fastest_groups(
+        self, rows: Rows, evidence: Evidence, lengths: cost.Lengths, min_rows: int
+    ) -> tuple[list[list[int]], bool]:
+        """Ask the cost model for the best groups with and without skipping, and take the better."""
+        measured = evidence.cost
+        assert measured is not None
+        elements = max(1, elements_of(rows.batch))
+        fields = fields_of(rows.batch)
+        padded_width = sum(side.width(fields) or 0 for side in evidence.sides)
+        elements_per_token = elements / rows.size / max(1, padded_width)
+
+        is_large = self.min_count > 1 or cost.is_large(elements * measured.per_element, self.threads)
+        overlaps = self.overlaps and not measured.is_serial and is_large
+        has_nothing_to_trim = (lengths == lengths[0]).all()
+        if overlaps and has_nothing_to_trim and measured.saturates(elements, self.threads):
+            max_count = 1
+        else:
+            max_count = max(2, measured.max_microbatches(lengths.sum() * elements_per_token, self.threads))
+
+        overhead = measured.overhead(self.threads) / elements_per_token
+        plain = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps)
+        if self.skipping is None:
+            return plain.groups, True
+        overhead = measured.overhead(self.threads, skips=True) / elements_per_token
+        skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=cost.SKIPPED)
+        # Skipping prefers fewer and so larger microbatches, and must pay for that memory with speed.
+        doublings = math.log2(len(plain.groups) / len(skipped.groups))
+        if doublings <= 0 or plain.time > cost.AS_FAST ** max(1, doublings) * self.skipping * skipped.time:
+            return skipped.groups, True
+        return plain.groups, False

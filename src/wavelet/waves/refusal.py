@@ -1,0 +1,198 @@
+"""Why a batch does without a feature. Logic and stored state use the code, and only people read the text.
+
+A refusal is returned where Wavelet decides by itself, and raised as `Refused` where it interrupts the user's loss:
+
+    raise Refused(Code.CHANGES_STATE, f"the forward changes {name!r}", scope=Scope.THIS_BATCH)
+
+The values of the three enums are stored with the engine, so they must never change. Any text may be reworded.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Any, NamedTuple
+
+from wavelet.waves.faults import is_own_fault, who_raised
+
+
+class _Named(str, Enum):
+    def __str__(self) -> str:
+        return str(self.value)
+
+
+class Feature(_Named):
+    """What a batch can do without, at the price of time or memory."""
+
+    SPLIT = "microbatches"
+    TRIM = "trimming"
+    SECOND_WAVE = "a second wave"
+    INSIDE = "microbatches inside modules"
+    DROPPED_CACHES = "dropped caches"
+    PLAN = "the budget's plan"
+
+    # The parts of the fast path. `Schedule.rewritten` shows their values.
+    TOKENS = "tokens"
+    PREFIXES = "shared prefixes"
+    FUSED_HEADS = "fused heads"
+    SELECTION = "selected tokens"
+    CHUNKS = "chunked loss"
+    DROPOUT = "fast dropout"
+    CHANNELS_LAST = "channels-last"
+
+    @property
+    def is_part_of_fast_path(self) -> bool:
+        """Whether the feature rewrites operators inside the forward."""
+        return self not in _AROUND_THE_FORWARD
+
+
+_AROUND_THE_FORWARD = frozenset(
+    {Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.INSIDE, Feature.DROPPED_CACHES, Feature.PLAN}
+)
+
+
+class Scope(_Named):
+    """For how long a refusal holds."""
+
+    THIS_BATCH = "this batch"
+    """Another check would change nothing, and the next batch is decided anew."""
+    UNTIL_RETRY = "until retry"
+    """The check was inconclusive, perhaps because of this one batch, so it is tried again soon."""
+    UNTIL_NEXT_CHECK = "until next check"
+    FOREVER = "forever"
+    """A later check could pass only by luck."""
+
+
+class Code(_Named):
+    """The cause of a refusal."""
+
+    # The feature would be right, but is not wanted or would gain nothing.
+    NOT_WANTED = "not wanted"
+    TOO_SMALL = "too small"
+    NOT_FASTER = "not faster"
+    SLOWER_ON_GPU = "slower on a GPU"
+    TOO_LITTLE_TO_SKIP = "too little to skip"
+    MORE_MEMORY = "more memory"
+    OVER_BUDGET = "over budget"
+    TOO_MANY_KINDS = "too many kinds"
+
+    # The model, the ranks or torch stand in the way.
+    BATCH_STATISTICS = "batch statistics"
+    HOOK = "hook"
+    COMPILED = "compiled"
+    LAZY_PARAMETERS = "lazy parameters"
+    SEVERAL_DEVICES = "several devices"
+    COMMUNICATES = "communicates"
+    OTHER_RANK = "other rank"
+    TORCH_INTERFACE = "torch interface"
+
+    # The batch, or the arguments of a module, cannot be divided.
+    UNKNOWN_SAMPLES = "unknown samples"
+    TOO_FEW_SAMPLES = "too few samples"
+    NO_TARGETS = "no targets"
+    NOT_PADDING = "not padding"
+
+    # The loss does something that cannot be repeated or seen.
+    CHANGES_STATE = "changes state"
+    WRITES_IN_PLACE = "writes in place"
+    RANDOM_NUMBERS = "random numbers"
+    OWN_BACKWARD = "own backward"
+    EARLIER_GRAPH = "earlier graph"
+    RECOMPUTES = "recomputes"
+    HIDDEN_CODE = "hidden code"
+    READS_CACHE = "reads a cache"
+
+    # The result differs from the plain loop's, or might.
+    DIFFERENT_RESULT = "different result"
+    COUPLES_SAMPLES = "couples samples"
+    READS_PADDING = "reads padding"
+    DIFFERENT_PREFIXES = "different prefixes"
+    OUTPUT = "output"
+    TERMS = "terms"
+    ZERO_GRADIENT = "zero gradient"
+
+    # The program is no longer the one that was checked or measured.
+    LOSS_CHANGED = "loss changed"
+    LOSS_RESCALED = "loss rescaled"
+    NEW_PATH = "new path"
+
+    # An exception was raised.
+    RAISED = "raised"
+    OWN_FAULT = "own fault"
+
+    UNRECORDED = "unrecorded"
+    """An earlier release has stored only the text."""
+
+
+class Refusal(NamedTuple):
+    """The decision to do without a feature.
+
+    Args:
+        code: its cause.
+        text: a clause that can follow "because".
+        feature: what is given up. Code that serves several features leaves the default, and its caller uses `of`.
+        scope: for how long.
+    """
+
+    code: Code
+    text: str
+    feature: Feature = Feature.SPLIT
+    scope: Scope = Scope.UNTIL_NEXT_CHECK
+
+    def of(self, feature: Feature) -> Refusal:
+        """Return the refusal of another feature for the same cause."""
+        return self._replace(feature=feature)
+
+    def repeats(self, other: Refusal | None) -> bool:
+        """Whether it says the same as another, so that a message need not say it twice."""
+        return other is not None and (self.code, self.text) == (other.code, other.text)
+
+
+class Refused(Exception):
+    """Interrupts a check or an attempt. It takes the fields of a `Refusal`, so ``Refused(*refusal)`` raises one."""
+
+    def __init__(
+        self, code: Code, text: str, feature: Feature = Feature.SPLIT, scope: Scope = Scope.UNTIL_NEXT_CHECK
+    ) -> None:
+        self.refusal = Refusal(code, text, feature, scope)
+
+    def __str__(self) -> str:
+        return self.refusal.text
+
+
+class Mismatch(Refused):
+    """A candidate differs from its reference. A plainer candidate, such as one that trims less, may still match."""
+
+
+def refusal_for(error: Exception, suspect: str, where: str = "", scope: Scope = Scope.UNTIL_NEXT_CHECK) -> Refusal:
+    """Return the refusal that ``error`` carries, or else one with ``scope`` that says who has raised it."""
+    if isinstance(error, Refused):
+        return error.refusal
+    code = Code.OWN_FAULT if is_own_fault(error) else Code.RAISED
+    return Refusal(code, who_raised(error, suspect, where), scope=scope)
+
+
+def refused_feature(error: BaseException) -> Feature | None:
+    """Return the feature that ``error`` refuses, or None if it is no refusal."""
+    return error.refusal.feature if isinstance(error, Refused) else None
+
+
+def blames_fast_path(error: BaseException) -> bool:
+    """Whether ``error`` refuses a part of the fast path."""
+    return isinstance(error, Refused) and error.refusal.feature.is_part_of_fast_path
+
+
+def refusal_to_state(refusal: Refusal | None) -> dict[str, str] | None:
+    """Return the plain values that are stored."""
+    if refusal is None:
+        return None
+    return {
+        "code": refusal.code.value,
+        "text": refusal.text,
+        "feature": refusal.feature.value,
+        "scope": refusal.scope.value,
+    }
+
+
+def refusal_from_state(state: dict[str, Any]) -> Refusal:
+    """Restore a refusal that `refusal_to_state` has described."""
+    return Refusal(Code(state["code"]), state["text"], Feature(state["feature"]), Scope(state["scope"]))

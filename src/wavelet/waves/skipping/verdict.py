@@ -1,0 +1,160 @@
+"""What is known about the fast path for one kind of batch. It is saved with the engine."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.skipping.gpu_cost import GpuWorkload
+from wavelet.waves.skipping.ledger import FUSED_HEADS, PREFIXES, TOKENS
+
+GUESSES = frozenset({PREFIXES, FUSED_HEADS})
+"""The parts that are used only after a check has seen them at work."""
+_MAX_FAILURES = 3
+"""After so many failed batches in a row, skipping waits for its regular check, since each failure wastes an attempt."""
+
+
+@dataclass
+class SkipVerdict:
+    """Whether batches of one kind skip tokens, and with which further parts.
+
+    Args:
+        checks: the timing of the check for skipping.
+        refusal: why they skip nothing, if the last check or batch has failed.
+        num_failures: how many batches in a row have.
+        refused: the parts that have failed. They are not tried again.
+        confirmed: the `GUESSES` that a check has seen at work.
+        operators: the kinds of autograd node that the checked loss had, with and without skipping.
+        added: those among them that skipping has added.
+        first_norm, first_loss: the gradient norm and the loss at the first check.
+        largest: the elements of the largest batch that has passed a check; 0 before the first.
+        idle: the elements of a batch in which no operator was large enough to rewrite.
+        per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
+        workload: of a forward, on a GPU.
+    """
+
+    checks: CheckSchedule = field(default_factory=CheckSchedule)
+    refusal: Refusal | None = None
+    num_failures: int = 0
+    refused: dict[Feature, Refusal] = field(default_factory=dict)
+    confirmed: set[Feature] = field(default_factory=set)
+    operators: set[str] = field(default_factory=set)
+    added: set[str] = field(default_factory=set)
+    first_norm: float = 0.0
+    first_loss: float = 0.0
+    largest: int = 0
+    idle: int = 0
+    per_token: float = 0.0
+    workload: GpuWorkload | None = None
+
+    def allowed(self, parts: Collection[Feature]) -> set[Feature]:
+        """Return the parts that have not failed."""
+        return {*parts} - self.refused.keys()
+
+    def refuse_parts(self, refusals: Iterable[Refusal]) -> None:
+        """Never use these parts again."""
+        for refusal in refusals:
+            self.refused[refusal.feature] = refusal._replace(scope=Scope.FOREVER)
+
+    # What the checks report.
+
+    def note_reference(self, norm: float, loss: float, workload: GpuWorkload | None) -> None:
+        """Keep what the forward without skipping has shown."""
+        self.first_norm = self.first_norm or norm
+        self.first_loss = self.first_loss or abs(loss)
+        self.workload = workload
+
+    def note_match(self, used: set[Feature], per_token: float, operators: set[str], added: set[str]) -> None:
+        """Keep what the forward with skipping has shown, after it has matched."""
+        self.confirmed |= used & GUESSES
+        self.per_token = per_token
+        self.added |= added
+        self.operators |= operators | added
+
+    def accept(self, batch_number: int, elements: int, *, earliest_recheck: int) -> None:
+        """Allow skipping after a check of a batch with so many elements."""
+        self.refusal = None
+        self.largest = max(self.largest, elements)
+        self.checks.note_pass(batch_number)
+        self.checks.note_decided()
+        self.checks.postpone(earliest=earliest_recheck)
+
+    def refuse(self, refusal: Refusal) -> None:
+        """Skip nothing for as long as the refusal's scope says."""
+        # If a compiled function was called, any error may come from running it uncompiled.
+        self.refusal = self.refused.get(TOKENS) or refusal.of(TOKENS)
+        self.checks.postpone(refusal.scope)
+        if refusal.scope is Scope.FOREVER:  # the results differ, so they may have differed before
+            self.checks.withdraw()
+
+    # What the batches report.
+
+    def note_success(self) -> None:
+        """Count a batch that has skipped."""
+        self.num_failures = 0
+
+    def note_failure(self, refusal: Refusal) -> None:
+        """Skip nothing until a check passes, which the next batch gets unless too many have failed."""
+        self.num_failures += 1
+        self.refusal = refusal.of(TOKENS)
+        self.checks.withdraw()
+        if self.num_failures < _MAX_FAILURES:
+            self.checks.check_next_batch()
+        else:
+            self.checks.postpone()
+
+    def note_idle(self, elements: int) -> None:
+        """Remember the size of a batch in which nothing was rewritten."""
+        self.idle = elements
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            **self.checks.state_dict(),
+            "refusal": refusal_to_state(self.refusal),
+            "failures": self.num_failures,
+            "refused": [refusal_to_state(refusal) for refusal in self.refused.values()],
+            "confirmed": sorted(part.value for part in self.confirmed),
+            "operators": sorted(self.operators),
+            "added": sorted(self.added),
+            "norm": self.first_norm,
+            "loss": self.first_loss,
+            "largest": self.largest,
+            "idle": self.idle,
+            "per_token": self.per_token,
+            "workload": [] if self.workload is None else _workload_to_state(self.workload),
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> SkipVerdict:
+        """Restore it, but look for compiled functions again, since the resumed program may no longer have them."""
+        refusals = [refusal_from_state(refusal) for refusal in state["refused"]]
+        verdict = cls(
+            checks=CheckSchedule.from_state(state),
+            refusal=state["refusal"] and refusal_from_state(state["refusal"]),
+            num_failures=state["failures"],
+            refused={refusal.feature: refusal for refusal in refusals if refusal.code is not Code.COMPILED},
+            confirmed=set(map(Feature, state["confirmed"])),
+            operators=set(state["operators"]),
+            added=set(state["added"]),
+            first_norm=state["norm"],
+            first_loss=state["loss"],
+            largest=state["largest"],
+            idle=state["idle"],
+            per_token=state["per_token"],
+            workload=GpuWorkload(*state["workload"]) if state["workload"] else None,
+        )
+        if any(refusal.code is Code.COMPILED for refusal in refusals):
+            verdict.refusal = None
+            verdict.checks.check_next_batch()
+        return verdict
+
+
+def _workload_to_state(workload: GpuWorkload) -> list[Any]:
+    return [
+        *(workload.products, workload.written, workload.saved),
+        *(workload.launches, workload.operators, workload.is_half),
+    ]

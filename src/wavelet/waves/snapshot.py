@@ -1,0 +1,373 @@
+"""A snapshot of modules, from which all that a forward has changed in them can be found and undone.
+
+What is captured:
+
+1. Each attribute of each module, by identity.
+2. The items of attributes that are lists, sets, deques or dicts, one level deep. Hooks, children, parameters and
+   buffers are items of such dicts.
+3. The values of all buffers, and of small tensors in plain attributes.
+4. Of parameters and large tensors only the memory, the number of writes and ``requires_grad``. Copies would cost too
+   much, so a write to them is noticed, but cannot be undone.
+
+For example, after ``self.steps += 1; self.queue[0] = keys`` in ``model.head``, `Snapshot.changes` yields ``head.queue``
+and ``head.steps``, and `Snapshot.restore` writes both back.
+"""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.modules import buffer_table, hook_tables, parameter_table
+from wavelet._utils._torch.tensors import storage_id, version_of
+from wavelet._utils.attributes import replaced_attributes
+from wavelet.waves.model_state import ABSENT, OF_EVERY_MODULE, Slot, cloned, is_simple
+
+_CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
+_GROWN_BY_SETUP = (dict, OrderedDict, list, set)
+"""The containers whose growth shows that a forward has set something up, such as hooks or a table."""
+_MAX_COPIED_BYTES = 2**20
+"""Up to this size a tensor in a plain attribute is copied. Larger ones are usually constant tables."""
+_NEVER_REWOUND = frozenset({"forward", *(name for name in OF_EVERY_MODULE if "hook" in name)})
+"""The engine itself replaces these during a forward, and has removed its replacements before a recomputation."""
+
+
+class Change(NamedTuple):
+    """Something that differs from the snapshot."""
+
+    name: str
+    is_buffer: bool
+
+
+class _Container(NamedTuple):
+    """A container, which may be a module's ``__dict__``, and a shallow copy of it."""
+
+    name: str
+    live: Any
+    copy: Any
+
+
+class _CapturedTensor(NamedTuple):
+    """A tensor as it was. ``alias`` keeps its memory, and ``values`` is a copy, or None if none was made."""
+
+    name: str
+    tensor: Tensor
+    alias: Tensor
+    version: int
+    requires_grad: bool
+    values: Tensor | None
+    is_buffer: bool
+
+    def has_changed(self, *, by_value: bool) -> bool:
+        if version_of(self.tensor) != self.version:
+            return True
+        if by_value and self.has_other_values():  # a write through ``.data`` leaves the version as it is
+            return True
+        return self.has_moved() or self.tensor.requires_grad != self.requires_grad
+
+    def has_moved(self) -> bool:
+        """Whether ``.data`` was assigned."""
+        return storage_id(self.tensor) != storage_id(self.alias) or self.tensor.shape != self.alias.shape
+
+    def has_other_values(self) -> bool:
+        if self.values is None or torch.equal(self.alias, self.values):
+            return False
+        is_still_nan = self.alias.isnan() & self.values.isnan()
+        return not bool(((self.alias == self.values) | is_still_nan).all())
+
+    def restore(self) -> None:
+        if self.has_moved():
+            self.tensor.data = self.alias
+        if self.values is not None and self.has_other_values():
+            self.alias.copy_(self.values)
+        if self.tensor.requires_grad != self.requires_grad and self.tensor.is_leaf:
+            self.tensor.requires_grad_(self.requires_grad)
+
+
+class Snapshot:
+    """Some modules as they are now.
+
+    Args:
+        modules: with their paths, as ``named_modules`` gives them.
+        tensors: False leaves out items 3 and 4 above, for a caller that looks only at attributes.
+    """
+
+    def __init__(self, modules: Iterable[tuple[str, nn.Module]], *, tensors: bool = True) -> None:
+        self._modules = list(modules)
+        self._attributes: list[dict[str, Any]] = []
+        self._filled: list[_Container] = []
+        self._empty: list[Any] = []  # most containers are empty hook tables, which need no copy
+        self._tensors: list[_CapturedTensor] = []
+        for path, module in self._modules:
+            self._capture(path, module, tensors=tensors)
+        # Comparing the values of all dicts in one pass is far quicker than one dict at a time.
+        self._dicts = [container.live for container in self._filled if isinstance(container.live, dict)]
+        self._dict_values = self._current_dict_values()
+        self._sequences = [container for container in self._filled if not isinstance(container.live, dict)]
+
+    def changes(self, *, by_value: bool, waits: bool = True) -> Iterator[Change]:
+        """Yield what has changed.
+
+        Args:
+            by_value: also look at the parameters, and compare the values of the tensors that were copied.
+            waits: False leaves the values on a GPU to `changes_on_gpu`.
+        """
+        for captured in self._tensors:
+            if captured.values is None and not by_value:
+                continue
+            compares_values = by_value and (waits or not captured.alias.is_cuda)
+            if captured.has_changed(by_value=compares_values):
+                yield Change(captured.name, captured.is_buffer)
+
+        dicts_are_unchanged = _are_identical(self._current_dict_values(), self._dict_values)
+        for container in self._sequences if dicts_are_unchanged else self._filled:
+            yield from _changes_in(container)
+
+        if any(self._empty):
+            grown = {id(container) for container in self._empty if container}
+            for path, module in self._modules:
+                for name, value in vars(module).items():
+                    if id(value) in grown:
+                        yield Change(f"{path}.{name}", is_buffer=False)
+
+    def changes_on_gpu(self) -> Iterator[tuple[Change, Tensor]]:
+        """Yield each copied tensor on a GPU, with a flag there that says whether any of its bits has changed."""
+        for captured in self._tensors:
+            if captured.values is not None and captured.alias.is_cuda:
+                differs = (_as_bytes(captured.alias) != _as_bytes(captured.values)).any()
+                yield Change(captured.name, captured.is_buffer), differs
+
+    def restore(self) -> None:
+        """Undo the changes. Containers and tensors keep their identity, since other objects may hold them too."""
+        for container in self._empty:
+            container.clear()
+        for _, live, copy in self._filled:
+            live.clear()
+            if isinstance(live, (dict, set)):
+                live.update(copy)
+            else:
+                live.extend(copy)
+        for captured in self._tensors:
+            captured.restore()
+
+    @contextmanager
+    def rewound(self, *, unfreezes: bool) -> Iterator[None]:
+        """Surround a recomputation, which finds the modules as they were and whose own writes go to copies.
+
+        Args:
+            unfreezes: whether parameters that were frozen since the snapshot are trained again. A recomputation that
+                adds to ``.grad`` by itself must leave them frozen, as autograd would.
+        """
+        with ExitStack() as stack:
+            for (_, module), attributes in zip(self._modules, self._attributes, strict=True):
+                if earlier := self._earlier_attributes(module, attributes):
+                    stack.enter_context(replaced_attributes(module, **earlier))
+            for captured in self._tensors:
+                parameter, was_trained = captured.tensor, captured.requires_grad
+                if not isinstance(parameter, nn.Parameter) or parameter.requires_grad == was_trained:
+                    continue
+                if unfreezes or not was_trained:
+                    stack.callback(parameter.requires_grad_, parameter.requires_grad)
+                    parameter.requires_grad_(was_trained)
+            yield
+
+    def changed_counters(self) -> dict[Slot, Any]:
+        """Return the numbers, flags and strings that a forward has changed, each with its earlier value.
+
+        A forward that has also set something up, such as a table or hooks, notes that in a flag or a length, which
+        must stay with what it describes. Then only the numbers that have grown by one are returned.
+        """
+        has_set_up = self._has_grown()
+        changes: dict[Slot, tuple[Any, Any]] = {}
+        for index, ((_, module), attributes) in enumerate(zip(self._modules, self._attributes, strict=True)):
+            for name, value in vars(module).items():
+                earlier = attributes.get(name, ABSENT)
+                if name in OF_EVERY_MODULE or value is earlier:
+                    continue
+                if not is_simple(value):
+                    has_set_up = True
+                elif not (is_simple(earlier) and value == earlier):
+                    changes[index, name] = earlier, value
+        return {
+            slot: earlier
+            for slot, (earlier, value) in changes.items()
+            if not has_set_up or _has_counted(earlier, value)
+        }
+
+    def contents(self) -> dict[Slot, Any]:
+        """Return the captured attributes, with an entry for each item of a container and the number of each hook table.
+
+        Two snapshots of equal modules then have equal contents, although their containers and hooks are other objects.
+        """
+        contents: dict[Slot, Any] = {}
+        for index, ((_, module), attributes) in enumerate(zip(self._modules, self._attributes, strict=True)):
+            tables = set(map(id, hook_tables(module)))
+            for name, value in attributes.items():
+                if type(value) not in _CONTAINERS:
+                    contents[index, name] = value
+                    continue
+                copy = self._copy_of(value)
+                if id(value) in tables:
+                    contents[index, name] = sys.intern(f"{len(copy)} hooks")  # so that ``is`` compares it
+                    continue
+                for position, item in enumerate(copy.values() if isinstance(copy, dict) else copy):
+                    contents[index, f"{name}.{position}"] = item
+        return contents
+
+    def plain_values(self, kind: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the instances of ``kind`` in the captured attributes of the user's, also nested, with their names."""
+        for (path, _), attributes in zip(self._modules, self._attributes, strict=True):
+            for name, value in attributes.items():
+                if name not in OF_EVERY_MODULE:
+                    yield from _instances_in(f"{path}.{name}" if path else name, value, kind)
+
+    def _capture(self, path: str, module: nn.Module, *, tensors: bool) -> None:
+        attributes = vars(module).copy()
+        self._attributes.append(attributes)
+        self._filled.append(_Container(path, vars(module), attributes))
+        for name, value in attributes.items():
+            if type(value) in _CONTAINERS:
+                if value:
+                    self._filled.append(_Container(f"{path}.{name}", value, value.copy()))
+                else:
+                    self._empty.append(value)
+            elif tensors and type(value) is Tensor:
+                self._capture_tensor(f"{path}.{name}", value, copies=_is_small(value))
+        if not tensors:
+            return
+        for name, parameter in parameter_table(module).items():
+            self._capture_tensor(f"{path}.{name}", parameter, copies=False)
+        for name, buffer in buffer_table(module).items():
+            self._capture_tensor(f"{path}.{name}", buffer, copies=True, is_buffer=True)
+
+    def _capture_tensor(self, name: str, tensor: Tensor | None, *, copies: bool, is_buffer: bool = False) -> None:
+        if tensor is None or tensor.layout != torch.strided or tensor.is_nested:
+            return
+        alias = tensor.data
+        values = alias.clone() if copies and not tensor.is_meta else None
+        captured = _CapturedTensor(name, tensor, alias, version_of(tensor), tensor.requires_grad, values, is_buffer)
+        self._tensors.append(captured)
+
+    def _current_dict_values(self) -> list[Any]:
+        return list(chain.from_iterable(map(dict.values, self._dicts)))
+
+    @cached_property
+    def _copies(self) -> dict[int, Any]:
+        """The copy of each container and tensor that has one, by the id of the original."""
+        tensors = {id(captured.tensor): captured.values for captured in self._tensors if captured.values is not None}
+        return tensors | {id(container.live): container.copy for container in self._filled}
+
+    def _copy_of(self, container: Any) -> Any:
+        """Return what a container held when it was captured."""
+        if id(container) in self._copies:
+            return self._copies[id(container)]
+        empty = container.copy()
+        empty.clear()
+        return empty
+
+    def _earlier_tensor(self, tensor: Tensor | None) -> Tensor | None:
+        """Return a new tensor with the captured values. One with a gradient must stay in its graph."""
+        if tensor is None or tensor.requires_grad:
+            return tensor
+        return cloned(self._copies.get(id(tensor), tensor))
+
+    def _earlier_attributes(self, module: nn.Module, attributes: dict[str, Any]) -> dict[str, Any]:
+        """Return what `rewound` puts into a module: the attributes that have changed, and copies of its tensors."""
+        earlier: dict[str, Any] = {}
+        for name, value in attributes.items():
+            if name in _NEVER_REWOUND:
+                continue
+            current = vars(module).get(name)
+            if type(value) is Tensor and not value.requires_grad and _is_small(value):
+                earlier[name] = self._earlier_tensor(value)
+            elif type(value) not in _CONTAINERS:
+                if value is not current:
+                    earlier[name] = value
+            elif name == "_buffers":
+                buffers = {key: self._earlier_tensor(buffer) for key, buffer in self._copy_of(value).items()}
+                if not _has_same_items(current, buffers):
+                    earlier[name] = buffers
+            elif not _has_same_items(current, copy := self._copy_of(value)):
+                is_sharded = name == "_parameters" and any(hasattr(item, "device_mesh") for item in copy.values())
+                if not is_sharded:  # otherwise FSDP has put the gathered weights there
+                    earlier[name] = copy.copy()
+        return earlier
+
+    def _has_grown(self) -> bool:
+        """Whether the modules hold another number of children, hooks and items in lists and dicts."""
+        before = after = 0
+        for (_, module), attributes in zip(self._modules, self._attributes, strict=True):
+            before += sum(len(self._copy_of(value)) for value in attributes.values() if type(value) in _GROWN_BY_SETUP)
+            after += sum(len(value) for value in vars(module).values() if type(value) in _GROWN_BY_SETUP)
+        return before != after
+
+
+def _changes_in(container: _Container) -> Iterator[Change]:
+    name, live, copy = container
+    if isinstance(live, dict):
+        if _are_identical(live.values(), copy.values()):
+            return
+        for key in {**copy, **live}:
+            if not _is_same(live.get(key), copy.get(key)):
+                yield Change(f"{name}.{key}".replace("_buffers.", ""), is_buffer=name.endswith("_buffers"))
+    elif isinstance(live, set):
+        if live != copy:
+            yield Change(name, is_buffer=False)
+    elif len(live) != len(copy) or not all(map(_is_same, live, copy)):
+        yield Change(name, is_buffer=False)
+
+
+def _is_same(now: Any, before: Any) -> bool:
+    """Whether a value is the same object, or an equal number, string or shape that a forward has assigned again."""
+    if now is before:
+        return True
+    return type(now) is type(before) and isinstance(now, (int, float, str, torch.Size)) and now == before
+
+
+def _are_identical(first: Any, second: Any) -> bool:
+    return len(first) == len(second) and all(map(operator.is_, first, second))
+
+
+def _has_same_items(current: Any, copy: Any) -> bool:
+    if type(current) is not type(copy):
+        return False
+    if isinstance(copy, set):
+        return bool(current == copy)
+    if isinstance(copy, dict):
+        return _are_identical(current, copy) and _are_identical(current.values(), copy.values())
+    return _are_identical(current, copy)
+
+
+def _has_counted(earlier: Any, value: Any) -> bool:
+    is_number = isinstance(earlier, (int, float, numpy.number)) and type(earlier) is not bool
+    return is_number and bool(value == earlier + 1)
+
+
+def _is_small(tensor: Tensor) -> bool:
+    return tensor.numel() * tensor.element_size() <= _MAX_COPIED_BYTES
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    """Bytes are equal for equal NaNs too."""
+    return tensor.contiguous().view(-1).view(torch.uint8)
+
+
+def _instances_in(name: str, value: Any, kind: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, kind):
+        yield name, value
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            yield from _instances_in(f"{name}[{key}]", item, kind)
+    elif isinstance(value, (list, tuple)):
+        for index, item in enumerate(value):
+            yield from _instances_in(f"{name}[{index}]", item, kind)
