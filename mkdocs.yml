@@ -18,6 +18,7 @@ nav:
   - Asynchronous rules: update-rules.md
   - Command line: jobs.md
   - Benchmarks: benchmarks.md
+  - How it works: how-it-works.md
   - Design: design.md
   - Upgrading: upgrading.md
   - Glossary: glossary.md
