@@ -105,6 +105,44 @@ def test_subpackages_import_only_those_before_them(trees):
     assert not {(name, other) for name, other in inner if places[other] > places[name]}
 
 
+def test_microbatches_inside_modules_do_not_import_the_budget(trees):
+    inside, budget = "engine.synchronous.inside", "engine.synchronous.budget"
+    pairs = set(relations(trees, 3))
+    assert (budget, inside) in pairs
+    assert (inside, budget) not in pairs
+
+
+DEFAULT_PATH = tuple(
+    f"wavelet.{name}." for name in ("engine.synchronous", "waves.checks", "waves.microbatches", "waves.skipping")
+)
+
+
+def test_no_decision_of_the_default_path_reads_a_message(trees):
+    """Messages are in ``.text`` and ``.reason``, or come from an exception."""
+    decisions = []
+    for name, tree in trees.items():
+        for node in ast.walk(tree) if name.startswith(DEFAULT_PATH) else ():
+            if isinstance(node, ast.Compare):
+                decisions.append(ast.unparse(node))
+            elif isinstance(node, (ast.If, ast.IfExp, ast.While)):
+                decisions.append(ast.unparse(node.test))
+    assert len(decisions) > 500
+    assert not [code for code in decisions if re.search(r"\.(text|reason)\b|str\(error\)", code)]
+
+
+def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
+    """An object may set those of the records that it owns, and of what it has just made."""
+    owners = {
+        ast.unparse(node.value)
+        for name, tree in trees.items()
+        for node in ast.walk(tree)
+        if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if node.attr not in ("grad", "data")
+    }
+    owned, just_made = {"self.counts", "self.products", "self.setbacks", "setbacks"}, {"deferred", "lazy"}
+    assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
+
+
 def test_the_library_does_not_load_the_tools():
     code = "import sys, wavelet; print(*sorted(name for name in sys.modules if name.startswith('wavelet.tools')))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.strip() == b""

@@ -81,12 +81,14 @@ def test_this_torch_passes_under_any_modes_and_keeps_its_random_state():
     assert torch.equal(torch.get_rng_state(), state)
 
 
-def test_a_patch_that_fails_halfway_leaves_torch_as_it_was():
+def test_a_patch_that_fails_halfway_leaves_torch_as_it_was(monkeypatch):
+    monkeypatch.setattr("wavelet._utils._torch.patches.PATCHES", {})
+
     def install(stack):
         wrap_attribute(stack, torch, "sin", lambda _: None)
         wrap_attribute(stack, torch, "removed_in_this_version", lambda _: None)
 
     before = torch.sin
-    with pytest.raises(KeyError), Patch(install).applied():
+    with pytest.raises(KeyError), Patch("broken", install).applied():
         pass
     assert torch.sin is before

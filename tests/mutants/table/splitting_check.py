@@ -51,8 +51,8 @@ MUTANTS = [
     Mutant(
         "check-mismatch",
         CHECK,
-        "raise Mismatch(Code.COUPLES_SAMPLES, text, scope=Scope.FOREVER)\n        raise Mismatch(Code.DIFFERENT_RESULT, text)",
-        "pass",
+        "if best.worst <= tolerance:",
+        "if True:",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
     ),
     Mutant(

@@ -23,6 +23,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.interception import saved_tensor_hooks
+
 _PASSES_OPERATORS_ON = ("torch._", "torch.utils.", "wavelet.waves.", "wavelet._utils.")
 """The modules whose frames lie between an operator's caller and the sandbox."""
 _ROUNDING = 1e-6
@@ -57,6 +59,8 @@ class DropoutMasks:
     def before(self, name: str, args: tuple[Any, ...]) -> None:
         """Decide on the last mask, given the operator that is about to run."""
         assert self.undecided is not None
+        if name == "detach" and saved_tensor_hooks() is not None:  # a hook saves an operand of the coming operator
+            return
         mask, keep, _, product = self.undecided
         if _divides(name, args, mask if product is None else product, keep):
             self.undecided = None

@@ -132,9 +132,11 @@ class SkipVerdict:
     def from_state(cls, state: dict[str, Any]) -> SkipVerdict:
         """Restore it, but look for compiled functions again, since the resumed program may no longer have them."""
         refusals = [refusal_from_state(refusal) for refusal in state["refused"]]
+        has_called_compiled = any(refusal.code is Code.COMPILED for refusal in refusals)
+        refusal = None if has_called_compiled else state["refusal"]
         verdict = cls(
             checks=CheckSchedule.from_state(state),
-            refusal=state["refusal"] and refusal_from_state(state["refusal"]),
+            refusal=refusal and refusal_from_state(refusal),
             num_failures=state["failures"],
             refused={refusal.feature: refusal for refusal in refusals if refusal.code is not Code.COMPILED},
             confirmed=set(map(Feature, state["confirmed"])),
@@ -147,8 +149,7 @@ class SkipVerdict:
             per_token=state["per_token"],
             workload=GpuWorkload(*state["workload"]) if state["workload"] else None,
         )
-        if any(refusal.code is Code.COMPILED for refusal in refusals):
-            verdict.refusal = None
+        if has_called_compiled:
             verdict.checks.check_next_batch()
         return verdict
 

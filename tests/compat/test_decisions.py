@@ -1,0 +1,42 @@
+"""The verdicts that a release has stored as texts lead to the same decisions, and no stored text decides anything."""
+
+import copy
+from pathlib import Path
+
+import pytest
+import torch
+
+from wavelet._utils.formats.engine_state import upgrade_engine_state
+
+from . import decisions
+
+pytestmark = pytest.mark.usefixtures("group_of_one")
+
+
+@pytest.fixture(scope="module")
+def recorded():
+    return torch.load(Path(__file__).with_name("releases") / "78ecc17-decisions.pt")
+
+
+@pytest.mark.parametrize("name", decisions.PROGRAMS)
+def test_a_run_continues_with_the_schedules_and_checks_of_the_release(recorded, name):
+    state, expected = copy.deepcopy(recorded[name])
+    assert state["version"] == 6
+    assert decisions.resume(name, state) == expected
+
+
+def reworded(value):
+    if isinstance(value, dict):
+        return {key: "reworded" if key == "text" else reworded(item) for key, item in value.items()}
+    return type(value)(map(reworded, value)) if type(value) in (list, tuple) else value
+
+
+@pytest.mark.parametrize("name", ["coupled", "reading padding", "nothing to gain"])
+def test_a_stored_text_may_be_reworded(recorded, name):
+    state, expected = copy.deepcopy(recorded[name])
+    state = upgrade_engine_state(state)
+    state["in_place"] = reworded(state["in_place"])
+    history = decisions.resume(name, state)
+    assert any("reworded" in schedule for schedule, _ in history)
+    without_reasons = [[(line.partition(":")[0], checks) for line, checks in side] for side in (history, expected)]
+    assert without_reasons[0] == without_reasons[1]
