@@ -195,7 +195,7 @@ def second_model(first_use=0, **options):
                     waves.backward(batch) if in_waves else accelerator.backward(loss(head, batch))
                     optimizer.step()
                     optimizer.zero_grad()
-                assert not in_waves or (waves.engine.schedule.reason == CALLS_DDP) == (number >= first_use)
+                assert not in_waves or (waves.engine.schedule.reason == CALLS_DDP.text) == (number >= first_use)
         return both.state_dict(), calls
 
     assert_close(train(True), train(False))

@@ -16,7 +16,7 @@ from tests.models import assert_same
 from tests.texts import Text, assert_close, assert_plain, gradients, next_token, pooled, texts
 from tests.torch_versions import IS_OLDEST
 from wavelet.engine.synchronous.inside import passes
-from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.skipping import fast_path
 
 from .test_budget import MIB, peak  # noqa: F401
 
@@ -153,10 +153,11 @@ def test_dropout_gives_the_gradient_of_the_same_microbatches_without_recomputati
         return assembly
 
     model, batch, found = Text(width=32, depth=3, dropout=0.3), batch_of(), []
+    any_operators = mock.patch.object(fast_path, "require_checked_operators")
     with wavelet.Wavelet(model, None, negatives, budget=4 * MIB, **options) as engine:
         for first in (*[passes.Passes.first] * 4, kept):  # the first two settle the microbatches
             torch.manual_seed(1)
-            with mock.patch.object(passes.Passes, "first", first), mock.patch.object(Verdict, "require_checked"):
+            with mock.patch.object(passes.Passes, "first", first), any_operators:
                 found = [*found[-2:], (engine.backward(batch).loss, torch.rand(()), gradients(model))]
             assert engine.schedule.name == "inside modules"
     assert found[0][:2] == found[1][:2] == found[2][:2]

@@ -47,7 +47,7 @@ def flagged(sample=None):
 
 def refusal_of(engine):
     (verdict,) = engine.runtime.chooser.fast_paths.verdicts.values()
-    return verdict.refused.get(PREFIXES, "")
+    return verdict.refused[PREFIXES].text
 
 
 def looking_ahead(states, flags, gate):
