@@ -39,6 +39,7 @@ from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.builders import Tail
 from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.skipping.kernels import KERNELS
 
 _NOT_WANTED = Refusal(Code.NOT_WANTED, "the options ask for whole batches")
 _ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
@@ -82,7 +83,8 @@ class Chooser:
         has_budget = options.request is not None
         # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
         may_fill_memory = tuning.microbatches == "auto" and not has_budget
-        has_only_fast_path = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or tuning.channels_last)
+        has_kernel = any(tuning.is_on(kernel.option) for kernel in KERNELS)
+        has_only_fast_path = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or has_kernel)
         self._may_join = may_fill_memory and self._is_cpu
         self._takes_shortcuts = tuning.microbatches in ("auto", 1) and not has_budget
         self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)

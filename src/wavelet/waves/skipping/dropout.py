@@ -34,16 +34,21 @@ class Mask(NamedTuple):
         """Advance torch's generator by one number."""
         return cls(rate, int(torch.randint(_NUM_SEEDS, (), device="cpu")))
 
-    def apply(self, values: Tensor, size: int | None = None, rows: Tensor | None = None) -> Tensor:
-        """Drop elements. If ``values`` are only some ``rows`` of a tensor, ``size`` is the length of that."""
-        shape = values.shape if size is None else (size, *values.shape[1:])
+    def apply(self, values: Tensor, num_rows: int | None = None, rows: Tensor | None = None) -> Tensor:
+        """Drop elements.
+
+        If ``values`` holds only ``rows`` of a tensor with ``num_rows`` rows, the whole mask is drawn and those are
+        selected from it. So a row's mask does not depend on which others are computed.
+        """
+        shape = values.shape if num_rows is None else (num_rows, *values.shape[1:])
         count = math.prod(shape)
         # Each element gets a random integer below `num_levels`, and is dropped if that is among the lowest ones.
         dtype = self._integer_dtype()
         num_levels = 256**dtype.itemsize
-        num_dropped = min(num_levels - 1, round(self.rate * num_levels))
-        words = numpy.random.SFC64(self.seed).random_raw(count * dtype.itemsize // _WORD_BYTES + 1)
-        kept = torch.from_numpy(words.view(dtype)[:count] >= num_dropped).view(torch.uint8).view(shape)
+        num_dropped = min(num_levels - 1, round(self.rate * num_levels))  # one stays, or the scale would be infinite
+        raw_bits = numpy.random.SFC64(self.seed).random_raw(count * dtype.itemsize // _WORD_BYTES + 1)
+        # The CPU multiplies by bytes faster than by booleans.
+        kept = torch.from_numpy(raw_bits.view(dtype)[:count] >= num_dropped).view(torch.uint8).view(shape)
         masked = values * (kept if rows is None else kept[rows])
         # The scale is that of the rounded rate, so that the mean stays the same.
         return masked.mul_(num_levels / (num_levels - num_dropped))

@@ -3,7 +3,7 @@
 1. A few samples run once as they are written and once with skipping. Their loss, their gradient and their outputs at
    the real tokens must agree.
 2. In that trial the skipped tokens hold outliers, so that even a maximum over the padding shows.
-3. If the trial fails and has used a guess, such as shared prefixes, it is repeated without that guess.
+3. If the trial fails and has used a fast kernel or a guess, such as shared prefixes, it is repeated without those.
 4. A difference is final, since a later match would be luck. Too little gain is tried again soon.
 
 For example, of a batch of shape (32, 60) the check takes four texts with 31, 8, 60 and 17 tokens. The linear layers
@@ -38,6 +38,7 @@ from wavelet.waves.microbatches.verdict import Evidence
 from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Scope, refusal_for, refused_feature
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
+from wavelet.waves.skipping.kernels import KERNELS
 from wavelet.waves.skipping.layouts import Padding
 from wavelet.waves.skipping.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION, TOKENS
 from wavelet.waves.skipping.verdict import GUESSES
@@ -183,7 +184,7 @@ class Skipper(Checker):
     def _first_match(
         self, probe: Probe, samples: Any, request: SkipRequest, plain: _Run, parts: Collection[Feature]
     ) -> tuple[FastPath, _Run]:
-        """Try with all parts, and then without the guesses that may be at fault."""
+        """Try with all parts, and then without the kernels and guesses that may be at fault."""
         path = replace(request.path, parts=parts, is_trial=True)
         try:
             skipped = self._run(probe, samples, request, path)
@@ -195,7 +196,8 @@ class Skipper(Checker):
                 path.refuse_compiled()
                 raise
             named = refused_feature(error)
-            suspects = {named} if named in GUESSES else GUESSES & path.ledger.used
+            optional = GUESSES | {kernel.feature for kernel in KERNELS}
+            suspects = {named} if named in optional else optional & path.ledger.used
             if is_own_fault(error) or not suspects:
                 raise
             refusal = refusal_for(error, "the loss")
