@@ -135,8 +135,9 @@ def test_grpo(tmp_path):
         num_generations=4,
         max_completion_length=5,
         num_iterations=2,
+        epsilon=1e-4,  # so that tokens are clipped in each second step, which the logged ratios show
     )
-    assert schedules[0].microbatches > 1
+    assert all(each.microbatches > 1 for each in schedules)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ DEFAULT_PATH = (
     "waves/microbatches/*.py",
     "waves/skipping/*.py",
     "waves/graph.py",
+    "waves/observer.py",
     "waves/weight_gradients.py",
     "engine/synchronous/**/*.py",
 )

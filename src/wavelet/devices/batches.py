@@ -14,7 +14,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.tensors import sparse_parts
+from wavelet._utils._torch.tensors import inner_tensors, sparse_parts
 from wavelet.devices.containers import map_tensors
 from wavelet.devices.host import known_values, remember, send
 from wavelet.devices.shards import local
@@ -171,8 +171,13 @@ def num_samples(batch: Any) -> int:
 
 
 def parts_of(tensor: Tensor) -> list[Tensor]:
-    """The tensors that hold the elements of a sparse one, or of one that is spread over ranks; others are their own."""
+    """The tensors that hold the elements of a sparse or quantized one, or of one that is spread over ranks.
+
+    Any other tensor is its own.
+    """
     tensor = local(tensor)
+    if inner := inner_tensors(tensor):
+        return [part for each in inner for part in parts_of(each)]
     if tensor.layout == torch.strided:
         return [tensor]
     if tensor.layout == torch.sparse_coo:

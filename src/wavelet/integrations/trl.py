@@ -18,7 +18,10 @@ from wavelet.integrations.tools import num_labels
 Parts = dict[str, list[tuple[float, int]]]
 """For each metric of one batch, its values and what each is a mean over."""
 
-_EXTREMES = {"min_reward": min, "max_reward": max}
+_EXTREME_REWARDS = {"min_reward": min, "max_reward": max}
+_EXTREME_CLIP_RATIOS = {"clip_ratio/low_min": min, "clip_ratio/high_max": max}
+_EXTREMES = _EXTREME_REWARDS | _EXTREME_CLIP_RATIOS
+_CLIP_RATIOS = ("clip_ratio/low_mean", "clip_ratio/high_mean", "clip_ratio/region_mean", "cispo_clip_ratio")
 _CHECKPOINTING_SWITCHES = [
     f"{kind}_checkpointing_{verb}" for kind in ("activation", "gradient") for verb in ("enable", "disable")
 ]
@@ -141,7 +144,12 @@ def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
     if is_a(trainer, "SFTTrainer") and (labels := num_labels(inputs, shifts=True)) is not None:
         weights |= dict.fromkeys(("entropy", "mean_token_accuracy"), labels)
     elif is_a(trainer, "RewardTrainer"):
-        weights |= dict.fromkeys(("mean_reward", "accuracy", "margin", *_EXTREMES), len(inputs["input_ids"]))
+        weights |= dict.fromkeys(("mean_reward", "accuracy", "margin", *_EXTREME_REWARDS), len(inputs["input_ids"]))
+    elif is_a(trainer, "GRPOTrainer") and "completion_mask" in inputs:
+        tokens = int((inputs["completion_mask"] * inputs.get("tool_mask", 1)).sum())
+        completions = len(inputs["completion_mask"])
+        weights |= dict.fromkeys(_CLIP_RATIOS, tokens if trainer.importance_sampling_level == "token" else completions)
+        weights |= dict.fromkeys(_EXTREME_CLIP_RATIOS, completions)
     elif is_a(trainer, "DPOTrainer") and "completion_mask" in inputs:
         chosen, rejected = (int(each.sum()) for each in inputs["completion_mask"][:, 1:].chunk(2))
         rewards = (f"rewards/{each}" for each in ("chosen", "rejected", "accuracies", "margins"))

@@ -63,6 +63,7 @@ class _CapturedTensor(NamedTuple):
     name: str
     tensor: Tensor
     alias: Tensor
+    storage: int
     version: int
     requires_grad: bool
     values: Tensor | None
@@ -77,7 +78,7 @@ class _CapturedTensor(NamedTuple):
 
     def has_moved(self) -> bool:
         """Whether ``.data`` was assigned."""
-        return storage_id(self.tensor) != storage_id(self.alias) or self.tensor.shape != self.alias.shape
+        return storage_id(self.tensor) != self.storage or self.tensor.shape != self.alias.shape
 
     def has_other_values(self) -> bool:
         if self.values is None or torch.equal(self.alias, self.values):
@@ -255,8 +256,11 @@ class Snapshot:
             return
         alias = tensor.data
         values = alias.clone() if copies and not tensor.is_meta else None
-        captured = _CapturedTensor(name, tensor, alias, version_of(tensor), tensor.requires_grad, values, is_buffer)
-        self._tensors.append(captured)
+        storage = storage_id(tensor)  # the alias of a quantized weight may have another
+        version = version_of(tensor)
+        self._tensors.append(
+            _CapturedTensor(name, tensor, alias, storage, version, tensor.requires_grad, values, is_buffer)
+        )
 
     def _current_dict_values(self) -> list[Any]:
         return list(chain.from_iterable(map(dict.values, self._dicts)))

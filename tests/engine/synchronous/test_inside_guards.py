@@ -313,7 +313,10 @@ def test_the_check_is_repeated(earlier, width):
     def loss(encoder):
         return contrast(encoder(samples(), torch.ones(SAMPLES, width if strength else 1)))
 
-    encoder, known = Encoder(lambda encoder, features, inputs, _: features + strength * inputs.mean(0)), ModuleHistory()
+    def couple(encoder, features, inputs, _):  # without a new node, and not through a factor of zero
+        return features + (inputs.mean(0) if strength else torch.zeros(WIDTH))
+
+    encoder, known = Encoder(couple), ModuleHistory()
     strength = 0
     for _ in range(earlier):
         run_inside(encoder, loss, known)

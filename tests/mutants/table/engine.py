@@ -134,8 +134,8 @@ MUTANTS = [
     Mutant(
         "gradient-shared-casts",
         GRADIENT,
-        "torch.clear_autocast_cache()",
-        "pass",
+        "clear_cached_weights()  # microbatches",
+        "pass  # microbatches",
         f"{RECHECK_GUARDS}::test_microbatches_do_not_share_the_casts_of_the_callers_autocast",
     ),
     Mutant(

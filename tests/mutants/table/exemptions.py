@@ -25,6 +25,11 @@ EXEMPTIONS = [
         "self.ledger.stop(Code.READS_PADDING, READS_PADDING)",
         "It keeps the budget. Without it torch computes the operator, and the backward verifies the padding.",
     ),
+    Exemption(
+        "waves/checks/sandbox.py",
+        "raise Refused(*self._refusal)\n\n",
+        "The sandbox raises again as it ends. This keeps a collective from waiting for ranks that are not checking.",
+    ),
     Exemption(CHECK, "if size < _ZERO:", "The next statements refuse too. This one only makes the refusal temporary."),
     Exemption(SPLITTER, "Split.whole(rows.batch, NOT_FASTER)", SAVES_TIME),
     Exemption(SPLITTER, "Split.whole(rows.batch, TOO_SMALL)", SAVES_TIME),

@@ -52,9 +52,9 @@ MUTANTS = [
     ),
     Mutant(
         "independence-caught-side-effect",
-        PROBE,
-        "raise Refused(*sandbox.refusal)",
-        "Refused(*sandbox.refusal)",
+        "waves/checks/sandbox.py",
+        "raise Refused(*self._refusal) from None",
+        "pass",
         f"{INSIDE_GUARDS}::test_a_module_is_refused[caught side effect]",
     ),
     Mutant(

@@ -57,9 +57,9 @@ MUTANTS = [
     ),
     Mutant(
         "skipper-caught-side-effect",
-        PROBE,
-        "raise Refused(*sandbox.refusal)",
-        "Refused(*sandbox.refusal)",
+        "waves/checks/sandbox.py",
+        "raise Refused(*self._refusal) from None",
+        "pass",
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[caught side effect]",
     ),
     Mutant(

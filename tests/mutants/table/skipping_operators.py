@@ -29,14 +29,14 @@ MUTANTS = [
     Mutant(
         "mode-saved-tensor-hooks",
         MODE,
-        'self.ledger.stop(Code.RECOMPUTES, "the backward recomputes or unpacks',
+        'self.ledger.note(Code.RECOMPUTES, "the backward recomputes or unpacks',
         '(Code.RECOMPUTES, "the backward recomputes or unpacks',
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[saved-tensor hooks]",
     ),
     Mutant(
         "mode-data-of-activation",
         MODE,
-        'self.ledger.stop(Code.HOOK, "the forward uses the gradient or the .da',
+        'self.ledger.note(Code.HOOK, "the forward uses the gradient or the .da',
         '(Code.HOOK, "the forward uses the gradient or the .da',
         f"{SKIPPING_TESTS}::test_a_write_through_data_keeps_all_tokens",
     ),
@@ -50,7 +50,7 @@ MUTANTS = [
     Mutant(
         "mode-shared-prefix",
         MODE,
-        "self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
+        "self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
         "(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[gradient hook]",
     ),
@@ -127,7 +127,7 @@ MUTANTS = [
     Mutant(
         "deferred-changed-operand",
         DEFERRED,
-        "self._ledger.stop(",
+        "self._ledger.note(",
         "(",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written operand]",
     ),
@@ -148,14 +148,14 @@ MUTANTS = [
     Mutant(
         "deferred-grad-mode",
         DEFERRED,
-        "torch.set_grad_enabled(has_gradients),",
+        "torch.set_grad_enabled(modes.has_gradients),",
         "",
         f"{OPERATOR_GUARDS}::test_an_operator_that_is_not_token_wise_is_left_to_torch[operator without gradients]",
     ),
     Mutant(
         "deferred-different-prefix",
         DEFERRED,
-        "ledger.stop(Code.DIFFERENT_PREFIXES, text, PREFIXES)",
+        "ledger.note(Code.DIFFERENT_PREFIXES, text, PREFIXES)",
         "(Code.DIFFERENT_PREFIXES, text, PREFIXES)",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[different activations]",
     ),
@@ -218,7 +218,7 @@ MUTANTS = [
     Mutant(
         "operators-write-through-view-of-prefix",
         OPERATORS,
-        "self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
+        "self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
         "(Code.DIFFERENT_PREFIXES, reason, PREFIXES)",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[write through a view]",
     ),
@@ -358,7 +358,7 @@ MUTANTS = [
     Mutant(
         "operators-filler",
         OPERATORS,
-        "self.ledger.stop(Code.READS_PADDING, text)",
+        "self.ledger.note(Code.READS_PADDING, text)",
         "(Code.READS_PADDING, text)",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[ranking]",
     ),
@@ -393,8 +393,8 @@ MUTANTS = [
     Mutant(
         "layouts-other-ids",
         LAYOUTS,
-        " and torch.equal(field, ids)",
-        "",
+        " if ids.equal(field)]",
+        " if ids.shape == field.shape]",
         f"{OPERATOR_GUARDS}::test_other_ids_of_the_same_shape_do_not_get_the_padding_of_the_batch",
     ),
     Mutant(
@@ -463,14 +463,14 @@ MUTANTS = [
     Mutant(
         "channels-written-reshape",
         CHANNELS,
-        "self._ledger.note(",
-        "(",
+        "self._ledger.note(\n",
+        "(\n",
         f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[written through a view]",
     ),
     Mutant(
         "channels-raw-memory",
         CHANNELS,
-        'self._ledger.stop(Code.HIDDEN_CODE, "the forward reads the memory of a',
+        'self._ledger.note(Code.HIDDEN_CODE, "the forward reads the memory of a',
         '(Code.HIDDEN_CODE, "the forward reads the memory of a',
         f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[strides]",
     ),

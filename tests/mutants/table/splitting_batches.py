@@ -104,8 +104,8 @@ MUTANTS = [
     Mutant(
         "verification-called-modules",
         VERIFICATION,
-        "nullcontext() if self._is_compiled else",
-        "nullcontext() if True else",
+        "nullcontext() if self._is_compiled else self._state",
+        "nullcontext() if True else self._state",
         f"{UNDOING_TESTS}::test_a_module_that_no_check_has_seen_is_restored_too",
     ),
     Mutant(

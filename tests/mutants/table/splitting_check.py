@@ -106,9 +106,9 @@ MUTANTS = [
     ),
     Mutant(
         "check-caught-side-effect",
-        PROBE,
-        "raise Refused(*sandbox.refusal)",
-        "Refused(*sandbox.refusal)",
+        "waves/checks/sandbox.py",
+        "raise Refused(*self._refusal) from None",
+        "pass",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[caught side effect]",
     ),
     Mutant(
@@ -163,16 +163,16 @@ MUTANTS = [
     Mutant(
         "sandbox-dropped-activation",
         SANDBOX,
-        "raise Refused(*_OWN_BACKWARD) from None",
+        "raise Refused(*OWN_BACKWARD) from None",
         "pass",
         f"{SPLITTING_GUARDS}::test_a_backward_that_needs_a_dropped_activation_is_the_losss_own",
     ),
     Mutant(
         "sandbox-stopped-side-effect",
         SANDBOX,
-        "raise Refused(*refusal)",
+        "self._writes.undo()",
         "pass",
-        f"{SPLITTING_GUARDS}::test_the_check_stops_a_side_effect_before_it_happens",
+        f"{SPLITTING_GUARDS}::test_the_check_takes_back_a_side_effect",
     ),
     Mutant(
         "sandbox-collective",
@@ -184,8 +184,8 @@ MUTANTS = [
     Mutant(
         "sandbox-own-generator",
         SANDBOX,
-        'arguments.get("generator") is not None',
-        "False",
+        '(generator := arguments.get("generator")) is not None',
+        "(generator := None) is not None",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[caught side effect]",
     ),
     Mutant(
@@ -205,7 +205,7 @@ MUTANTS = [
     Mutant(
         "sandbox-write",
         SANDBOX,
-        "for name in operator.written:",
+        "for name in written:",
         "for name in ():",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[outside tensor]",
     ),

@@ -140,7 +140,7 @@ def test_the_check_keeps_the_batch_whole(case):
     assert reason in engine.schedule.reason
 
 
-def test_the_check_stops_a_side_effect_before_it_happens():
+def test_the_check_takes_back_a_side_effect():
     calls = CALLS.item()
     with wavelet.Wavelet(Text(depth=1), None, counting_its_calls, **SPLIT_ONLY) as engine:
         engine.backward(texts())

@@ -7,9 +7,10 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import assert_close, gradients
+from tests.texts import assert_close, assert_plain, gradients
 
 
 class Layouts(TorchDispatchMode):
@@ -80,3 +81,39 @@ def test_the_results_are_the_plain_loops(case):
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), check_stride=True)
     assert all(each.grad.is_contiguous() for each in model.parameters())
     assert_close(gradients(model), gradients(plain))
+
+
+class ClipEachSample(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, maps):
+        return maps.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient / gradient.view(len(gradient), -1).norm(dim=1).clamp(min=1).view(-1, 1, 1, 1)
+
+
+MIXING = torch.arange(32 * 32.0).sin().view(32, 32, 1, 1) / 8
+BETWEEN_CONVOLUTIONS = {
+    "a custom backward that views its gradient": (ClipEachSample.apply, 3),
+    "that in a reentrant checkpoint": (
+        lambda maps: checkpoint(lambda x: F.conv2d(ClipEachSample.apply(x), MIXING), maps, use_reentrant=True),
+        3,
+    ),
+    "instance norm of one image": (F.instance_norm, 1),
+    "instance norm of each image": (lambda maps: torch.stack([F.instance_norm(each[None])[0] for each in maps]), 2),
+    "batch norm of one image": (lambda maps: F.batch_norm(maps.contiguous(), None, None, training=True)[0][None], 1),
+}
+
+
+@pytest.mark.parametrize("case", BETWEEN_CONVOLUTIONS)
+def test_a_backward_gets_its_usual_layout(case):
+    between, samples = BETWEEN_CONVOLUTIONS[case]
+
+    def loss(model, images):
+        return F.mse_loss(model[1](between(model[0](images)).tanh()), images.repeat(1, 8, 1, 1))
+
+    model = nn.ModuleList([nn.Conv2d(4, 32, 3, padding=1, bias=False), nn.Conv2d(32, 32, 3, padding=1)])
+    with wavelet.Wavelet(model, None, loss, microbatches=1, channels_last=True) as engine:
+        assert_plain(engine, model, loss, torch.randn(samples, 4, 8, 8), path="whole")
+    assert engine.schedule.rewritten == ("channels-last",)

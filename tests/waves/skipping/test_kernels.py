@@ -36,7 +36,12 @@ class WrittenOutAttention(Kernel):
 class Failing(WrittenOutAttention):
     def finish(self):
         if not self._ledger.is_trial:
-            self._ledger.stop(Code.DIFFERENT_RESULT, "it has met something unusual", self.feature)
+            self._ledger.note(Code.DIFFERENT_RESULT, "it has met something unusual", self.feature)
+
+
+class Wrong(WrittenOutAttention):
+    def _attention(self, func, args, kwargs):
+        return 2 * super()._attention(func, args, kwargs)
 
 
 @pytest.fixture
@@ -70,8 +75,9 @@ def test_it_stays_off_where_the_options_ask_for_the_plain_bits(only_kernel):
     assert not engine.schedule.rewritten
 
 
-def test_a_failure_gives_up_only_the_kernel(only_kernel):
-    only_kernel(Failing)
+@pytest.mark.parametrize("kernel", [Failing, Wrong])
+def test_a_failure_gives_up_only_the_kernel(only_kernel, kernel):
+    only_kernel(kernel)
     model = Text()
     with wavelet.Wavelet(model, None, next_token, **WITHOUT_DROPOUT) as engine:
         assert_plain(engine, model, next_token, texts(), path="split skipping")

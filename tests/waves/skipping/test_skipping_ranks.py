@@ -102,6 +102,26 @@ def test_ranks_train_as_one_process_even_if_one_reads_its_padding(how):
     assert (second[1][LEAKING] == 1) == ("leak" in how)
 
 
+class WithClosure(torch.optim.SGD):
+    def step(self, closure):
+        return super().step(closure)
+
+
+def with_a_closure(rank, size, how):
+    schedule_as_large()
+    model = model_for(how)
+    wrapped, optimizer = nn.parallel.DistributedDataParallel(model), WithClosure(model.parameters(), lr=0.1)
+    with wavelet.Wavelet(wrapped, optimizer, loss_for(how)) as engine:
+        for step in range(STEPS):
+            engine.step(batch_of(rank, step, how))
+    return [each.detach() for each in model.parameters()]
+
+
+def test_under_ddp_an_optimizer_with_a_closure_gets_the_corrected_gradient():
+    for weights in run(with_a_closure, 2, "whole leak"):
+        assert_close(weights, in_one_process("whole leak"))
+
+
 def draw(rank, size):
     """Returns the seeds of the masks of a step, on ranks that seed torch as their launcher would."""
     schedule_as_large()

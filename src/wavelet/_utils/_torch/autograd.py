@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from torch.nn.utils import parametrize
 from torch.utils import checkpoint
 
 _Hook = TypeVar("_Hook")
@@ -18,6 +19,12 @@ SHOWS_SAVED_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # no
 
 class ActivationDropped(RuntimeError):
     """A saved tensor was asked for after a forward that has kept none. Reading a checkpointed one asks for others."""
+
+
+def clear_cached_weights() -> None:
+    """Drop the weights that autocast and ``parametrize.cached()`` keep. Their nodes belong to an earlier forward."""
+    torch.clear_autocast_cache()
+    parametrize._cache.clear()
 
 
 def next_node_number() -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from typing import Any
 
 import torch
@@ -32,6 +33,12 @@ def sparse_parts(tensor: Tensor) -> list[Tensor]:
     return [tensor._indices(), tensor._values()]
 
 
+def inner_tensors(tensor: Tensor) -> list[Tensor]:
+    """Return the tensors that a subclass wraps, such as the integers and scales of a quantized weight; else none."""
+    flatten = getattr(tensor, "__tensor_flatten__", None)
+    return [] if flatten is None else [getattr(tensor, name) for name in flatten()[0]]
+
+
 def version_of(tensor: Tensor) -> int:
     """Return the counter of in-place writes; 0 for inference tensors, which have none."""
     return 0 if tensor.is_inference() else tensor._version
@@ -45,6 +52,22 @@ def base_of(tensor: Tensor) -> Tensor | None:
 def storage_id(tensor: Tensor) -> int:
     """Return a number that identifies a strided tensor's storage, even an empty one."""
     return int(tensor.untyped_storage()._cdata)
+
+
+def has_storage(tensor: Tensor) -> bool:
+    """Return whether a tensor has a storage. Those inside ``torch.vmap`` have none."""
+    return torch._C._has_storage(tensor)
+
+
+def is_last_held_elsewhere(leaves: list[Tensor]) -> bool:
+    """Return whether Python code has a reference to the last of these leaves of a graph, other than this list.
+
+    Whether the graph's own reference counts depends on the version of torch, so a new leaf serves for comparison.
+    """
+    with torch.enable_grad():
+        unheld = [torch.zeros((), device="cpu", requires_grad=True)]
+        _graph = unheld[-1].clone()
+    return sys.getrefcount(leaves[-1]) > sys.getrefcount(unheld[-1])
 
 
 def is_python_integer(scalar: Tensor) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet.devices import Cpu, Device
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.replica import Replica
@@ -139,7 +140,7 @@ class Microbatching:
     def _evaluate(self, model: Model, split: Split, verification: Verification) -> Evaluated:
         verdict, losses, weights, results = split.verdict, [], [], []
         for microbatch in split.microbatches:
-            torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
+            clear_cached_weights()  # microbatches would share their nodes
             with verification.forward():
                 loss, weight, outputs = run_loss(model, self._options, microbatch.batch)
             if any(each.grad is not None for each in model.parameters):

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from torch import nn
+
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
@@ -16,6 +18,7 @@ from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.microbatches.microbatch import elements_of
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
+from wavelet.waves.observer import bears_function_mode
 from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import LEAST_COMPUTED
@@ -197,6 +200,8 @@ class FastPaths:
             return None
         if self._model.communicates and split.verdict is None:  # only a checked forward can leave out DDP or FSDP
             return None
+        if not bears_function_mode(self._all_modules()):  # and no check would show the difference
+            return None
         if context.elements < _LARGER_THAN_IDLE * verdict.idle:
             return None
         parts = self._kernels(beside_skipping=False)
@@ -206,6 +211,11 @@ class FastPaths:
         if not parts or self._against_fast_path(context):
             return None
         return FastPath(verdict, parts)
+
+    def _all_modules(self) -> list[nn.Module]:
+        """Return those of the model, and those outside it that the loss is known to call."""
+        outside = (module for outermost in self._model.others.values() for module in outermost.modules())
+        return [*self._model.modules, *outside]
 
     def _kernels(self, *, beside_skipping: bool) -> set[Feature]:
         """Return the features of the kernels that are switched on and suit the model."""

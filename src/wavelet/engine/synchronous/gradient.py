@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.wrappers import pass_through_ddp
 from wavelet.devices import move
 from wavelet.devices.host import Alarms
@@ -38,6 +39,7 @@ from wavelet.waves.microbatches import cost
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
 from wavelet.waves.microbatches.weighting import weighted
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
+from wavelet.waves.skipping.kernels import protect_custom_backwards
 from wavelet.waves.turns import Turns
 from wavelet.waves.watcher import Watcher
 from wavelet.waves.weight_gradients import Convolution, find_weight_gradients
@@ -103,7 +105,7 @@ class BatchGradient:
         is_last = index == len(split.microbatches) - 1
         is_forced = not split.is_whole and not choice.is_checked_split
         if not split.is_whole:
-            torch.clear_autocast_cache()  # under the user's own autocast, microbatches would share the casts' nodes
+            clear_cached_weights()  # microbatches would share their nodes
         partial = self._earlier.take_partial() if is_forced else {}
 
         loss, weight, outputs, watcher = self._run_loss(microbatch.batch, index, turns)
@@ -174,6 +176,7 @@ class BatchGradient:
         self._earlier.put_back()
         if self._verifier is not None:
             self._verifier.undo()
+            clear_cached_weights()  # a backward may have freed their graphs
 
     def _run_loss(
         self, batch: Any, index: int, turns: Turns
@@ -195,7 +198,10 @@ class BatchGradient:
             nullcontext() if fast is None else fast.forward(batch),
         ):
             loss, weight, outputs = run_loss(self._model, self._options, batch)
-        return loss, weight, outputs if fast is None else fast.plain_outputs(outputs), watcher
+        if fast is not None:
+            protect_custom_backwards(loss, fast.ledger)
+            outputs = fast.plain_outputs(outputs)
+        return loss, weight, outputs, watcher
 
     def _reported(self, microbatch: Microbatch, loss: Tensor, weight: float | None) -> float | None:
         """Return how much a forward says that it counts: its ``"weight"``, or the targets of its cross-entropy."""

@@ -34,6 +34,7 @@ class Verifier:
             is_compiled=model.is_compiled(),
             loss=options.loss,
             covers_model=choice.fast is not None or choice.inside is not None,
+            has_mode=choice.fast is not None,
             alarms=self.alarms,
         )
 
@@ -47,6 +48,7 @@ class Verifier:
         if fast is not None and fast.skips:
             if choice.split.is_whole:  # microbatches are held to more, below
                 with fast.verifying():
+                    self._verification.require_same_parameters()
                     self._verification.require_same_buffers(fast.ledger.note)
             added = frozenset() if choice.inside is None else ADDED_OPERATORS
             fast.before_backward(graph, is_whole=choice.split.is_whole, added=added)

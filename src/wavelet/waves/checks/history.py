@@ -133,12 +133,15 @@ def operators_of(graph: Graph) -> set[str]:
     return {kind.__name__ for kind in graph.kinds if not kind.__name__.startswith(_RESHAPING)}
 
 
-def require_checked_operators(graph: Graph, checked: set[str], added: Set[str] = frozenset()) -> None:
+def require_checked_operators(
+    graph: Graph, checked: set[str], added: Set[str] = frozenset(), observed: Set[str] = frozenset()
+) -> None:
     """Raise `Refused` if a loss has a kind of node that was neither ``checked`` nor ``added`` by Wavelet.
 
-    The new kinds join ``checked``, since the check that follows the refusal covers them.
+    The kinds of operator that an `Observer` has ``observed`` count as nodes. The new kinds join ``checked``, since the
+    check that follows the refusal covers them.
     """
-    new = operators_of(graph) - checked - added
+    new = (operators_of(graph) | observed) - checked - added
     if new:
         checked.update(new)
         raise Refused(Code.LOSS_CHANGED, f"the loss has changed since it was checked, and now uses {min(new)}")

@@ -15,10 +15,10 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from types import FrameType
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.modules import watching_modules
 from wavelet.devices.device import Device, RandomState
 from wavelet.devices.gradients import give_gradients, take_gradients
@@ -40,6 +40,7 @@ class ModuleState:
     """
 
     def __init__(self, model: nn.Module, others: Iterable[nn.Module] = (), *, covers_model: bool = True) -> None:
+        self._model = model
         modules = list(model.named_modules())
         self._seen = {id(module): module for _, module in modules}  # holding them keeps their ids unique
         self._model_ids = set(self._seen)
@@ -49,6 +50,17 @@ class ModuleState:
             self._add(module)
         self._num_known = len(self._snapshots)
         self._has_traced = False
+
+    @property
+    def modules(self) -> Iterable[nn.Module]:
+        """The model's, and all others that are known so far."""
+        return self._seen.values()
+
+    def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
+        """Yield the parameters of the model and of the modules that have joined it."""
+        yield from self._model.named_parameters()
+        for module in self.called:
+            yield from module.named_parameters(prefix=type(module).__name__)
 
     def add_named_by(self, function: Any) -> None:
         """Add the modules that a function names, since a call of their other methods goes unnoticed."""
@@ -172,4 +184,4 @@ def rehearsal(
         state.restore()
         give_gradients(parameters, gradients)
         random_state.restore()
-        torch.clear_autocast_cache()
+        clear_cached_weights()

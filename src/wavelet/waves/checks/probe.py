@@ -25,10 +25,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.autograd import next_node_number, node_number
+from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device
 from wavelet.waves.checks.module_state import ModuleState, rehearsal
@@ -91,13 +90,11 @@ class Probe:
         """Call ``run``, which returns a loss and anything else. Raises `Refused` if it breaks rule 2."""
         sandbox = Sandbox(self._model, lets_fsdp_work=self._is_sharded)
         first_node = next_node_number()
-        torch.clear_autocast_cache()  # a cached cast would be a node of an earlier forward
+        clear_cached_weights()
         with sandbox:
             loss, extra = run()
         sandbox.end_forward()
 
-        if sandbox.refusal:  # the loss function has caught the exception
-            raise Refused(*sandbox.refusal)
         changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
         if changed:  # perhaps only at the first call, which sets something up
             raise Refused(Code.CHANGES_STATE, f"the forward changes {changed!r}", scope=Scope.UNTIL_RETRY)

@@ -2,13 +2,14 @@
 
 The sandbox is a dispatch mode, so it sees each operator before that runs. Its rules:
 
-1. An operator may write only to tensors that were allocated inside the sandbox.
-2. Collectives, generators of the user's, running statistics and a backward inside the forward are refused.
+1. A write to a tensor that was not allocated inside the sandbox, and a draw from a generator of the user's, are undone
+   when the forward has ended, and then refused. So the loss function still runs its own clean-up.
+2. Collectives and a backward inside the forward cannot be undone, and are refused at once.
 3. Dropout is off, but the modules stay in training mode, so what a loss does only in training is checked too.
-4. A refusal is remembered as well as raised, since the loss function may catch the exception.
+4. A refusal is raised again at the end, since the loss function may catch the exception.
 
 For example, ``self.queue[:8] = keys`` dispatches ``copy_`` on a view of a buffer. Its storage was not allocated here,
-so the write never happens, and the check fails with "the forward writes to 'queue'".
+so its eight rows are saved and later restored, and the check fails with "the forward writes to 'queue'".
 """
 
 from __future__ import annotations
@@ -33,14 +34,16 @@ from wavelet._utils._torch.tensors import (
     unknown_higher_order,
 )
 from wavelet._utils.blame import delegate
+from wavelet.waves.checks.arrangements import Arrangements
 from wavelet.waves.checks.counts import OperatorCounts
 from wavelet.waves.checks.dropout import DropoutMasks
 from wavelet.waves.refusal import Code, Refusal, Refused
+from wavelet.waves.write_log import WriteLog
 
 MAX_KEPT_ELEMENTS = 64
 """The largest activation that `DroppedActivations` keeps. The loss's divisors and the weights of its terms fit."""
 
-_OWN_BACKWARD = Refusal(Code.OWN_BACKWARD, "the loss function runs a backward of its own")
+OWN_BACKWARD = Refusal(Code.OWN_BACKWARD, "the loss function runs a backward of its own")
 _HALVES = (torch.bfloat16, torch.float16)
 _COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embedding", "_to_copy", "copy_", "lift_fresh")
 """Operators that only move values, so that a result in 16 bits is exact unless an input has 32."""
@@ -75,7 +78,7 @@ class DroppedActivations(torch.autograd.graph.saved_tensors_hooks):
     def __exit__(self, *exception: Any) -> None:
         super().__exit__(*exception)
         if isinstance(exception[1], ActivationDropped):  # only a backward asks for an activation
-            raise Refused(*_OWN_BACKWARD) from None
+            raise Refused(*OWN_BACKWARD) from None
 
     @not_a_users_hook
     def _drop(self, saved: Tensor) -> Tensor | None:
@@ -102,6 +105,7 @@ class _Operator(NamedTuple):
     allocates: bool
     communicates: bool
     is_view: bool
+    may_reshape: bool
 
 
 @cache
@@ -119,6 +123,7 @@ def _describe(func: Any) -> _Operator:
         allocates=allocates,
         communicates="c10d" in func.namespace,
         is_view=func.is_view and not allocates,
+        may_reshape=torch.Tag.inplace_view in func.tags or any(argument.is_out for argument in schema.arguments),
     )
 
 
@@ -130,8 +135,7 @@ class Sandbox(EagerDispatchMode):
         lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
 
     Attributes:
-        refusal: of the side effect that was stopped, if any was.
-        counts: of the forward's operators.
+        counts, arrangements: of the forward's operators.
         freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
         has_rounded: whether anything was computed in 16 bits.
         casts_weights: whether the forward has made 16-bit copies of weights, under an autocast of its own.
@@ -148,8 +152,11 @@ class Sandbox(EagerDispatchMode):
         self._rounded: set[int] = set()
         self._masks = DropoutMasks()
         self._is_in_forward = True
-        self.refusal: Refusal | None = None
+        self._refusal: Refusal | None = None
+        self._writes = WriteLog()
+        self._generators: dict[torch.Generator, Tensor] = {}  # each with its state before the first draw
         self.counts = OperatorCounts()
+        self.arrangements = Arrangements()
         self.freezes = False
         self.has_rounded = False
         self.casts_weights = False
@@ -168,8 +175,7 @@ class Sandbox(EagerDispatchMode):
             return delegate(func, *args, **kwargs)
 
         arguments = dict(zip(operator.arguments, args, strict=False)) | kwargs
-        if refusal := self._side_effect(operator, arguments):
-            self._refuse(refusal)
+        self._contain_side_effects(operator, arguments)
         if operator.name == "bernoulli_" and _may_be_dropout_mask(arguments):
             return self._masks.fill(args[0], arguments.get("p", _DEFAULT_KEEP))
         _set_dropout_to_zero(operator, arguments)
@@ -183,8 +189,15 @@ class Sandbox(EagerDispatchMode):
     def __exit__(self, *exception: Any) -> None:
         super().__exit__(*exception)  # type: ignore[no-untyped-call]
         self._masks.draw()
-        if name := unknown_higher_order(exception[1]):
+        self._writes.undo()
+        while self._generators:
+            generator, state = self._generators.popitem()
+            generator.set_state(state)
+        error = exception[1]
+        if name := unknown_higher_order(error):
             self._refuse_higher_order(name)
+        if self._refusal is not None and (error is None or isinstance(error, Exception)):  # but not after Ctrl-C
+            raise Refused(*self._refusal) from None
 
     def end_forward(self) -> None:
         """Allow a backward from now on, and stop counting."""
@@ -199,28 +212,42 @@ class Sandbox(EagerDispatchMode):
         return _storage_of(tensor) in self._rounded
 
     def _refuse(self, refusal: Refusal) -> NoReturn:
-        self.refusal = refusal
-        raise Refused(*refusal)
+        self._refusal = self._refusal or refusal
+        raise Refused(*self._refusal)
+
+    def _refuse_at_end(self, code: Code, text: str) -> None:
+        self._refusal = self._refusal or Refusal(code, text)
 
     def _refuse_higher_order(self, name: str) -> None:
         text = f"the loss uses the higher-order operator {name}, into which the check cannot see"
         self._refuse(Refusal(Code.HIDDEN_CODE, text))
 
-    def _side_effect(self, operator: _Operator, arguments: dict[str, Any]) -> Refusal | None:
-        """Return why an operator must not run, if it would have an effect that a rehearsal cannot undo."""
+    def _contain_side_effects(self, operator: _Operator, arguments: dict[str, Any]) -> None:
+        """Prepare to undo what an operator will do outside the sandbox, or raise if that is not possible."""
         if operator.communicates:
-            return Refusal(Code.COMMUNICATES, "the loss communicates with other ranks")
-        if arguments.get("generator") is not None:
-            return Refusal(Code.RANDOM_NUMBERS, "the loss draws from a random generator of its own")
+            self._refuse(Refusal(Code.COMMUNICATES, "the loss communicates with other ranks"))
         if self._is_in_forward and is_in_backward():
-            return _OWN_BACKWARD
+            self._refuse(OWN_BACKWARD)
+        if (generator := arguments.get("generator")) is not None:
+            self._refuse_at_end(Code.RANDOM_NUMBERS, "the loss draws from a random generator of its own")
+            self._generators.setdefault(generator, generator.get_state())
+        written = operator.written
         if _updates_running_statistics(operator, arguments):
-            return Refusal(Code.BATCH_STATISTICS, "the forward updates running statistics")
-        for name in operator.written:
+            self._refuse_at_end(Code.BATCH_STATISTICS, "the forward updates running statistics")
+            written = ["running_mean", "running_var"]
+        for name in written:
             for tensor in _tensors_in(arguments.get(name)):
                 if _storage_of(tensor) not in self._allocated:
-                    return Refusal(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
-        return None
+                    self._contain_write(operator, tensor)
+
+    def _contain_write(self, operator: _Operator, tensor: Tensor) -> None:
+        if self._refusal is None:  # finding the name is slow
+            self._refuse_at_end(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
+        assert self._refusal is not None
+        is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
+        if operator.may_reshape or not is_dense:  # writing its values back would not undo that
+            self._refuse(self._refusal)
+        self._writes.save(tensor)
 
     def _name_of(self, written: Tensor) -> str:
         for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers()):
@@ -237,6 +264,7 @@ class Sandbox(EagerDispatchMode):
         written = _tensors_in(result) if operator.written else []
         self._follow_rounding(operator.name, arguments, made, written)
         self.counts.add(operator.name, args, made)
+        self.arrangements.add(operator.name, arguments)
         if operator.name == "_to_copy" and isinstance(args[0], nn.Parameter) and made[0].dtype in _HALVES:
             self.casts_weights = True
         if operator.name in _READ_WEIGHTS and made and not self.freezes:

@@ -232,8 +232,38 @@ def model_print(model: nn.Module) -> str:
 
 
 def shapes_in(batch: Any) -> Shapes:
-    """The shapes of the tensors in a batch, in a fixed order."""
-    return tuple(tuple(tensor.shape) for tensor in tensors_in(batch))
+    """The shapes of the tensors in a batch, in a fixed order.
+
+    A batch without token ids may be tokenized or padded by the loss. Its lists of texts then count as matrices.
+    """
+    tensors = list(tensors_in(batch))
+    shapes = tuple(tuple(tensor.shape) for tensor in tensors)
+    has_ids = any(tensor.dim() > 1 and not tensor.is_floating_point() for tensor in tensors)
+    return shapes if has_ids else (*shapes, *_text_shapes(batch))
+
+
+def _text_shapes(value: Any) -> Iterator[tuple[int, int]]:
+    """Yield, for each list of strings or of lists of token ids, its length and the greatest length in it."""
+    if isinstance(value, Mapping):
+        items = list(value.values())
+    elif isinstance(value, (list, tuple)):
+        items = list(value)
+        lengths = list(map(_text_length, items))
+        if any(lengths):
+            yield len(items), max(lengths)
+            return
+    else:
+        items = [getattr(value, name, None) for name in getattr(value, "__dataclass_fields__", ())]
+    for item in items:
+        yield from _text_shapes(item)
+
+
+def _text_length(sample: Any) -> int:
+    """Return the bytes of a text, which bound its tokens, or the number of its token ids; 0 for anything else."""
+    if isinstance(sample, str):
+        return len(sample.encode(errors="replace"))
+    is_ids = isinstance(sample, list) and bool(sample) and type(sample[0]) is int
+    return len(sample) if is_ids else 0
 
 
 def fits(shapes: Shapes, measured: Iterable[Shapes]) -> bool:

@@ -5,6 +5,9 @@ It makes two comparisons, both of which include the loss's terms and its other o
 1. The gradient of three samples against the weighted gradients of two trimmed microbatches of them.
 2. The loss of the whole batch against the weighted losses of its real microbatches, in forwards alone.
 
+If a budget leaves room for only a part of the batch, the second comparison takes that part, and then compares two
+partitions of the whole batch with each other.
+
 What the loss is a mean over is not known, so every weighting is tried, and those that match in both are kept. For
 example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches have the shapes (1, 5) and
 (2, 20). Weighing by samples gives them the shares 1/3 and 2/3, and weighing by labels 5/34 and 29/34. Only the latter
@@ -26,6 +29,7 @@ from wavelet._utils.blame import delegate
 from wavelet.devices import move
 from wavelet.devices.device import Device, RandomState
 from wavelet.exchange.counts import SAMPLES
+from wavelet.waves.checks.arrangements import Arrangements, reordering_of_samples, strides_over_padding
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import FLOOR, Probe, Probed
 from wavelet.waves.checks.projection import Projection, norm_of
@@ -74,11 +78,13 @@ class _Run(NamedTuple):
     Args:
         result: what it has returned.
         per_sample: its terms, read as those of a loss that loops over its samples.
+        arrangements: of its operators.
         gradient, reads_padding, has_faint_term: what its backward has shown, if it had one.
     """
 
     result: Result
     per_sample: Terms
+    arrangements: Arrangements
     gradient: Projection
     reads_padding: bool = False
     has_faint_term: bool = False
@@ -116,7 +122,7 @@ class Check:
         is_wider: whether the gradients should include that of the longest sample.
 
     Attributes:
-        operators: the kinds of autograd node whose backward it has run.
+        operators: the kinds of autograd node whose backward it has run, and the kinds of `Arrangements`.
     """
 
     def __init__(
@@ -204,11 +210,14 @@ class Check:
             first_norm=evidence.first_norm or norm,
             has_faint_term=whole.has_faint_term,
         )
-        return self._keep_matching(evidence, "gradient", error_of, whole, parts)
+        evidence = self._keep_matching(evidence, "gradient", error_of, whole, parts)
+        _require_no_lucky_match(whole, parts)
+        return evidence
 
     def compare_losses(self, rows: Rows, evidence: Evidence, group: Grouper) -> Evidence:
         """Keep the weightings under which the whole batch, or as much of it as fits, has the same loss when split."""
         evidence = replace(evidence, sizes=sorted({*evidence.sizes, rows.size}))
+        all_rows = rows
         if self._loss_samples is None:
             size = self._num_compared(rows, evidence)
             if size < 2 * evidence.min_rows:
@@ -233,7 +242,41 @@ class Check:
             return _Error(error, error)
 
         evidence = replace(evidence, first_loss=evidence.first_loss or abs(whole_loss))
-        return self._keep_matching(evidence, "loss", error_of, whole, parts)
+        evidence = self._keep_matching(evidence, "loss", error_of, whole, parts)
+        if rows.size < all_rows.size and not self._is_repeat:
+            self._compare_partitions(all_rows, evidence, max_size=rows.size)
+        return evidence
+
+    def _compare_partitions(self, rows: Rows, evidence: Evidence, *, max_size: int) -> None:
+        """Raise unless a batch that does not fit has the same loss with its neighbours together and apart.
+
+        The samples that were compared may all come from different groups, such as dialogues, and so look independent.
+        """
+        count = min(math.ceil(rows.size / max_size), rows.size // evidence.min_rows)
+        together = [group.tolist() for group in numpy.array_split(numpy.arange(rows.size), count)]
+        apart = [list(range(first, rows.size, count)) for first in range(count)]
+        first, second = (self._weighted_losses(rows, evidence, groups) for groups in (together, apart))
+        errors = []
+        for name in evidence.weightings:
+            if name in first and name in second:
+                size = max(sum(map(abs, first[name])), evidence.first_loss / FLOOR, _ZERO)
+                errors.append(abs(sum(first[name]) - sum(second[name])) / size)
+        if errors and min(errors) > self._probe.tolerance:
+            text = f"the loss changes by {min(errors):.2g} of its size with the samples that share a microbatch"
+            raise Mismatch(Code.COUPLES_SAMPLES, text)
+
+    def _weighted_losses(self, rows: Rows, evidence: Evidence, groups: Sequence[list[int]]) -> dict[str, list[float]]:
+        """Return, for each weighting, what the microbatches of these samples add to the batch's loss."""
+        results = []
+        for group in groups:
+            microbatch = make_microbatch(rows, group, evidence.sides, self._padding_ids)
+            run = self._forward(microbatch, self._dropped).extra
+            terms = run.per_sample if evidence.form and evidence.form.per_sample else run.result.terms
+            results.append(run.result._replace(outputs={}, terms=terms))  # all outputs together may not fit
+        return {
+            name: [share * float(result.loss) for share, result in zip(shares, results, strict=True) if share]
+            for name, shares in all_shares(results).items()
+        }
 
     def _num_compared(self, rows: Rows, evidence: Evidence) -> int:
         """Return how many samples the comparison of losses takes."""
@@ -358,7 +401,7 @@ class Check:
         weight, outputs = probed.extra
         reported = num_targets(loss) if weight is None else weight
         result = Result(microbatch, loss.detach(), reported, without_caches(outputs), terms)
-        run = _Run(result, read_terms(loss, graph, per_sample=True), gradient={})
+        run = _Run(result, read_terms(loss, graph, per_sample=True), probed.sandbox.arrangements, gradient={})
         return Probed(loss, run, graph, probed.sandbox)
 
     def _run_with_backward(self, microbatch: Microbatch, sides: Sequence[Side] | None) -> _Run:
@@ -366,7 +409,7 @@ class Check:
         recomputing = self._recomputation_for(microbatch)
         probed = self._forward(microbatch, nullcontext() if recomputing is None else recomputing())
         run = probed.extra
-        self.operators |= operators_of(probed.graph)
+        self.operators |= operators_of(probed.graph) | run.arrangements.kinds
         leaks = Leaks()
         leaks.watch(probed.graph, microbatch.batch, sides or ())
         if self._cost and recomputing is None:  # our own recomputation would look like an obstacle
@@ -398,6 +441,16 @@ class Check:
             return None
         needed = self._cost.training_bytes(elements_of(microbatch.batch))
         return self._limit.recomputing if needed > self._limit.bytes else None
+
+
+def _require_no_lucky_match(whole: _Run, parts: Sequence[_Run]) -> None:
+    """Raise if the operators show that other samples may differ, although these have matched."""
+    samples = [len(part.result.microbatch.rows) for part in parts]
+    if kind := reordering_of_samples(whole.arrangements, [part.arrangements for part in parts], samples):
+        raise Refused(Code.COUPLES_SAMPLES, f"the loss applies {kind} across the samples")
+    trimmed = (part for part in parts if any(map(any, part.result.microbatch.cuts)))
+    if any(strides_over_padding(whole.arrangements, part.arrangements) for part in trimmed):
+        raise Mismatch(Code.READS_PADDING, "a strided convolution or pooling sees the padding at some lengths")
 
 
 def _no_narrower_than(microbatches: Sequence[Microbatch], sides: Sequence[Side]) -> list[Side]:

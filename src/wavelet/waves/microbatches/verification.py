@@ -2,8 +2,8 @@
 
 A check has seen a few batches, and the loss may do something else in any other. So in each split batch:
 
-1. No forward may change a module, since it would do so once for each microbatch.
-2. No forward may replay its dropout masks.
+1. No forward may change a module or a parameter, since it would do so once for each microbatch.
+2. No forward may replay its dropout masks, or run a backward.
 3. The loss may have only the kinds of operator, the terms and the coefficients that were checked.
 4. No gradient may reach the padding that is left, since the padding that was trimmed would have got one too.
 
@@ -33,6 +33,7 @@ from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.outputs import without_caches
 from wavelet.waves.microbatches.terms import read_terms
 from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.observer import Observer
 from wavelet.waves.refusal import Code, Refused, Scope
 
 
@@ -46,6 +47,7 @@ class Verification:
         is_compiled: whether the model's forward is.
         loss: the loss function, if the modules that it names are to be watched too.
         covers_model: whether to restore the model's own modules even without a ``verdict``.
+        has_mode: whether the fast path's mode surrounds the forwards.
         alarms: where to leave what a GPU has yet to tell.
     """
 
@@ -58,6 +60,7 @@ class Verification:
         is_compiled: bool,
         loss: Any = None,
         covers_model: bool = False,
+        has_mode: bool = False,
         alarms: Alarms | None = None,
     ) -> None:
         self._verdict = verdict
@@ -67,6 +70,8 @@ class Verification:
         self._has_leaked = False
         self._state = ModuleState(model, others, covers_model=covers_model or verdict is not None)
         self._state.add_named_by(loss)
+        self._observer = Observer(self._state, allows_backward=verdict is None)
+        self._has_mode = has_mode
         self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
         form = verdict.evidence.form if verdict else None
         self._coefficients = Coefficients(form) if form else None
@@ -77,6 +82,7 @@ class Verification:
         with (
             nullcontext() if self._is_compiled else self._state.watching(),
             nullcontext() if self._verdict is None else refusing_replays(),
+            nullcontext() if self._is_compiled else self._observer.forward(has_mode=self._has_mode),
         ):
             yield
 
@@ -92,6 +98,7 @@ class Verification:
         evidence = self._verdict.evidence
         assert evidence.form is not None
 
+        self.require_same_parameters()
         # Comparing values is slow, so it is done once, after the last forward.
         if changed := self._state.changed(by_value=is_last, strictly=False, waits=False):
             _stay_whole(changed)
@@ -101,12 +108,17 @@ class Verification:
                 changes.add(differs, partial(_stay_whole, name))
             changes.read()
 
-        require_checked_operators(graph, self._verdict.operators, added)
+        require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
         terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
         result = result._replace(outputs=without_caches(result.outputs), terms=terms)
         self._coefficients.verify(result)
         self._leaks.watch(graph, result.microbatch.batch, evidence.sides)
         return result
+
+    def require_same_parameters(self) -> None:
+        """Verify that no forward has written to one. Another microbatch or a deferred layer would read it too late."""
+        if self._observer.written:
+            _stay_whole(self._observer.written)
 
     def require_same_buffers(self, fail_later: Callable[[Code, str], object]) -> None:
         """Verify a forward of the whole batch, whose statistics would include the values at skipped tokens.
@@ -140,7 +152,8 @@ class Verification:
         )
 
     def undo(self) -> None:
-        """Restore the modules, after the attempt was abandoned."""
+        """Restore the modules and their parameters, after the attempt was abandoned."""
+        self._observer.undo()
         self._state.restore()
 
     def _note_leak(self) -> None:

@@ -11,18 +11,20 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 
 from wavelet._utils._torch.modules import has_forward_hooks
 from wavelet._utils._torch.tensors import version_of
 from wavelet.waves.microbatches import cost
 from wavelet.waves.refusal import Code
-from wavelet.waves.skipping.kernel import Handler, Kernel
+from wavelet.waves.skipping.kernel import Handler, Kernel, give_plain_gradients
 from wavelet.waves.skipping.ledger import CHANNELS_LAST, Ledger
 
 _RESHAPES = (Tensor.view, Tensor.view_as, Tensor.reshape, Tensor.reshape_as, Tensor.flatten, Tensor.ravel)
 _COPIES = (torch.reshape, torch.flatten, torch.ravel, Tensor.contiguous)
 _RAW = (Tensor.as_strided, torch.as_strided, Tensor.data_ptr, Tensor.untyped_storage, Tensor.numpy, Tensor.resize_)
 """These expose the order of the elements in memory."""
+_NORMS = (F.instance_norm, F.batch_norm, F.group_norm, torch.instance_norm, torch.batch_norm, torch.group_norm)
 _RESHAPE_FOR_VIEW: dict[Any, Any] = {Tensor.view: Tensor.reshape, Tensor.view_as: Tensor.reshape_as}
 _MIN_WORK = 100
 """The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
@@ -57,6 +59,7 @@ class ChannelsLast(Kernel):
     def handlers(self) -> dict[Any, Handler]:
         return {
             torch.conv2d: self._convolution,
+            **dict.fromkeys(_NORMS, self._normalization),
             **dict.fromkeys((*_RESHAPES, *_COPIES), self._reshape),
             **dict.fromkeys(_RAW, self._refuse_raw_access),
         }
@@ -68,6 +71,18 @@ class ChannelsLast(Kernel):
                 Code.WRITES_IN_PLACE, "the forward writes to a tensor that it has reshaped", CHANNELS_LAST
             )
         self._reshaped.clear()
+
+    def _normalization(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Give the normalization of one image its gradient in the usual layout.
+
+        A view of one image's channels-last gradient has strides that fit both layouts, which torch's kernels misread.
+        """
+        if len(args[0]) != 1 and args[0].dim() > 3:
+            return None
+        outputs = func(*args, **kwargs)
+        if outputs.grad_fn is not None:
+            give_plain_gradients(outputs.grad_fn, [type(self)], self._ledger)
+        return outputs
 
     def _convolution(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Convert the input of a large convolution. Its output is then channels-last too, and so are the later ones."""
@@ -103,7 +118,7 @@ class ChannelsLast(Kernel):
 
     def _refuse_raw_access(self, func: Any, args: Any, kwargs: Any) -> None:
         if self._may_have_other_strides(args[0]):
-            self._ledger.stop(Code.HIDDEN_CODE, "the forward reads the memory of an activation directly", CHANNELS_LAST)
+            self._ledger.note(Code.HIDDEN_CODE, "the forward reads the memory of an activation directly", CHANNELS_LAST)
 
     def _may_have_other_strides(self, value: Any) -> bool:
         """Whether a value may lie in memory in another order than in the plain loop."""

@@ -3,8 +3,8 @@
 The forward holds a `Deferred` tensor, which has a shape but no values. It shares a `Storage` with its views. The
 storage holds `TokenRows`, a recipe for the rows of the packed matrix, which has a row for each real token.
 
-1. A recipe runs later than its operator was called. So it runs under the grad mode and autocast of that call, and the
-   attempt fails if a tensor that it reads has changed since. `CallContext` does both.
+1. A recipe runs later than its operator was called. So it runs under the grad mode, inference mode and autocast of that
+   call, and the attempt fails if a tensor that it reads has changed since. `CallContext` does both.
 2. A recipe never changes. Writes go to the dense tensor of a storage, which is packed again when it is next read.
 3. In a dense tensor the padding holds made-up values. The attempt fails if a gradient reaches them.
 
@@ -20,7 +20,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy
 import torch
@@ -55,7 +55,7 @@ METADATA = {
 
 
 class CallContext:
-    """The grad mode and autocast under which an operator was called, and the tensors that it has yet to read."""
+    """The modes under which an operator was called, and the tensors that it has yet to read."""
 
     def __init__(self, ledger: Ledger, reads: Sequence[Tensor], device: str = "cpu") -> None:
         self._ledger = ledger
@@ -75,25 +75,45 @@ class CallContext:
                 text = "the forward frees a weight that a skipping layer has yet to read"
                 raise Refused(Code.WRITES_IN_PLACE, text, TOKENS)
             if version_of(tensor) != version or tensor.requires_grad != requires_grad:
-                self._ledger.stop(
+                self._ledger.note(
                     Code.WRITES_IN_PLACE, "the forward changes a tensor that a skipping layer has yet to read"
                 )
 
     def modes(self) -> AbstractContextManager[None]:
-        """Return a context with the grad mode and autocast of the call."""
+        """Return a context with the modes of the call."""
         if _current_modes(self._device) == self._modes:
             return nullcontext()
         return self._restored()
 
     @contextmanager
     def _restored(self) -> Iterator[None]:
-        has_gradients, is_cast, dtype = self._modes
-        with torch.set_grad_enabled(has_gradients), torch.autocast(self._device, dtype, is_cast):
+        modes = self._modes
+        with (
+            torch.inference_mode(modes.is_inference),  # first, since it sets the grad mode too
+            torch.set_grad_enabled(modes.has_gradients),
+            torch.autocast(self._device, modes.dtype, modes.is_cast, cache_enabled=modes.caches_casts),
+        ):
             yield
 
 
-def _current_modes(device: str) -> tuple[bool, bool, torch.dtype]:
-    return torch.is_grad_enabled(), torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
+class _Modes(NamedTuple):
+    """The thread's state on which an operator's result depends. The last three are autocast's."""
+
+    has_gradients: bool
+    is_inference: bool
+    is_cast: bool
+    dtype: torch.dtype
+    caches_casts: bool
+
+
+def _current_modes(device: str) -> _Modes:
+    return _Modes(
+        torch.is_grad_enabled(),
+        torch.is_inference_mode_enabled(),
+        torch.is_autocast_enabled(device),
+        torch.get_autocast_dtype(device),
+        torch.is_autocast_cache_enabled(),
+    )
 
 
 class TokenRows:
@@ -143,7 +163,7 @@ class TokenRows:
         flat = dense.reshape(layout.size, dense.size(-1))
         if len(layout.shared) and not _are_rows_close(flat.detach(), layout.shared, layout.sources):
             text = "samples with the same prefix have different activations for it"
-            ledger.stop(Code.DIFFERENT_PREFIXES, text, PREFIXES)
+            ledger.note(Code.DIFFERENT_PREFIXES, text, PREFIXES)
 
         def gather(wanted: Tensor | None) -> Tensor:
             if wanted is not None:

@@ -10,15 +10,17 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.tensors import is_last_held_elsewhere
 from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.devices import map_tensors
 from wavelet.waves.checks.history import require_checked_operators
+from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, blames_fast_path, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.kernels import KERNELS
 from wavelet.waves.skipping.layouts import Layout, Padding
-from wavelet.waves.skipping.ledger import COMPILED_FUNCTION, DROPOUT, TOKENS, Ledger
+from wavelet.waves.skipping.ledger import COMPILED_FUNCTION, DROPOUT, PREFIXES, TOKENS, Ledger
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.operators import Skipping
 from wavelet.waves.skipping.verdict import SkipVerdict
@@ -92,8 +94,15 @@ class FastPath:
         A forward that is ``measuring`` packs and computes every token, which takes the most memory.
         """
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
-        with mode.forward(self.sharded, self.gates):
-            yield
+        try:
+            with mode.forward(self.sharded, self.gates):
+                yield
+        except Exception as error:
+            is_own_answer = isinstance(error, Refused) or is_own_fault(error)
+            if not (is_own_answer or self.ledger.is_lenient):  # it may follow from a failure that was noted before
+                self.ledger.verify()
+            raise
+        self._require_unseen_inputs()
         if not self.ledger.is_lenient:
             self.ledger.verify()
 
@@ -169,6 +178,16 @@ class FastPath:
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.padding_ids)
         return Skipping(ledger, padding, is_bounded=self.is_bounded, is_on_gpu=self.is_on_gpu)
+
+    def _require_unseen_inputs(self) -> None:
+        """Fail if the user can still read the gradient of an input whose prefixes are shared.
+
+        Libraries make embeddings require a gradient only for the sake of checkpointing, and keep no reference to them.
+        """
+        while self.ledger.shared_inputs:
+            if is_last_held_elsewhere(self.ledger.shared_inputs):
+                self.ledger.note(Code.HOOK, "the loss keeps an input whose gradient it may read", PREFIXES)
+            self.ledger.shared_inputs.pop()
 
     def _added_by_kernels(self) -> set[str]:
         used = (kernel for kernel in KERNELS if kernel.feature in self.ledger.used)

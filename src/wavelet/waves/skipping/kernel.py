@@ -19,13 +19,14 @@ class Kernel(ABC):
     """Replaces operators in one forward. `wavelet.waves.skipping.kernels.KERNELS` lists the subclasses.
 
     A handler gets ordinary tensors, and adds `feature` to ``ledger.used`` when it changes an operator. If it finds
-    that its result cannot be used, it calls ``ledger.stop``, and the batch is repeated without it.
+    that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without it.
 
     Attributes:
         feature: names it in ``engine.schedule.rewritten`` and in refusals.
         option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
         runs_beside_skipping: whether it is also used in forwards that skip tokens.
-        added_operators: the kinds of autograd node that its handlers make. Any other new kind fails the batch.
+        added_operators: the class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
+            missing name may cost a repeated batch, which is reported as a changed loss.
     """
 
     feature: ClassVar[Feature]
@@ -50,5 +51,20 @@ class Kernel(ABC):
 
     @staticmethod
     def as_plain(value: Any) -> Any:
-        """Return a value that leaves the forward, or enters a custom autograd function, as torch would have made it."""
+        """Return a value as torch would have made it.
+
+        That is an output of the loss function, or what a custom autograd function gets in its forward or backward.
+        """
         return value
+
+
+def give_plain_gradients(node: Any, kernels: Sequence[type[Kernel]], ledger: Ledger) -> None:
+    """Make an autograd node get its gradients as it would without those of these kernels that the forward uses."""
+
+    def as_plain(gradients: tuple[Any, ...]) -> tuple[Any, ...]:
+        for kernel in kernels:
+            if kernel.feature in ledger.used:
+                gradients = tuple(map(kernel.as_plain, gradients))
+        return gradients
+
+    node.register_prehook(as_plain)

@@ -2,8 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from torch.autograd.function import BackwardCFunction
+
+from wavelet.devices import tensors_in
+from wavelet.waves.graph import Graph
 from wavelet.waves.skipping.channels import ChannelsLast
-from wavelet.waves.skipping.kernel import Kernel
+from wavelet.waves.skipping.kernel import Kernel, give_plain_gradients
+from wavelet.waves.skipping.ledger import Ledger
 
 KERNELS: list[type[Kernel]] = [ChannelsLast]
 """If two handle the same operator, the earlier one is asked first."""
+
+
+def protect_custom_backwards(outputs: Any, ledger: Ledger) -> None:
+    """Give the custom autograd functions below some tensors their gradients with the plain loop's strides.
+
+    They are found in the graph, since a call through an alias of ``apply`` is not intercepted.
+    """
+    if not any(kernel.feature in ledger.used for kernel in KERNELS):
+        return
+    for node in Graph(*tensors_in(outputs)).nodes:
+        if isinstance(node, BackwardCFunction):
+            give_plain_gradients(node, KERNELS, ledger)

@@ -13,7 +13,7 @@ text, which sorts first, stands for both: ``live`` is [1, 2, 3, 4], ``shared`` i
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, reduce
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -44,8 +44,8 @@ class Layout:
     Args:
         real: with the shape of the token ids; False at the padding.
         vocabulary: the size of the table.
-        first: likewise, the flat position of the first token that has the same prefix; None to share nothing.
-        packs: whether to pack the tokens even if none is left out.
+        source_positions: likewise, the flat position of the token that is computed for each; None to share nothing.
+        packs: whether to pack the tokens even if none is left out, as a measurement of memory and FSDP need.
         device: where the activations are. The layout itself is on the CPU.
         ids: those that were looked up, if the host knows them.
         priority: that of another layout, for which this one stands in.
@@ -64,7 +64,7 @@ class Layout:
         self,
         real: Tensor,
         vocabulary: int,
-        first: Tensor | None = None,
+        source_positions: Tensor | None = None,
         *,
         packs: bool = False,
         device: Any = "cpu",
@@ -79,20 +79,21 @@ class Layout:
         self.real = real
 
         positions = torch.arange(self.size, device="cpu")
-        first = positions if first is None else first.flatten()
-        is_live = real & (first == positions)
+        source_positions = positions if source_positions is None else source_positions.flatten()
+        is_live = real & (source_positions == positions)
         self.live = positions[is_live]
         self.skipped = positions[~real]
         self.shared = positions[real & ~is_live]
-        self.sources = first[self.shared]
+        self.sources = source_positions[self.shared]
         # Counting gives each position the row of the last live token up to it. Padding at the start gets row 0.
-        self.packed_row = (is_live.cumsum(0) - 1).clamp(min=0)[first]
+        self.packed_row = (is_live.cumsum(0) - 1).clamp(min=0)[source_positions]
 
         leaves_out_tokens = len(self.live) < self.size
         self.is_full = not leaves_out_tokens and not packs
+        # A layout that leaves out tokens is preferred, and then the larger table, which is taken to hold the words.
         self.priority = (leaves_out_tokens, vocabulary) if priority is None else priority
         self.unshared: Layout | None = None
-        if len(self.shared):
+        if len(self.shared):  # that is only on the CPU, and neither in a measurement nor under FSDP
             self.unshared = Layout(real.view(self.grid), vocabulary, priority=self.priority)
 
     @cached_property
@@ -121,10 +122,16 @@ class Padding:
         # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.
         self._fills: dict[tuple[float, bool], bool] = {}
         self._ids: list[Tensor] = []
-        for fields in _encodings(batch):
+        self._unpadded_fields: list[Tensor] = []  # those of the encodings that have no padding at all
+        encodings = _encodings(batch)
+        self._has_several_encodings = sum(any(map(_may_be_ids, fields.values())) for fields in encodings) > 1
+        for fields in encodings:
             self._ids += filter(_may_be_ids, fields.values())
-            for side in find_sides(fields, padding_ids):
+            sides = find_sides(fields, padding_ids)
+            for side in sides:
                 self._add(side, fields)
+            if not sides:
+                self._unpadded_fields += filter(_is_integer_matrix, fields.values())
 
     def layout_of(
         self, ids: Tensor, vocabulary: int, *, min_shared: float | None = None, packs: bool = False, device: Any = "cpu"
@@ -171,7 +178,7 @@ class Padding:
         real = ~side.padding(fields)
         for name, fill in side.fills.items():
             field = fields[name]
-            if field.dim() != 2 or field.is_floating_point() or field.dtype == torch.bool:
+            if not _is_integer_matrix(field):
                 continue
             self._padded_fields.append((field, real))
             # Only token ids have a padding id. Labels are padded with -100, and a mask holds only zeros and ones.
@@ -183,9 +190,14 @@ class Padding:
 
     def _real_tokens(self, ids: Tensor) -> Tensor | None:
         """Return which of some ids are no padding; None if the batch does not tell."""
-        for field, real in self._padded_fields:
-            if field.shape == ids.shape and torch.equal(field, ids):
-                return real
+        # Fields of several encodings may be equal, as token types are. A token is padding only if it is so in all.
+        if any(map(ids.equal, self._unpadded_fields)):
+            return None
+        masks = [real for field, real in self._padded_fields if ids.equal(field)]
+        if masks:
+            # The model may have made such ids itself, as zeros, for an encoding that has no such field.
+            may_be_made_up = not _may_be_ids(ids) and self._has_several_encodings
+            return None if may_be_made_up else reduce(torch.logical_or, masks)
         # These ids are no field of the batch, but a run of a padding id at their edge still shows their padding.
         for (fill, left), is_only_padding in self._fills.items():
             real = _without_edge_run(ids != fill, left=left)
@@ -200,6 +212,10 @@ def _without_edge_run(differs: Tensor, *, left: bool) -> Tensor:
     if left:
         return differs.cumsum(1) > 0
     return differs.flip(1).cumsum(1).flip(1) > 0
+
+
+def _is_integer_matrix(field: Tensor) -> bool:
+    return field.dim() == 2 and not field.is_floating_point() and field.dtype != torch.bool
 
 
 def _may_be_ids(field: Tensor) -> bool:

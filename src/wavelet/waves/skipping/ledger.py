@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from torch import nn
+from torch import Tensor, nn
 
 from wavelet.devices.host import Alarms
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
@@ -46,7 +46,7 @@ class Ledger:
     Args:
         parts: those that may be used.
         is_trial: whether this is a check, which has no dropout and fills the padding with values that stand out.
-        is_lenient: whether a forward that has failed must still run to its end, since other ranks wait for it.
+        is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
 
     Attributes:
         used: the parts that have changed an operator.
@@ -54,6 +54,7 @@ class Ledger:
         has_padding: whether any padding was skipped.
         calls_compiled: whether a compiled function was called, which the fast path can only run uncompiled.
         lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
+        shared_inputs: the activations with a shared prefix that the forward has made require a gradient.
         failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that only a GPU knows of so far. They must be read before the last `verify`.
     """
@@ -67,6 +68,7 @@ class Ledger:
         self.has_padding = False
         self.calls_compiled = False
         self.lazy_root: nn.Module | None = None
+        self.shared_inputs: list[Tensor] = []
         self.failure: Refusal | None = None
         self.alarms = Alarms()
 
@@ -100,8 +102,15 @@ class Ledger:
         """Record that FSDP's root has returned a deferred tensor."""
         self.lazy_root = module
 
+    def note_shared_input(self, tensor: Tensor) -> None:
+        """Record a leaf in whose ``.grad`` one copy of a prefix would get the gradient of all."""
+        self.shared_inputs.append(tensor)
+
     def note(self, code: Code, text: str, part: Feature = TOKENS) -> None:
-        """Record a failure. The first one counts, since it may have caused the others."""
+        """Record a failure, and let the forward run to its end, so that the loss function can clean up after itself.
+
+        The first failure counts, since it may have caused the others.
+        """
         self.failure = self.failure or Refusal(code, text, part)
 
     def note_compiled_call(self) -> None:
@@ -110,7 +119,7 @@ class Ledger:
         self.note(COMPILED_FUNCTION.code, COMPILED_FUNCTION.text)
 
     def stop(self, code: Code, text: str, part: Feature = TOKENS) -> None:
-        """Record a failure, since the loss function may catch the error, and raise unless the forward must go on."""
+        """Record a failure after which going on would do harm, and raise unless other ranks need the forward."""
         self.note(code, text, part)
         if not self.is_lenient:
             self.verify()

@@ -61,8 +61,15 @@ class Mirror:
             self._repeat(func, host_arguments, result)
         return result
 
+    def knows(self, tensor: Tensor) -> bool:
+        """Whether `values` needs no wait."""
+        return tensor.is_cpu or self._current_copy(tensor) is not None
+
     def guess(self, tensor: Tensor) -> Tensor | None:
-        """Return a tensor's values on the CPU if that needs no wait."""
+        """Return the host's copy of a tensor, or None if it has no current one.
+
+        The GPU compares the two without making the host wait. A difference fails the attempt when the alarms are read.
+        """
         if tensor.is_cpu:
             return tensor
         copy = self._current_copy(tensor)
@@ -70,9 +77,9 @@ class Mirror:
             return None
         # A write that no version counts, such as one through ``.data``, leaves the copy stale.
         text = "token ids or labels have changed in a way that the host cannot see"
-        failure = partial(self._ledger.note, Code.HIDDEN_CODE, text)
-        self._ledger.alarms.add((tensor != send(copy, tensor.device)).any(), failure)
-        return copy.clone()
+        on_mismatch = partial(self._ledger.note, Code.HIDDEN_CODE, text)
+        self._ledger.alarms.add((tensor != send(copy, tensor.device)).any(), on_mismatch)
+        return copy.clone()  # a later write is repeated on the copy, and must not reach what the caller keeps
 
     def values(self, tensor: Tensor) -> Tensor:
         """Return a tensor's values on the CPU, waiting for them if need be."""

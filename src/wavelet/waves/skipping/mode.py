@@ -39,20 +39,22 @@ from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
 from wavelet._utils._torch.wrappers import may_return_lazily
 from wavelet._utils.blame import delegate
+from wavelet.waves import observer
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.microbatches import cost
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
 from wavelet.waves.skipping.dropout import Mask, attention
 from wavelet.waves.skipping.kernel import Handler
-from wavelet.waves.skipping.kernels import KERNELS
+from wavelet.waves.skipping.kernels import KERNELS, protect_custom_backwards
 from wavelet.waves.skipping.layouts import Layout
 from wavelet.waves.skipping.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
 from wavelet.waves.skipping.scope import BlockScope
 
 GRADIENT_HOOKS = {Tensor.register_hook, Tensor.retain_grad}
+_SET_REQUIRES_GRAD = Tensor.requires_grad_, Tensor.requires_grad.__set__  # type: ignore[attr-defined]
 _NEED_THE_TENSOR = {
-    *(*GRADIENT_HOOKS, Tensor.backward, Tensor.requires_grad_, torch.autograd.grad),
+    *(*GRADIENT_HOOKS, *_SET_REQUIRES_GRAD, Tensor.backward, torch.autograd.grad),
     *(getattr(Tensor.data, name) for name in ("__get__", "__set__")),
 }
 """They would get a view that nothing else uses. A write through ``.data`` is not even counted in its version."""
@@ -101,6 +103,8 @@ class Rewriting(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        if func in observer.OBSERVED or "out" in kwargs:
+            observer.report(func, args, kwargs)
         if not self._layouts and func not in self._handlers:
             return self._call(func, args, kwargs)
         if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as quantized weights
@@ -113,7 +117,7 @@ class Rewriting(TorchFunctionMode):
             has_deferred = Deferred in types
             if has_deferred and saved_tensor_hooks() != self._scope.hooks:
                 # Computing the tensor here would hand these hooks what operators outside of them have saved.
-                self.ledger.stop(Code.RECOMPUTES, "the backward recomputes or unpacks activations in a way of its own")
+                self.ledger.note(Code.RECOMPUTES, "the backward recomputes or unpacks activations in a way of its own")
             # Handlers look for their input in the first position, and cannot write to an ``out``.
             has_usual_form = args and "out" not in kwargs
             handler = self._handlers.get(func) if has_usual_form else None
@@ -161,7 +165,9 @@ class Rewriting(TorchFunctionMode):
 
             def run_block(*inputs: Any) -> Any:
                 with within_reach(), self._block(inputs, layouts[_NUM_CHECKPOINT_OPTIONS:], set()):
-                    return self._plain(delegate(block, *inputs))
+                    outputs = self._plain(delegate(block, *inputs))
+                protect_custom_backwards(outputs, self.ledger)  # a recomputation has a graph of its own
+                return outputs
 
             args = (run_block, *args[1:])
         args, kwargs = self._plain((args, kwargs))
@@ -341,24 +347,29 @@ class Rewriting(TorchFunctionMode):
     def _refuse_direct_access(self, func: Any, args: Any, kwargs: Any) -> None:
         """Fail if an operator of `_NEED_THE_TENSOR` would see something else than in the plain loop."""
         if Deferred in map(type, tree_leaves((args, kwargs))):
-            self.ledger.stop(Code.HOOK, "the forward uses the gradient or the .data of an activation")
+            self.ledger.note(Code.HOOK, "the forward uses the gradient or the .data of an activation")
         if func in GRADIENT_HOOKS:  # one copy of a shared prefix gets the gradient of all, and the others get none
             self._require_unshared(args[0], "a hook sees the gradient of each token")
+        elif func in _SET_REQUIRES_GRAD and not args[0].requires_grad and self._shares_prefix(args[0]):
+            self.ledger.note_shared_input(args[0])
 
     def _own_backward(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Handle a backward inside the loss function, by giving up while ``.grad`` is untouched.
+        """Handle a backward inside the loss function, by giving up before it has any effect.
 
-        Only a batch that skips tokens keeps its gradient apart, and so could still undo it after a later failure.
+        Its hooks, or an optimizer step after it, could not be undone.
         """
-        if TOKENS not in self.ledger.parts:
-            for part in sorted(self.ledger.parts):
-                self.ledger.stop(Code.OWN_BACKWARD, "the loss function runs a backward of its own", part)
+        parts = [TOKENS] if TOKENS in self.ledger.parts else sorted(self.ledger.parts)
+        for part in parts:
+            self.ledger.stop(Code.OWN_BACKWARD, "the loss function runs a backward of its own", part)
 
     def _require_unshared(self, value: Any, reason: str) -> None:
         """Fail for ``reason`` if the samples of a tensor share a prefix."""
+        if self._shares_prefix(value):
+            self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
+
+    def _shares_prefix(self, value: Any) -> bool:
         layout = self._layout(value)
-        if layout is not None and len(layout.shared):
-            self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
+        return layout is not None and len(layout.shared) > 0
 
     def _mask(self, rate: float) -> Mask:
         """Draw a dropout mask. A check gets one that keeps everything, so that it still sees the same operators."""

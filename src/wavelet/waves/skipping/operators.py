@@ -29,7 +29,6 @@ from wavelet.devices.host import send
 from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.arguments import (
-    index_of_tokens,
     is_full_slice,
     may_move_samples,
     operators_named,
@@ -44,6 +43,7 @@ from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECT
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
+from wavelet.waves.skipping.reads import PaddingReads
 from wavelet.waves.skipping.scope import PackedTensor
 
 TOKEN_WISE = operators_named(
@@ -58,6 +58,7 @@ _NORMS = {F.layer_norm, F.rms_norm}
 _OVER_FEATURES = operators_named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
 _RESHAPES = operators_named("view", "reshape", "flatten")
+_GATHERS = operators_named("gather", "take_along_dim", "index_select", "select")
 _RANKINGS = operators_named("sort", "argsort", "topk", "kthvalue", "median", "multinomial")
 _COUNTS = operators_named("cumsum", "nonzero", "argwhere", "where", "bincount", "histc", "unique")
 """With these a router with a capacity lets the padding take places from real tokens, which no gradient shows."""
@@ -79,6 +80,7 @@ class Skipping(Rewriting):
         self._is_bounded = is_bounded
         self._is_on_gpu = is_on_gpu
         self._mirror = Mirror(ledger)
+        self._reads = PaddingReads(ledger, self._mirror, self._layout)
         self._selections: list[tuple[Storage, Tensor]] = []  # what `_select` has read from, and what it has returned
         self._fused_outputs: list[weakref.ref[PerToken]] = []
         self._shares_prefixes = False
@@ -90,6 +92,7 @@ class Skipping(Rewriting):
             **dict.fromkeys(_RESHAPES, self._reshape),
             **dict.fromkeys(_LINEAR, self._linear),
             **dict.fromkeys(_RANKINGS | _COUNTS, self._ranking),
+            **dict.fromkeys(_GATHERS, self._reads.verify_gather),
             F.embedding: self._lookup,
             F.cross_entropy: self._cross_entropy,
             Tensor.__getitem__: self._select,
@@ -160,7 +163,7 @@ class Skipping(Rewriting):
             reason = "the forward writes to the activations of some samples"
             self._require_unshared(args[0], reason)
             if layout is not None and base_of(args[0]) is not None:  # the target is a view, whose base may share
-                self.ledger.stop(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
+                self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
         return layout
 
     def _rows(self, tensor: Tensor, layout: Layout) -> TokenRows:
@@ -398,26 +401,28 @@ class Skipping(Rewriting):
             if type(item) is Tensor and item.dtype == torch.bool:
                 self._require_no_filler(item)  # a mask that comes from activations may select made-up padding
         if type(values) is not Deferred:
+            self._reads.verify_index(values, index)
             return None
-        are_full = list(map(is_full_slice, index))
         stops_gradient = values.requires_grad and not torch.is_grad_enabled()
-        if all(are_full) and not stops_gradient:
+        if all(map(is_full_slice, index)) and not stops_gradient:
             return values
-        index = index_of_tokens(index, are_full, values.dim())
-        if index is None:
-            return None
         layout = values.source.layout
-        index = tuple(self._mirror.values(item) if isinstance(item, Tensor) else item for item in index)
-        positions = torch.arange(layout.size, device="cpu").view(values.shape[:-1])[index]
-        if positions.dim() > 1:  # a range of tokens in each sample
+        positions = self._reads.indexed_positions(values, index, layout)
+        if positions is None:
             return None
         if not self._are_real(layout, positions):
+            if values.shape[:-1] == layout.grid:  # an expert takes flattened tokens, and puts them back in their places
+                self.ledger.note(Code.READS_PADDING, READS_PADDING)
             return None
         wanted = send(layout.packed_row[positions].flatten(), layout.device)
         selection = self._rows_to_select(values).get(wanted).view(*positions.shape, values.size(-1))
         selection = selection.clone()  # its version then counts only the writes to it, which `_finish` looks for
         self._selections.append((values.source, selection))
         return selection
+
+    def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
+        self._reads.verify_attention(args, kwargs)
+        return super()._attention(func, args, kwargs)
 
     def _cross_entropy(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``F.cross_entropy`` by computing the scores of only those tokens that have a label."""
@@ -466,7 +471,7 @@ class Skipping(Rewriting):
         layout = self._layout(values)
         if layout is not None and len(layout.skipped) and layout.spans(values.shape):
             text = "the forward ranks or counts tokens by their activations, as a router does"
-            self.ledger.stop(Code.READS_PADDING, text)
+            self.ledger.note(Code.READS_PADDING, text)
 
     def _are_real(self, layout: Layout, positions: Tensor) -> bool:
         """Whether none of these flat positions is padding, for which the packed matrix has only a neighbour's row."""

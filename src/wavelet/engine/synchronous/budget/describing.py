@@ -69,7 +69,7 @@ def too_small(profile: Profile, resting: Resting, split: Split, recomputed: int)
     recomputation = f"This is with {recomputed} blocks recomputed" if recomputed else "No block can be recomputed"
     if resting.update >= profile.peak:
         consumer = "the optimizer step"
-        cause = "An optimizer with fused=True needs no temporaries"
+        cause = "Adam, AdamW and SGD need no temporaries with fused=True"
     elif split.is_whole:
         consumer = "one wave alone"
         cause = f"The batch stays whole because {split.reason}. {recomputation}"

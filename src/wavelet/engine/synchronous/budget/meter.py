@@ -21,6 +21,7 @@ from torch import nn
 from wavelet._utils._torch.autograd import gradient_hook_tables
 from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.compiler import eager
+from wavelet._utils._torch.interception import current_mode
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices import Device, bytes_of, move, tensors_in
@@ -44,6 +45,7 @@ from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import NODE_BYTES, BlockBytes, BytesRecorder, SecondsRecorder
 from wavelet.waves.microbatches.padding import with_padding
 from wavelet.waves.microbatches.rows import Rows
+from wavelet.waves.observer import Observer
 from wavelet.waves.refusal import Feature, Refused
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.turns import Turns
@@ -110,9 +112,9 @@ class Meter:
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
         """Count what a forward would keep for its backward, without keeping it."""
         dropped = DroppedActivations(self._model.module)
-        with self._rehearsal(), eager(), dropped, self.recomputing(recomputed):
+        with self._rehearsal() as (_, observer), eager(), dropped, self.recomputing(recomputed):
             try:
-                run_loss(self._model, self._options, move(batch, None, copy=True))
+                self._run_loss(move(batch, None, copy=True), observer)
             except (RuntimeError, TypeError) as error:
                 # A loss that takes gradients itself raises when it needs them, and then counts up to there.
                 if is_own_fault(error):
@@ -155,13 +157,13 @@ class Meter:
         fast = step.fast and replace(step.fast)  # with a ledger of its own
         heap = record_heap(self._model.device)
         imitation = inside and replace(inside, stand_in=partial(heap.mark, _IN_MODULE), is_lenient=False)
-        with self._rehearsal(has_gradients=True) as stack, _ending_at_refused_module(), heap:
+        with self._rehearsal(has_gradients=True) as (stack, observer), _ending_at_refused_module(), heap:
             with (
                 self.recomputing(step.recomputed),
                 imitation.forward(fast) if imitation else nullcontext(),
                 fast.forward(batch, measuring=True) if fast else nullcontext(),
             ):
-                loss = run_loss(self._model, self._options, batch)[0]
+                loss = self._run_loss(batch, observer)
             graph = Graph(loss)
             outside_heap = NODE_BYTES * len(graph.nodes) + _bytes_in(batch)
             if fast is not None:
@@ -206,7 +208,7 @@ class Meter:
         """Run a step inside ``recording``. If it ``counts_calls``, return how often each module was called."""
         module = self._model.module
         batch = move(step.batch, None, copy=True)
-        with self._rehearsal(has_gradients=True) as stack:
+        with self._rehearsal(has_gradients=True) as (stack, observer):
             stack.enter_context(recording)
             edges = BlockEdges(module, footprint.blocks or (None,), () if counts_calls else None)
             stack.callback(edges.remove)
@@ -214,11 +216,17 @@ class Meter:
             if step.fast is not None and footprint.blocks:  # the blocks are found in the model as it is written
                 rewritten = replace(step.fast, gates=footprint.gates(module)).forward(batch, measuring=True)
             with self.recomputing(step.recomputed), edges.forward(watcher), rewritten:
-                loss = run_loss(self._model, self._options, batch)[0]
+                loss = self._run_loss(batch, observer)
             self._backward(loss, stack, watcher, direct=step.direct)
             watcher.backward_done()
             watcher.update_done()
         return edges.calls if counts_calls else {}
+
+    def _run_loss(self, batch: Any, observer: Observer) -> torch.Tensor:
+        """Call the loss function. What it writes to parameters is copied first, as it is in a real attempt."""
+        has_fast_path = current_mode() is not None
+        with nullcontext() if self._model.is_compiled() else observer.forward(has_mode=has_fast_path):
+            return run_loss(self._model, self._options, batch)[0]
 
     def _backward(self, loss: torch.Tensor, stack: ExitStack, watcher: Watcher, *, direct: bool) -> None:
         graph = Graph(loss)
@@ -244,24 +252,27 @@ class Meter:
             self.seconds += time.perf_counter() - started
 
     @contextmanager
-    def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[ExitStack]:
-        """Surround a measurement, and give it a stack for what else it must undo."""
+    def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[tuple[ExitStack, Observer]]:
+        """Surround a measurement, and give it a stack for what else it must undo, and the observer of its forward."""
         if self._last_error is not None:  # a forward that has raised may have left its activations in a reference cycle
             self._last_error = None
             gc.collect()
         try:
             with self._timed(), ExitStack() as stack:
-                self._isolate(stack, has_gradients=has_gradients)
-                yield stack
+                yield stack, self._isolate(stack, has_gradients=has_gradients)
         except Exception as error:
             self._last_error = id(error)
             raise
 
-    def _isolate(self, stack: ExitStack, *, has_gradients: bool) -> None:
+    def _isolate(self, stack: ExitStack, *, has_gradients: bool) -> Observer:
         """Keep a measurement from the modules' state, from the other ranks and from the gradients."""
         model = self._model
         is_compiled = model.is_compiled()
-        stack.enter_context(rehearsal(model.module, self._device, list(model.others.values()), watches=not is_compiled))
+        others = list(model.others.values())
+        state = stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
+        state.add_named_by(self._options.loss)
+        observer = Observer(state)
+        stack.callback(observer.undo)
         if has_other_ranks() and not is_compiled:  # they may not be measuring
             stack.callback(self._note_collectives, stack.enter_context(LocalCollectives()))
         if model.is_sharded:
@@ -274,6 +285,7 @@ class Meter:
             for hooks in gradient_hook_tables(parameter):  # one may step an optimizer
                 stack.callback(hooks.update, dict(hooks))
                 hooks.clear()
+        return observer
 
     def _note_collectives(self, collectives: LocalCollectives) -> None:
         self.communicates |= bool(collectives.count)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
+import mmap
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -24,7 +25,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim import Optimizer
 
-from wavelet.devices import Device, bytes_of, local, tensors_in
+from wavelet.devices import Device, bytes_of, tensors_in
+from wavelet.devices.batches import parts_of
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.budget.cutting import cut_to_fit, fitting_for, rows_or_one
 from wavelet.engine.synchronous.budget.describing import profile_of, too_small
@@ -270,7 +272,8 @@ class BudgetPlanner:
         if self._model.device.type != "cpu" or not resident_bytes():
             return 0
         for parameter in self._model.parameters:  # weights in a mapped file are resident only once they have been read
-            local(parameter).detach().sum()
+            for part in parts_of(parameter):
+                _read_pages(part)
         return max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
     def _split_request(self, context: BatchContext, room: float) -> SplitRequest:
@@ -447,3 +450,10 @@ class BudgetPlanner:
             replace(profile, model=model_print(self._model.module)),
             self._baseline + total // _HOLES if self._baseline else 0,
         )
+
+
+def _read_pages(tensor: torch.Tensor) -> None:
+    """Read a byte in each page of a dense tensor's memory, whatever its dtype is."""
+    if tensor.is_cpu:
+        memory = torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.untyped_storage())
+        memory[:: mmap.PAGESIZE].sum()

@@ -15,6 +15,8 @@ from wavelet.exchange import Exchange
 
 _BUFFER_COPIES = 4
 """The buffers themselves, and their copies to undo a failed batch, for a measurement and for a recomputation."""
+_LBFGS_VECTORS = 4
+"""Beside its history: the direction, the last gradient, and the pair that is about to replace the oldest."""
 
 
 class Resting(NamedTuple):
@@ -88,6 +90,9 @@ def _gradient_bytes(model: Model, *, accumulates: bool) -> int:
 
 def _state_bytes(optimizer: Optimizer, group: dict[str, Any]) -> int:
     """Count the optimizer's state for a group, and estimate it for the trained parameters that have none yet."""
+    if isinstance(optimizer, torch.optim.LBFGS):  # its history grows over many steps, and within each
+        num_vectors: int = 2 * group["history_size"] + _LBFGS_VECTORS
+        return num_vectors * sum(map(bytes_of, group["params"]))
     states = getattr(optimizer, "state", {})
     total = 0
     for parameter in group["params"]:

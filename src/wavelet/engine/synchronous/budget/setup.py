@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device, move
 from wavelet.devices.device import RandomState
@@ -64,7 +65,7 @@ def set_up(model: Model, device: Device, loss: Callable[[Any], Any], rows: Rows)
         forward(first_two)
     outside.restore()
     random_state.restore()
-    torch.clear_autocast_cache()
+    clear_cached_weights()
     return True
 
 

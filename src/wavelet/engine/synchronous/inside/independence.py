@@ -3,7 +3,8 @@
 1. Up to four samples run as one call, and as two microbatches whose outputs are put together.
 2. The outputs must agree at the real tokens. So must the gradient of one fixed random combination of them, which
    stands in for the loss.
-3. Padding is trimmed only if the loss is known not to read it from the outputs.
+3. NaN in one sample must not reach the outputs of another.
+4. Padding is trimmed only if the loss is known not to read it from the outputs.
 
 For example, an encoder gets ids of shape (256, 40). The check takes four rows, and runs them as (4, 40), and as (1, 6)
 and (3, 40). The hidden states have the shapes (4, 40, 384), (1, 6, 384) and (3, 40, 384), so they are placed by rows
@@ -24,6 +25,7 @@ from wavelet._utils._torch.modules import BatchNorm, hook_tables
 from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.engine.synchronous.inside.assembly import Assembly, Placement, learn_placements
 from wavelet.engine.synchronous.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult, leaves_of
+from wavelet.engine.synchronous.inside.poison import reaches_other_samples
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import Probe, probing
 from wavelet.waves.checks.projection import Projection
@@ -190,6 +192,8 @@ def _compare(probe: Probe, whole: ModuleCall, cut: ModuleCall, sample: SampleByt
         raise Mismatch(Code.COUPLES_SAMPLES, "its outputs depend on the other samples")
     if (gradient or gradient_of_parts) and not probe.is_same_gradient(gradient, gradient_of_parts, tolerance):
         raise Mismatch(Code.COUPLES_SAMPLES, "its gradient depends on the other samples")
+    if reaches_other_samples(whole, placements):
+        raise Mismatch(Code.COUPLES_SAMPLES, "it combines several samples, if only with a weight of zero for now")
     return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance, operators, sample)
 
 

@@ -1,0 +1,64 @@
+"""Finding out whether one sample of a call can reach the outputs of the others, whatever the values are for now.
+
+A NaN survives a factor of zero. So it shows mixup on a step whose weight is one, and a product with a mask of groups
+in which no two of the checked samples happen to meet.
+
+For example, the first of four texts gets embeddings of NaN. After ``1.0 * x + 0.0 * x.flip(0)`` the last has them too.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.tensors import EagerDispatchMode
+from wavelet._utils.blame import delegate
+from wavelet.engine.synchronous.inside.calls import ModuleCall, leaves_of
+from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
+from wavelet.waves.faults import is_due_to_the_loss
+from wavelet.waves.refusal import Refused
+
+
+def reaches_other_samples(call: ModuleCall, indexes: Collection[int]) -> bool:
+    """Whether NaN in the first sample reaches another one's row of the outputs with these ``indexes``.
+
+    Those must have no NaN otherwise. On a GPU the answer is no, since a kernel's assertion on NaN ends the process.
+    """
+    with_rows = {name: call.tensors[name] for name in call.with_rows}
+    if not all(tensor.is_cpu for tensor in with_rows.values()):
+        return False
+    ids = [tensor for tensor in with_rows.values() if not tensor.is_floating_point()]
+    # A vector of real numbers holds targets or time steps, and no features.
+    features = {name: tensor for name, tensor in with_rows.items() if tensor.is_floating_point() and tensor.dim() > 1}
+    try:
+        with Sandbox(call.module), DroppedActivations(call.module), _PoisonedLookups(ids):
+            given = {name: _poisoned(tensor.clone()) for name, tensor in features.items()}
+            outputs = leaves_of(call.run(call.piece(list(range(call.size))), given).result)
+    except Exception as error:
+        if isinstance(error, Refused) or is_due_to_the_loss(error):  # it rejects NaN, so this shows nothing
+            return False
+        raise
+    return any(bool(outputs[index][1:].isnan().any()) for index in indexes)
+
+
+class _PoisonedLookups(EagerDispatchMode):
+    """Makes the first sample's embeddings NaN, wherever some of ``ids`` are looked up."""
+
+    def __init__(self, ids: list[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._ids = ids
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = delegate(func, *args, **(kwargs or {}))
+        if func is torch.ops.aten.embedding.default and any(map(args[1].equal, self._ids)):
+            return _poisoned(result)
+        return result
+
+
+def _poisoned(tensor: Tensor) -> Tensor:
+    tensor[0] = math.nan
+    return tensor

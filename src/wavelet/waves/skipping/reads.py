@@ -1,0 +1,172 @@
+"""Telling from an operator's arguments, without any gradient, whether a real token or the loss reads skipped padding.
+
+A frozen encoder has no gradient that would show it.
+
+For example, the mask ``[[1, 1, 0]]`` skips the third token. Attention may not let the first two queries see the third
+key, and ``hidden[:, -1]`` may not select it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.tensors import version_of
+from wavelet.devices.host import send
+from wavelet.waves.microbatches.leaks import READS_PADDING
+from wavelet.waves.refusal import Code
+from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
+from wavelet.waves.skipping.deferred import computed
+from wavelet.waves.skipping.layouts import Layout
+from wavelet.waves.skipping.ledger import Ledger
+from wavelet.waves.skipping.mirror import Mirror
+
+_ATTENTION_ARGUMENTS = "query", "key", "value", "attn_mask", "dropout_p", "is_causal"
+_HIDDEN = -1000.0
+"""An additive mask below this gives a key the weight zero. Older models add -10,000, and newer ones the least float."""
+
+
+class PaddingReads:
+    """Notes a failure in the ledger for each known read of skipped tokens in one forward.
+
+    ``layout_of`` returns the layout of an activation. An index that only a GPU has is not looked at, since the host
+    would have to wait for it.
+    """
+
+    def __init__(self, ledger: Ledger, mirror: Mirror, layout_of: Callable[[Any], Layout | None]) -> None:
+        self._ledger = ledger
+        self._mirror = mirror
+        self._layout_of = layout_of
+        self._last_mask: weakref.ref[Tensor] | None = None
+        self._last_use: tuple[Any, ...] = ()
+
+    def verify_attention(self, args: Any, kwargs: dict[str, Any]) -> None:
+        """Verify that a call of ``scaled_dot_product_attention`` lets no real query see a skipped key."""
+        arguments = dict(zip(_ATTENTION_ARGUMENTS, args, strict=False)) | kwargs
+        query = arguments["query"]
+        keys = self._layout_in_attention(arguments["key"])
+        if keys is None or not len(keys.skipped) or query.is_nested or len(query) != keys.grid[0]:
+            return
+        mask = computed(arguments.get("attn_mask"))
+        if mask is not None and (type(mask) is not Tensor or 2 < mask.dim() < query.dim()):
+            return  # it has no values, as torch's causal bias, or it starts with the heads
+        queries = self._layout_in_attention(query)
+        if queries is None and query.size(-2) == keys.grid[1]:
+            queries = keys
+        is_causal = bool(arguments.get("is_causal"))
+        if self._repeats_last(mask, (queries, keys, is_causal, query.size(-2))):  # as in all layers but the first
+            return
+
+        if queries is None:
+            real_queries = torch.ones(len(query), query.size(-2), dtype=torch.bool, device="cpu")
+        else:
+            real_queries = queries.real.view(queries.grid)
+        reads = _attends_to_padding(mask, real_queries, keys.real.view(keys.grid), is_causal=is_causal)
+        self._ledger.alarms.add(reads, self._fail)
+
+    def verify_index(self, values: Tensor, index: tuple[Any, ...]) -> None:
+        """Verify that ``values[index]`` selects no skipped token. Whole samples and ranges may keep their padding."""
+        names_positions = len(index) > 1 and not isinstance(index[1], slice)
+        layout = self._skipping_layout(values) if names_positions else None
+        if layout is not None and self._is_known_to_host(index):
+            self._require_real(layout, self.indexed_positions(values, index, layout))
+
+    def verify_gather(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Verify ``gather`` and its like in the same way. As a handler, this leaves the call to torch."""
+        layout = self._skipping_layout(args[0])
+        if layout is not None and self._is_known_to_host((*args[1:], *kwargs.values())):
+            self._require_real(layout, self._gathered_positions(func.__name__, args, kwargs, layout))
+
+    def indexed_positions(self, values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor | None:
+        """Return the flat positions of the tokens that an index selects; None unless it selects single, whole ones."""
+        of_tokens = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
+        if of_tokens is None:
+            return None
+        on_host = tuple(self._mirror.values(item) if isinstance(item, Tensor) else item for item in of_tokens)
+        positions = torch.arange(layout.size, device="cpu").view(values.shape[:-1])[on_host]
+        return positions if positions.dim() <= 1 else None  # otherwise a range of tokens in each sample
+
+    def _gathered_positions(self, name: str, args: Any, kwargs: dict[str, Any], layout: Layout) -> Tensor | None:
+        """Return the flat positions that a call takes from each sample; None if it works along another dimension."""
+        names = ("indices", "dim") if name == "take_along_dim" else ("dim", "index")
+        arguments = dict(zip(names, args[1:], strict=False)) | kwargs
+        index = arguments.get("index", arguments.get("indices"))
+        if arguments.get("dim") not in (1, -2):
+            return None
+        positions = torch.arange(layout.size, device="cpu").view(layout.grid)
+        if name == "select":
+            return positions[:, index] if type(index) is int else None
+        if type(index) is not Tensor or not index.numel():
+            return None
+        num_taken = index.numel() if name == "index_select" else index.size(1)
+        if num_taken >= layout.grid[1]:  # it only reorders the tokens
+            return None
+        index = self._mirror.values(index)
+        if name == "index_select":
+            return positions[:, index]
+        if name == "gather":  # which does not broadcast, and may leave out the last samples
+            positions = positions[: len(index)]
+        return positions.take_along_dim(index[..., 0], 1)
+
+    def _repeats_last(self, mask: Tensor | None, use: tuple[Any, ...]) -> bool:
+        """Whether attention was last verified with the same mask in the same way. If not, it is from now on."""
+        use = (*use, None if mask is None else version_of(mask))
+        last_mask = None if self._last_mask is None else self._last_mask()
+        if use == self._last_use and mask is last_mask:
+            return True
+        self._last_mask = None if mask is None else weakref.ref(mask)
+        self._last_use = use
+        return False
+
+    def _layout_in_attention(self, tensor: Tensor) -> Layout | None:
+        """Return the layout of queries or keys if they have the samples first and the tokens before the features."""
+        layout = self._layout_of(tensor)
+        if layout is None or tensor.is_nested or tensor.dim() < 3:
+            return None
+        return layout if (len(tensor), tensor.size(-2)) == layout.grid else None
+
+    def _skipping_layout(self, values: Any) -> Layout | None:
+        """Return the layout of activations of shape (samples, tokens, features) if it skips any."""
+        layout = self._layout_of(values)
+        if layout is None or not isinstance(values, Tensor) or not len(layout.skipped) or values.is_nested:
+            return None
+        return layout if values.shape[:-1] == layout.grid else None
+
+    def _is_known_to_host(self, items: Iterable[Any]) -> bool:
+        return all(self._mirror.knows(item) for item in items if isinstance(item, Tensor))
+
+    def _require_real(self, layout: Layout, positions: Tensor | None) -> None:
+        if positions is not None and not layout.real[positions].all():
+            self._fail()
+
+    def _fail(self) -> None:
+        self._ledger.note(Code.READS_PADDING, READS_PADDING)
+
+
+def _attends_to_padding(mask: Tensor | None, queries: Tensor, keys: Tensor, *, is_causal: bool) -> Tensor:
+    """Return whether attention lets a real query see a skipped key, as a tensor so that nothing waits for a GPU.
+
+    Args:
+        mask: as ``scaled_dot_product_attention`` gets it, with the samples first if it has more than two dimensions.
+        queries, keys: which tokens are real, with the shape (samples, tokens).
+        is_causal: whether a query sees only the keys up to its own position.
+    """
+    at_risk = ~keys
+    if is_causal:  # no real query sees the keys behind the last one
+        last_query = (queries * torch.arange(queries.size(1), device="cpu")).amax(1, keepdim=True)
+        at_risk = at_risk & (torch.arange(keys.size(1), device="cpu") <= last_query)
+    if mask is None or not at_risk.any():
+        return at_risk.any()
+    mask = mask.detach()
+    allowed = mask if mask.dtype == torch.bool else mask > _HIDDEN
+    while allowed.dim() > 3:  # over the heads
+        allowed = allowed.any(1)
+    while allowed.dim() < 3:
+        allowed = allowed[None]
+    if allowed.size(1) > 1:
+        allowed = allowed & send(queries, mask.device)[:, :, None]
+    return (allowed.any(1) & send(at_risk, mask.device)).any()
