@@ -135,6 +135,10 @@ def _has_no_to(value: Any) -> bool:
 
 def tensors_in(value: Any) -> list[Tensor]:
     """The tensors in containers, and in objects with a ``to(device)`` of their own, or of values alone."""
+    if type(value) in (tuple, list, dict):  # most batches are flat, and a tiny model would notice the general walk
+        items = list(value.values() if type(value) is dict else value)
+        if all(isinstance(item, Tensor) for item in items):
+            return items
     found: list[Tensor] = []
 
     def keep(item: Any) -> Any:

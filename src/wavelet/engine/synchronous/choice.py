@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import torch
@@ -21,6 +23,12 @@ from wavelet.waves.watcher import Watcher
 
 def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
     return nullcontext(Watcher())
+
+
+@lru_cache
+def _plain_schedule(threads: int, reason: str) -> Schedule:
+    """It has its reason already, since copying a schedule at every batch would cost a tiny model 1% of its step."""
+    return replace(schedules.serial(1, threads), reason=reason)
 
 
 class BatchChoice(NamedTuple):
@@ -47,7 +55,7 @@ class BatchChoice(NamedTuple):
     @classmethod
     def plain(cls, batch: Any, refusal: Refusal) -> BatchChoice:
         """Run a batch as the plain loop does."""
-        return cls(Split.whole(batch, refusal), schedules.serial(1, torch.get_num_threads()))
+        return cls(Split.whole(batch, refusal), _plain_schedule(torch.get_num_threads(), refusal.text))
 
     @property
     def is_checked_split(self) -> bool:
