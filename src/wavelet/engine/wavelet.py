@@ -65,6 +65,8 @@ class Wavelet:
         chunk_loss: whether skipping computes a large head and its cross-entropy in chunks of tokens.
         channels_last: whether convolutions on a CPU get channels-last activations; the default is as for
             ``fast_dropout``.
+        audit: how often a whole batch is compared with the plain loop before it counts: a number of batches, or
+            ``"auto"`` for growing intervals. None audits nothing.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
@@ -109,6 +111,7 @@ class Wavelet:
         fast_dropout: bool | None = None,
         chunk_loss: bool = True,
         channels_last: bool | None = None,
+        audit: int | Literal["auto"] | None = None,
         split: SplitFunction | None = None,
         fused: bool | None = None,
         all_threads: bool = True,
@@ -144,6 +147,7 @@ class Wavelet:
             fast_dropout=fast_dropout,
             chunk_loss=chunk_loss,
             channels_last=channels_last,
+            audit=audit,
         )
         if update is None and isinstance(plan, Plan) and plan.asked is None:
             update = plan.update
@@ -155,6 +159,10 @@ class Wavelet:
             in_place, wanted = rule == "synchronous", exchange
             if not in_place and waves != 1:
                 check_torch_allows_waves(rule)
+            if audit is not None:
+                validation.check_audit(
+                    rule, is_bounded=budget is not None or plan is not None, is_sharded=is_sharded(model)
+                )
             if is_sharded(model):
                 unknown = {
                     "budget": not in_place and budget,

@@ -1,6 +1,6 @@
 """The mutants, with a module for each area of the default path."""
 
-from . import engine, inside, observing, skipping_check, skipping_operators, splitting_batches, splitting_check
+from . import audit, engine, inside, observing, skipping_check, skipping_operators, splitting_batches, splitting_check
 from .exemptions import EXEMPTIONS
 
 __all__ = ["EXEMPTIONS", "MUTANTS"]
@@ -13,4 +13,5 @@ MUTANTS = [
     *engine.MUTANTS,
     *inside.MUTANTS,
     *observing.MUTANTS,
+    *audit.MUTANTS,
 ]

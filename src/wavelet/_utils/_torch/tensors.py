@@ -12,6 +12,7 @@ from torch.utils import _python_dispatch, _pytree
 
 TorchDispatchMode = _python_dispatch.TorchDispatchMode
 without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
+without_dispatch_modes = _python_dispatch._disable_current_modes
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
 _BYTE = torch.zeros((), dtype=torch.int8, device="cpu")

@@ -41,6 +41,7 @@ class Tuning:
 
     Args:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
+        asks_for_channels_last: whether the user gave ``channels_last=True``, and so accepts its rounding.
     """
 
     microbatches: int | Literal["auto"]
@@ -53,6 +54,8 @@ class Tuning:
     fast_dropout: bool = False
     chunk_loss: bool = False
     channels_last: bool = False
+    asks_for_channels_last: bool = False
+    audit: int | Literal["auto"] | None = None
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -79,6 +82,7 @@ class Tuning:
         fast_dropout: Any = None,
         chunk_loss: Any = True,
         channels_last: Any = None,
+        audit: Any = None,
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
 
@@ -87,6 +91,8 @@ class Tuning:
         """
         if microbatches not in (None, "auto"):
             check_count("microbatches", microbatches)
+        if audit not in (None, "auto"):
+            check_count("audit", audit)
         if not divide and microbatches not in (None, "auto", 1):
             raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
         fused = not is_plain if fused is None else fused
@@ -99,7 +105,17 @@ class Tuning:
                 raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
-        return cls(count, trim, fused, all_threads, split, microbatches is not None, **fast)
+        return cls(
+            count,
+            trim,
+            fused,
+            all_threads,
+            split,
+            microbatches is not None,
+            **fast,
+            asks_for_channels_last=channels_last is True,
+            audit=audit,
+        )
 
 
 @dataclass(frozen=True)

@@ -89,6 +89,11 @@ class Chooser:
         self._takes_shortcuts = tuning.microbatches in ("auto", 1) and not has_budget
         self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)
 
+    @property
+    def num_checks(self) -> int:
+        """How many checks have run, of splitting and of skipping."""
+        return self.splitter.num_checks + self.fast_paths.skipper.num_checks
+
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
         """Return the plain loop's way if the batch needs no closer look."""
         refusal = self._shortcuts.take(context) if self._takes_shortcuts else None
@@ -102,10 +107,15 @@ class Chooser:
             self.fast_paths.check(context, split, retry)
             split, verdict = self.split(context, request, retry)
         split, fast, unskipped = self.fast_path(context, split, verdict, retry)
+        if split.is_trimmed and Feature.TRIM in retry.refusals:
+            split = _untrimmed(split, context, retry.refusals[Feature.TRIM])
 
         split = split._replace(overlapped_bytes=context.overlapped_bytes)
         # After an error the batch runs in one wave, as it does without a verdict.
         schedule = self.schedule(split, verdict if retry.cause is None else None)
+        if schedule.waves > 1 and (refusal := retry.refusals.get(Feature.SECOND_WAVE)):
+            split = split.with_note(f"there is one wave because {refusal.text}")
+            schedule = schedules.serial(len(split.microbatches), torch.get_num_threads())
         schedules.validate(schedule, microbatches=len(split.microbatches))
 
         is_plain = fast is None and schedule.waves == 1 and not retry.refusals
@@ -325,6 +335,19 @@ class Chooser:
         """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
         measured = verdict.evidence.cost
         return is_autocast(self._model, self._options) or (measured is not None and measured.casts_weights)
+
+
+def _untrimmed(split: Split, context: BatchContext, refusal: Refusal) -> Split:
+    """Return the same microbatches with all of their padding."""
+    rows = context.rows
+    assert isinstance(rows, Rows)
+    microbatches = [
+        microbatch._replace(batch=rows.select(microbatch.rows), cuts=((0, 0),) * len(microbatch.cuts))
+        for microbatch in split.microbatches
+    ]
+    return split._replace(microbatches=microbatches, keeps_padding=True).with_note(
+        f"padding stays because {refusal.text}"
+    )
 
 
 def _will_stay_whole(split: Split, verdict: Verdict | None) -> bool:

@@ -4,6 +4,7 @@
 |---|---|
 | A refusal of a part of the fast path | That part |
 | A refusal of the microbatches | Nothing if another check may help, and otherwise the microbatches |
+| A failed audit | The feature that it names |
 | A refusal of the budget's plan | The plan, which is made again with what the attempt has shown |
 | A failed allocation under a budget | Half of the memory that the plan has used |
 | A fault in Wavelet's own code | Every feature, with a warning |
@@ -21,6 +22,7 @@ from typing import NoReturn
 from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.audit.auditor import AuditFailed
 from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.correction import Correction, LocalPeers
@@ -68,8 +70,13 @@ class Recovery:
     def give_up(self, error: Exception, attempt: Attempt | None) -> bool:
         """Prepare the next attempt, or return False if none could succeed. Without ``attempt``, choosing has raised."""
         self._has_garbage = True
-        if attempt is not None:
-            may_repeat = attempt.has_begun and self._after_attempt(error, attempt)
+        if isinstance(error, AuditFailed):
+            self.retry.give_up([error.refusal])
+            may_repeat = True
+        elif attempt is not None and attempt.has_begun:
+            may_repeat = self._after_attempt(error, attempt)
+        elif attempt is not None:
+            may_repeat = False
         else:
             may_repeat = False
             try:

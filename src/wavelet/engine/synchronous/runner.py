@@ -19,6 +19,8 @@ from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.attempt import Workspace
+from wavelet.engine.synchronous.audit.auditor import Auditor
+from wavelet.engine.synchronous.audit.runs import candidate_for
 from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.chooser import Chooser
@@ -46,6 +48,7 @@ class Runner:
     Attributes:
         chooser: chooses the features of each attempt.
         planner: makes them fit the budget, if there is one.
+        auditor: compares them with the plain loop, if the options ask for that.
         released: how batches are split, if a state of an earlier release says so.
     """
 
@@ -62,6 +65,7 @@ class Runner:
         self.released: ReleasedSplit | None = None
         executor = Executor(model.device, options.timeout, bounded=self.planner is not None)
         self._workspace = Workspace(model, options, executor, Rollback(model, device))
+        self.auditor = Auditor(self._workspace, device)
         self._reuse = MemoryReuse()
         self._logged: set[tuple[str, bool, str]] = set()
         self.schedule = Schedule("undecided")
@@ -71,12 +75,19 @@ class Runner:
         recovery = Recovery(self._model, self._device, self.planner, request, peers)
         retry = recovery.retry
         self._prepare()
+        audit = None
+        if self._options.tuning.audit is not None:
+            audit = self.auditor.begin(context, self.chooser.num_checks)
+            retry.give_up(audit.record.refusals)
         with peers.batch(retry):
             while True:
                 attempt = None
                 recovery.clean_up()
                 try:
                     choice = recovery.peers.agree_on(self._choose(context, recovery.peers, retry))
+                    if audit is not None and self.auditor.is_due(audit, choice, self.chooser.num_checks):
+                        attempt = candidate_for(self._workspace, choice)
+                        self.auditor.audit(audit, attempt)
                     attempt = recovery.next_attempt(self._workspace, choice)
                     with attempt:  # which is undone unless it is committed
                         attempt.run()
@@ -87,6 +98,8 @@ class Runner:
                     if not recovery.give_up(error, attempt):
                         raise
             self._conclude(choice, attempt.obstacle)
+            if audit is not None:
+                self.schedule = replace(self.schedule, audit=self.auditor.end(audit))
             if retry.fault_report:
                 warn(retry.fault_report, ScheduleWarning)
             peers.finish(recovery.take_correction())
@@ -110,6 +123,7 @@ class Runner:
             **self._workspace.rollback.state_dict(),
             "in_place": {
                 **self.chooser.state_dict(),
+                "audits": self.auditor.state_dict(),
                 "budget": self.planner and self.planner.state_dict(),
                 "released": self.released and self.released.state_dict(),
             },
@@ -120,6 +134,7 @@ class Runner:
         self._workspace.rollback.load_state_dict(state)
         decisions = state.get("in_place") or {"verdicts": {}, "released": ReleasedSplit.of(state).state_dict()}
         self.chooser.load_state_dict(decisions)
+        self.auditor.load_state_dict(decisions.get("audits", {}))
         if self.planner is not None and decisions.get("budget"):
             self.planner.load_state_dict(decisions["budget"])
         keeps_split = decisions["released"] and not self._options.tuning.is_explicit
@@ -186,6 +201,8 @@ def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: boo
         if inside.ran:
             schedule = schedules.inside_modules(inside.ran, torch.get_num_threads(), sharded=is_sharded)
             split = split.with_note(f"the budget needs microbatches inside {inside.describe()}")
+    if fast is None and (schedule.trimmed, schedule.reason) == (is_trimmed, split.reason):
+        return schedule
     if fast is None:
         return replace(schedule, trimmed=is_trimmed, reason=split.reason)
     return replace(

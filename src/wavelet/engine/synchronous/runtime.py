@@ -95,7 +95,7 @@ class SynchronousRuntime(Runtime):
         self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
         self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
         self._sharding = Sharding(self._model) if self._model.is_sharded else None
-        self._checkers = self.chooser.splitter, self.chooser.fast_paths.skipper
+        self._checkers = self.chooser.splitter, self.chooser.fast_paths.skipper, self._runner.auditor
 
     @property
     def schedule(self) -> Schedule:

@@ -133,6 +133,7 @@ class Sandbox(EagerDispatchMode):
     Args:
         model: whose tensors a refusal names.
         lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
+        allows_writes: whether what rule 1 undoes is no reason to refuse, as in an audit.
 
     Attributes:
         counts, arrangements: of the forward's operators.
@@ -143,10 +144,11 @@ class Sandbox(EagerDispatchMode):
 
     supports_higher_order_operators = True  # so that it can refuse them by name
 
-    def __init__(self, model: nn.Module, *, lets_fsdp_work: bool = False) -> None:
+    def __init__(self, model: nn.Module, *, lets_fsdp_work: bool = False, allows_writes: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._model = model
         self._lets_fsdp_work = lets_fsdp_work
+        self._allows_writes = allows_writes
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._allocated: set[int] = set()  # the ids of storages, as in the next
         self._rounded: set[int] = set()
@@ -216,7 +218,8 @@ class Sandbox(EagerDispatchMode):
         raise Refused(*self._refusal)
 
     def _refuse_at_end(self, code: Code, text: str) -> None:
-        self._refusal = self._refusal or Refusal(code, text)
+        if not self._allows_writes:
+            self._refusal = self._refusal or Refusal(code, text)
 
     def _refuse_higher_order(self, name: str) -> None:
         text = f"the loss uses the higher-order operator {name}, into which the check cannot see"
@@ -241,12 +244,12 @@ class Sandbox(EagerDispatchMode):
                     self._contain_write(operator, tensor)
 
     def _contain_write(self, operator: _Operator, tensor: Tensor) -> None:
-        if self._refusal is None:  # finding the name is slow
-            self._refuse_at_end(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
-        assert self._refusal is not None
         is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
-        if operator.may_reshape or not is_dense:  # writing its values back would not undo that
-            self._refuse(self._refusal)
+        can_be_undone = is_dense and not operator.may_reshape  # by writing its values back
+        if not can_be_undone:
+            self._refuse(Refusal(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}"))
+        if self._refusal is None and not self._allows_writes:  # finding the name is slow
+            self._refuse_at_end(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
         self._writes.save(tensor)
 
     def _name_of(self, written: Tensor) -> str:

@@ -33,6 +33,7 @@ class Split(NamedTuple):
         counts_targets: whether a cross-entropy reports its targets, or only whether it has any.
         needs_skipping: False if the microbatches were chosen to run without, since that is as fast in less memory.
         overlapped_bytes: how much the ranks can send during its last backward.
+        keeps_padding: whether the microbatches are untrimmed, although the verdict would allow trimming.
     """
 
     microbatches: list[Microbatch]
@@ -44,6 +45,7 @@ class Split(NamedTuple):
     counts_targets: bool = True
     needs_skipping: bool = True
     overlapped_bytes: int = 0
+    keeps_padding: bool = False
 
     @classmethod
     def whole(cls, batch: Any, refusal: Refusal) -> Split:
@@ -70,7 +72,7 @@ class Split(NamedTuple):
     @property
     def is_trimmed(self) -> bool:
         """Whether there is any such padding."""
-        return bool(self.sides)
+        return bool(self.sides) and not self.keeps_padding
 
     def elements(self) -> int:
         """Return the number of elements in all microbatches."""

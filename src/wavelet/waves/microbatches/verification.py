@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.host import Alarms
 from wavelet.waves.checks.history import require_checked_operators
@@ -109,7 +110,8 @@ class Verification:
             changes.read()
 
         require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
-        terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
+        with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
+            terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
         result = result._replace(outputs=without_caches(result.outputs), terms=terms)
         self._coefficients.verify(result)
         self._leaks.watch(graph, result.microbatch.batch, evidence.sides)

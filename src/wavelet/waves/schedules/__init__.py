@@ -8,11 +8,12 @@ from wavelet.waves.schedules.builders import (
     split_backward,
     tick_tock,
 )
-from wavelet.waves.schedules.schedule import Action, Schedule
+from wavelet.waves.schedules.schedule import Action, Audit, Schedule
 from wavelet.waves.schedules.validation import validate
 
 __all__ = [
     "Action",
+    "Audit",
     "Schedule",
     "inside_modules",
     "layer_by_layer",

@@ -30,6 +30,18 @@ class Action(NamedTuple):
     module: str | None = None
 
 
+class Audit(NamedTuple):
+    """A comparison of a whole batch with the plain loop that has passed.
+
+    Args:
+        batch: the number of that batch, counting from 0.
+        error: the largest relative difference in its gradient, loss, outputs and buffers.
+    """
+
+    batch: int
+    error: float
+
+
 @dataclass(frozen=True)
 class Schedule:
     """How a batch runs, and why. Printing it gives one line.
@@ -45,6 +57,7 @@ class Schedule:
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
         rewritten: which of ``"fast dropout"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"`` and
             ``"fused heads"`` have changed an operator.
+        audit: the last one of this kind of batch, if ``audit=`` asks for any.
     """
 
     name: str
@@ -55,6 +68,7 @@ class Schedule:
     reason: str = ""
     computed: float = 1.0
     rewritten: tuple[str, ...] = ()
+    audit: Audit | None = None
 
     def __str__(self) -> str:
         if self.name == "undecided":
@@ -64,4 +78,5 @@ class Schedule:
         saved = (
             f", {self.computed:.0%} of the tokens computed" if self.computed < 1 else ", padding trimmed" * self.trimmed
         )
-        return f"{batches}{saved}, {waves} ({self.name}): {self.reason}"
+        audited = f"; batch {self.audit.batch} passed an audit within {self.audit.error:.1g}" if self.audit else ""
+        return f"{batches}{saved}, {waves} ({self.name}): {self.reason}{audited}"

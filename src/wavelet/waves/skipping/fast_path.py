@@ -47,6 +47,7 @@ class FastPath:
         gates: the modules before which a budget may let the forward wait.
         verifies: False for the repetition of an attempt that has failed, which must do the same again.
         is_on_gpu: whether the model is.
+        has_dropout: False gives the fast dropout masks that keep everything, as a check has them anyway.
     """
 
     verdict: SkipVerdict
@@ -58,9 +59,15 @@ class FastPath:
     gates: Sequence[nn.Module] = ()
     verifies: bool = True
     is_on_gpu: bool = False
+    has_dropout: bool = True
 
     def __post_init__(self) -> None:
-        self.ledger = Ledger(self.parts, is_trial=self.is_trial, is_lenient=bool(self.sharded) or not self.verifies)
+        self.ledger = Ledger(
+            self.parts,
+            is_trial=self.is_trial,
+            is_lenient=bool(self.sharded) or not self.verifies,
+            has_dropout=self.has_dropout and not self.is_trial,
+        )
 
     @property
     def skips(self) -> bool:

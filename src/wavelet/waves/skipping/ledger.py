@@ -45,8 +45,9 @@ class Ledger:
 
     Args:
         parts: those that may be used.
-        is_trial: whether this is a check, which has no dropout and fills the padding with values that stand out.
+        is_trial: whether this is a check, which fills the padding with values that stand out.
         is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
+        has_dropout: whether the fast dropout drops anything.
 
     Attributes:
         used: the parts that have changed an operator.
@@ -59,10 +60,13 @@ class Ledger:
         alarms: the failures that only a GPU knows of so far. They must be read before the last `verify`.
     """
 
-    def __init__(self, parts: Collection[Feature], *, is_trial: bool = False, is_lenient: bool = False) -> None:
+    def __init__(
+        self, parts: Collection[Feature], *, is_trial: bool = False, is_lenient: bool = False, has_dropout: bool = True
+    ) -> None:
         self.parts = parts
         self.is_trial = is_trial
         self.is_lenient = is_lenient
+        self.has_dropout = has_dropout
         self.used: set[Feature] = set()
         self.products = Products()
         self.has_padding = False

@@ -372,9 +372,9 @@ class Rewriting(TorchFunctionMode):
         return layout is not None and len(layout.shared) > 0
 
     def _mask(self, rate: float) -> Mask:
-        """Draw a dropout mask. A check gets one that keeps everything, so that it still sees the same operators."""
+        """Draw a dropout mask. Checks and audits get one that keeps everything, and so see the same operators."""
         self.ledger.used.add(DROPOUT)
-        if self.ledger.is_trial:
+        if not self.ledger.has_dropout:
             return Mask(rate=0.0, seed=0)
         return Mask.draw(rate)
 

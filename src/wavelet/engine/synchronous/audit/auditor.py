@@ -1,0 +1,256 @@
+"""Deciding when a batch is audited, and what a mismatch costs.
+
+1. An audit is due at the intervals that the options ask for, and whenever a check has run, since the program or the
+   data may then be new.
+2. It knows no feature. After a mismatch the batch gives up the first of its features, and is chosen and audited again.
+3. When it then passes, or has become the plain loop, the feature that went last is at fault. That one stays off for
+   this kind of batch, and the others come back with the next batch, which is audited too.
+
+For example, a batch has the fast dropout, skipping and two waves, and skipping is wrong. It fails with all three, fails
+without the fast dropout, and passes without skipping. Later batches have the fast dropout and two waves.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet.devices import Device
+from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.audit.outcome import difference, gradient_error
+from wavelet.engine.synchronous.audit.runs import Reference, run_candidate, run_plainly
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
+from wavelet.waves.faults import is_own_fault
+from wavelet.waves.microbatches.padding import find_sides
+from wavelet.waves.microbatches.rows import Rows, fields_of
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.schedules import Audit
+
+logger = logging.getLogger("wavelet")
+
+_ROUNDING_MARGIN = 4
+"""How many times the plain loop's own difference between two orders of its samples still counts as rounding."""
+_MAX_ROUNDING = 20
+"""In tolerances. A larger difference shows that the order matters to the loss, and is no rounding."""
+_CHANNELS_LAST_ROUNDING = 0.1
+"""What ``channels_last=True`` accepts. BatchNorm's coarser sums switch ReLUs, which moves gradients by up to 5%."""
+
+
+class AuditFailed(Refused):
+    """The chosen way differs from the plain loop. Its feature is the next to do without."""
+
+
+@dataclass
+class AuditRecord:
+    """What the audits of one kind of batch have found.
+
+    Args:
+        timing: of the regular audits.
+        refusals: of the features that were at fault.
+        last: the last audit that has passed.
+    """
+
+    timing: CheckSchedule = field(default_factory=CheckSchedule)
+    refusals: list[Refusal] = field(default_factory=list)
+    last: Audit | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            **self.timing.state_dict(),
+            "refusals": list(map(refusal_to_state, self.refusals)),
+            "last": self.last and [self.last.batch, self.last.error],
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> AuditRecord:
+        """Restore what `state_dict` returned."""
+        refusals = list(map(refusal_from_state, state["refusals"]))
+        return cls(CheckSchedule.from_state(state), refusals, state["last"] and Audit(*state["last"]))
+
+
+@dataclass
+class BatchAudit:
+    """The audit of one batch, over all of its attempts.
+
+    Args:
+        context, record: the batch, and what is known about its kind.
+        checks_before: how many checks had run before it.
+        reference: once that has been computed.
+        rounding: the plain loop's own, once that has been measured.
+        suspect: the feature that was given up last, if any was.
+        is_settled: whether it has passed, or cannot be made.
+    """
+
+    context: BatchContext
+    record: AuditRecord
+    checks_before: int
+    reference: Reference | None = None
+    rounding: float | None = None
+    suspect: Refusal | None = None
+    is_settled: bool = False
+
+
+class Auditor:
+    """Audits the batches of one engine.
+
+    Attributes:
+        checking: whether the loss function is being called for an audit.
+        num_checks, seconds: how many comparisons it has made, and how long they took.
+    """
+
+    def __init__(self, workspace: Workspace, device: Device) -> None:
+        self._workspace = workspace
+        self._device = device
+        self._tuning = workspace.options.tuning
+        self._records: dict[str, AuditRecord] = {}
+        self.checking = False
+        self.num_checks = 0
+        self.seconds = 0.0
+
+    def begin(self, context: BatchContext, num_checks: int) -> BatchAudit:
+        """Start on a batch, given how many checks the chooser has run so far."""
+        self._workspace.model.refresh()  # its kind depends on the modules
+        return BatchAudit(context, self._records.setdefault(context.kind, AuditRecord()), num_checks)
+
+    def is_due(self, audit: BatchAudit, choice: BatchChoice, num_checks: int) -> bool:
+        """Whether this choice must be audited before it runs."""
+        is_forced = not choice.split.is_whole and not choice.is_checked_split  # the user has accepted another gradient
+        if audit.is_settled or is_forced or not self._features_of(choice):
+            return False
+        return audit.record.timing.is_due or num_checks > audit.checks_before or audit.suspect is not None
+
+    def audit(self, audit: BatchAudit, candidate: Attempt) -> None:
+        """Compare an attempt with the plain loop.
+
+        Raises:
+            AuditFailed: they differ.
+            Exception: whatever the attempt raises.
+        """
+        started = time.perf_counter()
+        self.checking = True
+        try:
+            audit.reference = audit.reference or self._reference(audit.context.batch)
+            if audit.reference is None:
+                audit.is_settled = True
+                audit.record.timing.postpone(Scope.UNTIL_RETRY)
+            else:
+                self._compare(audit, audit.reference, candidate)
+        finally:
+            self.checking = False
+            self.seconds += time.perf_counter() - started
+
+    def end(self, audit: BatchAudit) -> Audit | None:
+        """Count a batch that has run, and return the last audit of its kind."""
+        record = audit.record
+        record.timing.count_batch()
+        if audit.suspect is not None:
+            record.refusals.append(audit.suspect)
+            record.timing.check_next_batch()
+            _warn_of_failure(audit.suspect, audit.context.number, record.timing.passed_at)
+        if record.last is not None and record.last.batch == audit.context.number:
+            record.timing.note_pass(audit.context.number)
+        return record.last
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the records as plain values."""
+        return {kind: record.state_dict() for kind, record in self._records.items()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned."""
+        self._records = {kind: AuditRecord.from_state(stored) for kind, stored in state.items()}
+
+    def _reference(self, batch: Any) -> Reference | None:
+        """Run the plain loop. If that is not possible the batch is not audited, and raises its own errors later."""
+        try:
+            reference = run_plainly(self._workspace, self._device, batch)
+        except Exception as error:
+            if is_own_fault(error) and not isinstance(error, OSError):
+                raise
+            logger.warning("A batch is not audited, since the plain loop could not be run beside it: %s", str(error))
+            return None
+        return reference if reference.outcome.is_finite else None
+
+    def _compare(self, audit: BatchAudit, reference: Reference, candidate: Attempt) -> None:
+        context, model = audit.context, self._workspace.model.module
+        self.num_checks += 1
+        found = run_candidate(candidate, self._device, reference.trained)
+        fields = fields_of(context.batch)
+        paddings = [side.padding(fields) for side in find_sides(context.batch, context.padding_ids)]
+        error, name = difference(model, found, reference.outcome, paddings)
+
+        tolerance = self._tolerance(reference, candidate.choice)
+        if error > tolerance and error > _ROUNDING_MARGIN * self._rounding(audit, reference, tolerance):
+            text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size"
+            feature = self._features_of(candidate.choice, has_run=True)[0]
+            assert audit.suspect is None or audit.suspect.feature is not feature, "the chooser has ignored a refusal"
+            audit.suspect = Refusal(Code.DIFFERENT_RESULT, text, feature, Scope.FOREVER)
+            raise AuditFailed(*audit.suspect)
+        audit.is_settled = True
+        audit.record.last = Audit(context.number, error)
+        self._postpone(audit.record)
+
+    def _postpone(self, record: AuditRecord) -> None:
+        timing, period = record.timing, self._tuning.audit
+        if isinstance(period, int):
+            record.timing = replace(timing, due_at=timing.num_batches + period)
+        elif (
+            not timing.num_batches
+        ):  # terms and adapters that start at zero have a gradient once the weights have moved
+            record.timing = replace(timing, due_at=self._workspace.options.settings.accumulate)
+        else:
+            timing.note_decided()
+            timing.postpone()
+
+    def _tolerance(self, reference: Reference, choice: BatchChoice) -> float:
+        has_channels_last = choice.fast is not None and Feature.CHANNELS_LAST in choice.fast.ledger.used
+        if has_channels_last and self._tuning.asks_for_channels_last:
+            return _CHANNELS_LAST_ROUNDING
+        if reference.is_rounded:
+            return TOLERANCE_IN_16_BITS
+        return TOLERANCE if self._workspace.model.device.type == "cpu" else TOLERANCE_ON_GPU
+
+    def _rounding(self, audit: BatchAudit, reference: Reference, tolerance: float) -> float:
+        """Measure how much the plain loop's gradient changes with its samples in reverse; 0 if that is no rounding."""
+        rows = audit.context.rows
+        if audit.rounding is None and isinstance(rows, Rows) and not reference.is_rounded:
+            audit.rounding = 0.0
+            if reversed_run := self._reference(rows.select(list(reversed(range(rows.size))))):
+                audit.rounding = gradient_error(self._workspace.model.module, reversed_run.outcome, reference.outcome)
+        return audit.rounding if audit.rounding and audit.rounding <= _MAX_ROUNDING * tolerance else 0.0
+
+    def _features_of(self, choice: BatchChoice, *, has_run: bool = False) -> list[Feature]:
+        """Return the features of a choice, with those first that others do not need and that gain the least."""
+        features = []
+        if choice.schedule.waves > 1 and not self._workspace.model.wrappers:  # DDP needs the backwards joined
+            features.append(Feature.SECOND_WAVE)
+        if choice.fast is not None:
+            parts = {*choice.fast.parts}
+            if has_run:
+                parts &= {*choice.fast.ledger.used, Feature.SELECTION, Feature.TOKENS}
+            features += sorted(parts - {Feature.TOKENS}) + sorted(parts & {Feature.TOKENS})
+        if choice.split.is_trimmed:
+            features.append(Feature.TRIM)
+        if not choice.split.is_whole:
+            features.append(Feature.SPLIT)
+        if has_run and not features:  # a part that has changed no operator is the only difference that is left
+            assert choice.fast is not None
+            features += sorted(choice.fast.parts)
+        return features
+
+
+def _warn_of_failure(refusal: Refusal, batch_number: int, passed_at: int | None) -> None:
+    since = (
+        "" if passed_at is None else f" Results since the audit of batch {passed_at} may differ from the plain loop's."
+    )
+    warn(
+        f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
+        f"{refusal.feature.value!r}.{since}",
+        ScheduleWarning,
+    )
