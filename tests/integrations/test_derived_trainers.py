@@ -123,6 +123,12 @@ def test_an_asynchronous_rule_does_not_separate_pairs(tmp_path):
         compare(tmp_path, "Reward", rows(2, "chosen", "rejected"), options=PREDICTED)
 
 
+def test_audits_change_neither_the_training_nor_the_metrics(tmp_path):
+    schedules = compare(tmp_path, "DPO", rows(16, "prompt", "chosen", "rejected"), reference, {"audit": 1})
+    assert [each.audit.batch for each in schedules] == list(range(len(schedules)))
+    assert all(each.microbatches > 1 for each in schedules)
+
+
 def test_grpo(tmp_path):
     def reward(completions, **_):
         return [float(each.count("1")) for each in completions]

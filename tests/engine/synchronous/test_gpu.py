@@ -3,6 +3,7 @@
 import copy
 import tempfile
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from tests.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_
 from tests.texts import Text, assert_close, assert_plain, classify, gradients, texts
 from tests.waves.microbatches import test_random_losses
 from wavelet.devices import move
+from wavelet.engine.synchronous.audit import spilling
 from wavelet.integrations.transformers import WaveletTrainer
 from wavelet.testing import as_large_model
 from wavelet.waves.memory.costs import SMALL_BYTES
@@ -273,6 +275,18 @@ def test_a_16_bit_model_is_checked_once_and_each_microbatch_waits_once():
     ours = [count for place, count in found.waits.items() if "site-packages" not in place and "blame.py" not in place]
     assert sum(ours) <= 3 + 4, found.waits
     assert wanted.peak > found.peak
+
+
+@on_cuda
+def test_an_audit_keeps_the_activations_of_the_plain_loop_on_the_host():
+    (model, plain), batch = pair("bert"), move(batch_of("bert", 0, 64), CUDA)
+    wanted = counted(plain_backward, plain, batch)
+    engine = wavelet.Wavelet(model, None, loss, microbatches=4, audit=1)
+    with as_large_model(), mock.patch.object(spilling, "MIN_SPILLED_BYTES", 0), engine:
+        found = counted(engine.backward, batch)
+    assert_close(gradients(model), gradients(plain))
+    assert engine.schedule.audit.batch == 0
+    assert found.peak < wanted.peak
 
 
 def contrastive(model, batch):

@@ -73,10 +73,8 @@ class Recovery:
         if isinstance(error, AuditFailed):
             self.retry.give_up([error.refusal])
             may_repeat = True
-        elif attempt is not None and attempt.has_begun:
-            may_repeat = self._after_attempt(error, attempt)
         elif attempt is not None:
-            may_repeat = False
+            may_repeat = attempt.has_begun and self._after_attempt(error, attempt)
         else:
             may_repeat = False
             try:

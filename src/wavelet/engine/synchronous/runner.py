@@ -85,7 +85,7 @@ class Runner:
                 recovery.clean_up()
                 try:
                     choice = recovery.peers.agree_on(self._choose(context, recovery.peers, retry))
-                    if audit is not None and self.auditor.is_due(audit, choice, self.chooser.num_checks):
+                    if audit is not None and self.auditor.prepare(audit, choice, self.chooser.num_checks):
                         attempt = candidate_for(self._workspace, choice)
                         self.auditor.audit(audit, attempt)
                     attempt = recovery.next_attempt(self._workspace, choice)

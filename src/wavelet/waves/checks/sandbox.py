@@ -105,7 +105,7 @@ class _Operator(NamedTuple):
     allocates: bool
     communicates: bool
     is_view: bool
-    may_reshape: bool
+    reshapes: bool
 
 
 @cache
@@ -123,7 +123,7 @@ def _describe(func: Any) -> _Operator:
         allocates=allocates,
         communicates="c10d" in func.namespace,
         is_view=func.is_view and not allocates,
-        may_reshape=torch.Tag.inplace_view in func.tags or any(argument.is_out for argument in schema.arguments),
+        reshapes=torch.Tag.inplace_view in func.tags,
     )
 
 
@@ -245,8 +245,8 @@ class Sandbox(EagerDispatchMode):
 
     def _contain_write(self, operator: _Operator, tensor: Tensor) -> None:
         is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
-        can_be_undone = is_dense and not operator.may_reshape  # by writing its values back
-        if not can_be_undone:
+        may_change_shape = operator.reshapes or not tensor.numel()  # an empty ``out`` is resized
+        if not is_dense or may_change_shape:  # writing its values back would not undo that
             self._refuse(Refusal(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}"))
         if self._refusal is None and not self._allows_writes:  # finding the name is slow
             self._refuse_at_end(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")

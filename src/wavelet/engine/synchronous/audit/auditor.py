@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -119,32 +121,30 @@ class Auditor:
         self._workspace.model.refresh()  # its kind depends on the modules
         return BatchAudit(context, self._records.setdefault(context.kind, AuditRecord()), num_checks)
 
-    def is_due(self, audit: BatchAudit, choice: BatchChoice, num_checks: int) -> bool:
-        """Whether this choice must be audited before it runs."""
+    def prepare(self, audit: BatchAudit, choice: BatchChoice, num_checks: int) -> bool:
+        """Run the plain loop if this choice must be audited before it runs, and return whether it can and must be."""
         is_forced = not choice.split.is_whole and not choice.is_checked_split  # the user has accepted another gradient
         if audit.is_settled or is_forced or not self._features_of(choice):
             return False
-        return audit.record.timing.is_due or num_checks > audit.checks_before or audit.suspect is not None
+        if not (audit.record.timing.is_due or num_checks > audit.checks_before or audit.suspect is not None):
+            return False
+        with self._checking():
+            audit.reference = audit.reference or self._reference(audit.context.batch)
+        if audit.reference is None:
+            audit.is_settled = True
+            audit.record.timing.postpone(Scope.UNTIL_RETRY)
+        return audit.reference is not None
 
     def audit(self, audit: BatchAudit, candidate: Attempt) -> None:
-        """Compare an attempt with the plain loop.
+        """Compare an attempt with the plain loop, after `prepare`.
 
         Raises:
             AuditFailed: they differ.
             Exception: whatever the attempt raises.
         """
-        started = time.perf_counter()
-        self.checking = True
-        try:
-            audit.reference = audit.reference or self._reference(audit.context.batch)
-            if audit.reference is None:
-                audit.is_settled = True
-                audit.record.timing.postpone(Scope.UNTIL_RETRY)
-            else:
-                self._compare(audit, audit.reference, candidate)
-        finally:
-            self.checking = False
-            self.seconds += time.perf_counter() - started
+        assert audit.reference is not None
+        with self._checking():
+            self._compare(audit, audit.reference, candidate)
 
     def end(self, audit: BatchAudit) -> Audit | None:
         """Count a batch that has run, and return the last audit of its kind."""
@@ -165,6 +165,16 @@ class Auditor:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self._records = {kind: AuditRecord.from_state(stored) for kind, stored in state.items()}
+
+    @contextmanager
+    def _checking(self) -> Iterator[None]:
+        started = time.perf_counter()
+        self.checking = True
+        try:
+            yield
+        finally:
+            self.checking = False
+            self.seconds += time.perf_counter() - started
 
     def _reference(self, batch: Any) -> Reference | None:
         """Run the plain loop. If that is not possible the batch is not audited, and raises its own errors later."""
