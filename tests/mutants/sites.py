@@ -22,6 +22,7 @@ _REFUSING_CALLS = (
     "ledger.forgo",
     "Split.whole",
     "BatchChoice.plain",
+    "BatchChoice.shortcut",
     "._stay_whole",
     "self._fail",
 )

@@ -32,6 +32,9 @@ def move(batch: Any, device: torch.device | None, *, copy: bool = False, but: It
         copy: copy those that are there already: a loader may fill the same memory again while a backward reads it.
         but: tensors that need no copy.
     """
+    flat = () if copy else _flat_tensors(batch)
+    if flat and all(tensor.device == device for tensor in flat):
+        return batch
     copies: dict[int, Any] = {id(tensor): None for tensor in tensors_in(batch)} if copy else {}
     for tensor in but:
         copies.pop(id(tensor), None)
@@ -133,12 +136,21 @@ def _has_no_to(value: Any) -> bool:
     return not _moves_itself(value)
 
 
+def _flat_tensors(value: Any) -> list[Tensor]:
+    """Return the items of a plain container that holds only tensors, and otherwise none.
+
+    Most batches are such, and the general walk through them would cost a tiny model a few percent of its step.
+    """
+    if type(value) not in (tuple, list, dict):
+        return []
+    items = list(value.values() if type(value) is dict else value)
+    return items if all(isinstance(item, Tensor) for item in items) else []
+
+
 def tensors_in(value: Any) -> list[Tensor]:
     """The tensors in containers, and in objects with a ``to(device)`` of their own, or of values alone."""
-    if type(value) in (tuple, list, dict):  # most batches are flat, and a tiny model would notice the general walk
-        items = list(value.values() if type(value) is dict else value)
-        if all(isinstance(item, Tensor) for item in items):
-            return items
+    if flat := _flat_tensors(value):
+        return flat
     found: list[Tensor] = []
 
     def keep(item: Any) -> Any:

@@ -8,7 +8,7 @@ MUTANTS = [
     Mutant(
         "audit-mismatch",
         "engine/synchronous/audit/auditor.py",
-        "raise AuditFailed(*audit.suspect)",
+        "raise AuditFailed(*refusal)",
         "pass",
         f"{TESTS}::test_what_it_has_given_up_stays_off_after_resuming",
     ),

@@ -48,8 +48,9 @@ EXEMPTIONS = [
     Exemption(
         "waves/microbatches/retry.py", "raise fault", "It raises a fault for tests. Otherwise the batch runs plainly."
     ),
-    Exemption("engine/synchronous/choice.py", "Split.whole(batch, refusal)", REPORTS),
-    Exemption(CHOOSER, "BatchChoice.plain(context.batch, refusal)", SAVES_TIME),
+    Exemption("engine/synchronous/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
+    Exemption("engine/synchronous/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
+    Exemption(CHOOSER, "BatchChoice.shortcut(context.batch, refusal)", SAVES_TIME),
     Exemption(CHOOSER, "Split.whole(batch, _NOT_WANTED)", "It follows the options."),
     Exemption(
         CHOOSER,

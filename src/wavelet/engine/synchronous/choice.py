@@ -42,6 +42,7 @@ class BatchChoice(NamedTuple):
         prepare: called before each forward.
         fast: how its operators are rewritten, if they are.
         inside: how modules run as microbatches under its whole loss, if any do.
+        is_shortcut: whether `shortcut` has made it, so that its schedule says all that there is to say.
     """
 
     split: Split
@@ -51,11 +52,18 @@ class BatchChoice(NamedTuple):
     prepare: Callable[[], None] | None = None
     fast: FastPath | None = None
     inside: InsideModules | None = None
+    is_shortcut: bool = False
 
     @classmethod
     def plain(cls, batch: Any, refusal: Refusal) -> BatchChoice:
         """Run a batch as the plain loop does."""
-        return cls(Split.whole(batch, refusal), _plain_schedule(torch.get_num_threads(), refusal.text))
+        return cls(Split.whole(batch, refusal), schedules.serial(1, torch.get_num_threads()))
+
+    @classmethod
+    def shortcut(cls, batch: Any, refusal: Refusal) -> BatchChoice:
+        """Do the same for a batch to which nothing will be added."""
+        schedule = _plain_schedule(torch.get_num_threads(), refusal.text)
+        return cls(Split.whole(batch, refusal), schedule, is_shortcut=True)
 
     @property
     def is_checked_split(self) -> bool:

@@ -97,7 +97,7 @@ class Chooser:
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
         """Return the plain loop's way if the batch needs no closer look."""
         refusal = self._shortcuts.take(context) if self._takes_shortcuts else None
-        return None if refusal is None else BatchChoice.plain(context.batch, refusal)
+        return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
     def choose(self, context: BatchContext, retry: Retry) -> BatchChoice:
         """Choose for a batch without a budget, given what its earlier attempts have given up."""

@@ -188,6 +188,8 @@ class Runner:
 def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: bool) -> Schedule:
     """Return the chosen schedule, with what has shown only while it ran."""
     schedule, split, fast, inside = choice.schedule, choice.split, choice.fast, choice.inside
+    if choice.is_shortcut:
+        return schedule
     is_trimmed = split.is_trimmed
     if obstacle is not None:
         if schedule.microbatches > 1:
@@ -201,8 +203,6 @@ def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: boo
         if inside.ran:
             schedule = schedules.inside_modules(inside.ran, torch.get_num_threads(), sharded=is_sharded)
             split = split.with_note(f"the budget needs microbatches inside {inside.describe()}")
-    if fast is None and (schedule.trimmed, schedule.reason) == (is_trimmed, split.reason):
-        return schedule
     if fast is None:
         return replace(schedule, trimmed=is_trimmed, reason=split.reason)
     return replace(

@@ -115,7 +115,7 @@ def is_fused(optimizer: Optimizer, group: dict[str, Any]) -> bool:
             continue
         if type(parameter) is not nn.Parameter or not parameter.is_floating_point():
             return False
-        if not (parameter.is_cpu or parameter.is_cuda):
+        if parameter.device.type not in ("cpu", "cuda"):
             return False
         # The kernel walks through all tensors in the order in which they lie in memory.
         strides = parameter.stride()

@@ -96,5 +96,7 @@ def may_be_due_to_splitting(error: Exception) -> bool:
 
 
 def drop_frames(error: BaseException) -> None:
-    """Free the activations that the frames of a handled error hold."""
+    """Free the activations that the frames of a handled error hold, and those of an error that it stands for."""
     traceback.clear_frames(error.__traceback__)
+    if isinstance(error, Refused) and error.__context__ is not None:
+        drop_frames(error.__context__)

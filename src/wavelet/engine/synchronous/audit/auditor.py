@@ -16,22 +16,21 @@ import logging
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
 from typing import Any
 
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit.outcome import difference, gradient_error
+from wavelet.engine.synchronous.audit.records import AuditRecord, BatchAudit
 from wavelet.engine.synchronous.audit.runs import Reference, run_candidate, run_plainly
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.microbatches.padding import find_sides
 from wavelet.waves.microbatches.rows import Rows, fields_of
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
 from wavelet.waves.schedules import Audit
 
 logger = logging.getLogger("wavelet")
@@ -46,57 +45,6 @@ _CHANNELS_LAST_ROUNDING = 0.1
 
 class AuditFailed(Refused):
     """The chosen way differs from the plain loop. Its feature is the next to do without."""
-
-
-@dataclass
-class AuditRecord:
-    """What the audits of one kind of batch have found.
-
-    Args:
-        timing: of the regular audits.
-        refusals: of the features that were at fault.
-        last: the last audit that has passed.
-    """
-
-    timing: CheckSchedule = field(default_factory=CheckSchedule)
-    refusals: list[Refusal] = field(default_factory=list)
-    last: Audit | None = None
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            **self.timing.state_dict(),
-            "refusals": list(map(refusal_to_state, self.refusals)),
-            "last": self.last and [self.last.batch, self.last.error],
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> AuditRecord:
-        """Restore what `state_dict` returned."""
-        refusals = list(map(refusal_from_state, state["refusals"]))
-        return cls(CheckSchedule.from_state(state), refusals, state["last"] and Audit(*state["last"]))
-
-
-@dataclass
-class BatchAudit:
-    """The audit of one batch, over all of its attempts.
-
-    Args:
-        context, record: the batch, and what is known about its kind.
-        checks_before: how many checks had run before it.
-        reference: once that has been computed.
-        rounding: the plain loop's own, once that has been measured.
-        suspect: the feature that was given up last, if any was.
-        is_settled: whether it has passed, or cannot be made.
-    """
-
-    context: BatchContext
-    record: AuditRecord
-    checks_before: int
-    reference: Reference | None = None
-    rounding: float | None = None
-    suspect: Refusal | None = None
-    is_settled: bool = False
 
 
 class Auditor:
@@ -129,10 +77,7 @@ class Auditor:
         if not (audit.record.timing.is_due or num_checks > audit.checks_before or audit.suspect is not None):
             return False
         with self._checking():
-            audit.reference = audit.reference or self._reference(audit.context.batch)
-        if audit.reference is None:
-            audit.is_settled = True
-            audit.record.timing.postpone(Scope.UNTIL_RETRY)
+            audit.note_reference(audit.reference or self._reference(audit.context.batch))
         return audit.reference is not None
 
     def audit(self, audit: BatchAudit, candidate: Attempt) -> None:
@@ -149,13 +94,13 @@ class Auditor:
     def end(self, audit: BatchAudit) -> Audit | None:
         """Count a batch that has run, and return the last audit of its kind."""
         record = audit.record
+        earlier = record.last
+        if audit.passed is not None:
+            record.note_pass(audit.passed, self._period(record))
         record.timing.count_batch()
         if audit.suspect is not None:
-            record.refusals.append(audit.suspect)
-            record.timing.check_next_batch()
-            _warn_of_failure(audit.suspect, audit.context.number, record.timing.passed_at)
-        if record.last is not None and record.last.batch == audit.context.number:
-            record.timing.note_pass(audit.context.number)
+            record.note_fault(audit.suspect)
+            _warn_of_failure(audit.suspect, audit.context.number, earlier)
         return record.last
 
     def state_dict(self) -> dict[str, Any]:
@@ -199,24 +144,17 @@ class Auditor:
         if error > tolerance and error > _ROUNDING_MARGIN * self._rounding(audit, reference, tolerance):
             text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size"
             feature = self._features_of(candidate.choice, has_run=True)[0]
-            assert audit.suspect is None or audit.suspect.feature is not feature, "the chooser has ignored a refusal"
-            audit.suspect = Refusal(Code.DIFFERENT_RESULT, text, feature, Scope.FOREVER)
-            raise AuditFailed(*audit.suspect)
-        audit.is_settled = True
-        audit.record.last = Audit(context.number, error)
-        self._postpone(audit.record)
+            refusal = Refusal(Code.DIFFERENT_RESULT, text, feature, Scope.FOREVER)
+            audit.note_mismatch(refusal)
+            raise AuditFailed(*refusal)
+        audit.note_match(error)
 
-    def _postpone(self, record: AuditRecord) -> None:
-        timing, period = record.timing, self._tuning.audit
-        if isinstance(period, int):
-            record.timing = replace(timing, due_at=timing.num_batches + period)
-        elif (
-            not timing.num_batches
-        ):  # terms and adapters that start at zero have a gradient once the weights have moved
-            record.timing = replace(timing, due_at=self._workspace.options.settings.accumulate)
-        else:
-            timing.note_decided()
-            timing.postpone()
+    def _period(self, record: AuditRecord) -> int | None:
+        """Return after how many batches the next audit is due; None for the growing intervals of the checks."""
+        if isinstance(self._tuning.audit, int):
+            return self._tuning.audit
+        # Terms and adapters that start at zero have a gradient once the weights have moved.
+        return None if record.timing.num_batches else self._workspace.options.settings.accumulate
 
     def _tolerance(self, reference: Reference, choice: BatchChoice) -> float:
         has_channels_last = choice.fast is not None and Feature.CHANNELS_LAST in choice.fast.ledger.used
@@ -229,10 +167,12 @@ class Auditor:
     def _rounding(self, audit: BatchAudit, reference: Reference, tolerance: float) -> float:
         """Measure how much the plain loop's gradient changes with its samples in reverse; 0 if that is no rounding."""
         rows = audit.context.rows
-        if audit.rounding is None and isinstance(rows, Rows) and not reference.is_rounded:
-            audit.rounding = 0.0
-            if reversed_run := self._reference(rows.select(list(reversed(range(rows.size))))):
-                audit.rounding = gradient_error(self._workspace.model.module, reversed_run.outcome, reference.outcome)
+        if not isinstance(rows, Rows) or reference.is_rounded:
+            return 0.0
+        if audit.rounding is None:
+            model = self._workspace.model.module
+            in_reverse = self._reference(rows.select(list(reversed(range(rows.size)))))
+            audit.note_rounding(gradient_error(model, in_reverse.outcome, reference.outcome) if in_reverse else 0.0)
         return audit.rounding if audit.rounding and audit.rounding <= _MAX_ROUNDING * tolerance else 0.0
 
     def _features_of(self, choice: BatchChoice, *, has_run: bool = False) -> list[Feature]:
@@ -255,10 +195,8 @@ class Auditor:
         return features
 
 
-def _warn_of_failure(refusal: Refusal, batch_number: int, passed_at: int | None) -> None:
-    since = (
-        "" if passed_at is None else f" Results since the audit of batch {passed_at} may differ from the plain loop's."
-    )
+def _warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit | None) -> None:
+    since = f" Results since the audit of batch {passed.batch} may differ from the plain loop's." if passed else ""
     warn(
         f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
         f"{refusal.feature.value!r}.{since}",

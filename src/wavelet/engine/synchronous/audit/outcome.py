@@ -18,7 +18,7 @@ _NOT_AVERAGED = 2
 """An output may differ by so many times the tolerance, since it is not averaged as a loss is."""
 
 
-class Outcome(NamedTuple):
+class BatchOutcome(NamedTuple):
     """The results of a forward and a backward.
 
     Args:
@@ -45,7 +45,7 @@ class Difference(NamedTuple):
     name: str
 
 
-def gradient_error(model: nn.Module, found: Outcome, wanted: Outcome) -> float:
+def gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome) -> float:
     """Return the relative error of the whole gradient, or of one parameter's on the same scale if that is larger."""
     if not (found.gradient or wanted.gradient):
         return 0.0
@@ -53,7 +53,7 @@ def gradient_error(model: nn.Module, found: Outcome, wanted: Outcome) -> float:
     return max(overall, of_parameter)
 
 
-def difference(model: nn.Module, found: Outcome, wanted: Outcome, paddings: Sequence[Tensor]) -> Difference:
+def difference(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]) -> Difference:
     """Compare all results. Outputs are compared only at real tokens, given the ``paddings`` of the batch."""
     differences = [
         Difference(gradient_error(model, found, wanted), "gradient"),

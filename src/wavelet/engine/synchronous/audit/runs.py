@@ -13,7 +13,7 @@ from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device, move
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
-from wavelet.engine.synchronous.audit.outcome import Outcome
+from wavelet.engine.synchronous.audit.outcome import BatchOutcome
 from wavelet.engine.synchronous.audit.spilling import spilling
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.correction import LocalPeers
@@ -39,7 +39,7 @@ class Reference(NamedTuple):
         is_rounded: whether anything was computed in 16 bits.
     """
 
-    outcome: Outcome
+    outcome: BatchOutcome
     trained: Sequence[Tensor]
     is_rounded: bool
 
@@ -59,7 +59,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any) -> Reference:
         buffers = _buffers_of(model)
         with without_autocast(model.device):
             gradient = projector(model.module, graph)(loss)
-        outcome = Outcome(loss.item(), without_caches(outputs), gradient, buffers)
+        outcome = BatchOutcome(loss.item(), without_caches(outputs), gradient, buffers)
     return Reference(outcome, list(graph.leaves.values()), sandbox.has_rounded)
 
 
@@ -69,7 +69,7 @@ def candidate_for(workspace: Workspace, choice: BatchChoice) -> Attempt:
     return Attempt(workspace, choice._replace(fast=fast), GradientRequest.constant(1.0), LocalPeers(), is_repeated=True)
 
 
-def run_candidate(attempt: Attempt, device: Device, trained: Sequence[Tensor]) -> Outcome:
+def run_candidate(attempt: Attempt, device: Device, trained: Sequence[Tensor]) -> BatchOutcome:
     """Run and verify such an attempt, and undo it. It raises whatever the real attempt would."""
     model = attempt.workspace.model
     leaves = {id(leaf): leaf for leaf in (*model.parameters, *trained)}
@@ -84,7 +84,7 @@ def run_candidate(attempt: Attempt, device: Device, trained: Sequence[Tensor]) -
             attempt.gradient.complete()
             gradient = {key: projected(leaf.grad) for key, leaf in leaves.items() if leaf.grad is not None}
             shares = attempt.gradient.shares
-            return Outcome(shares.loss().item(), without_caches(shares.outputs), gradient, _buffers_of(model))
+            return BatchOutcome(shares.loss().item(), without_caches(shares.outputs), gradient, _buffers_of(model))
 
 
 @contextmanager
