@@ -1,6 +1,7 @@
 """What a loss does to its parameters, and what it begins to do between two checks, against the plain loop."""
 
 import copy
+import ctypes
 from contextlib import suppress
 
 import pytest
@@ -100,6 +101,26 @@ def test_a_teacher_outside_the_model_is_restored_too():
         return [teacher.words.weight, model.words.weight.grad]
 
     assert_close(train(is_plain=False), train(is_plain=True))
+
+
+@pytest.mark.parametrize("start", [0, START], ids=["in the check", "later"])
+@pytest.mark.parametrize("options", [{}, {"budget": "64MiB"}], ids=["default", "budget"])
+def test_a_weight_that_the_loss_frees_and_refills_keeps_its_values(start, options):
+    def make_loss(now):
+        def loss(model, batch):
+            if now["step"] >= start:
+                weight = model.unused.weight
+                values = weight.detach().clone()
+                weight.untyped_storage().resize_(0)
+                weight.untyped_storage().resize_(values.nbytes)
+                ctypes.memset(weight.data_ptr(), 7, values.nbytes)  # whatever the new memory may hold
+                weight.data.copy_(values)
+            return classify(model, batch)
+
+        return loss
+
+    schedules = compare_steps(Text(), make_loss, map(texts, range(start + 1)), **options)
+    assert path_of(schedules[start]) == "whole"
 
 
 def attack_with_backward(model, batch):

@@ -99,7 +99,7 @@ class Observer:
         outer = getattr(_local, "observer", None)
         _local.observer = self
         try:
-            with _Reporting() if needs_mode else nullcontext():
+            with self._log.watching(), _Reporting() if needs_mode else nullcontext():
                 yield
         finally:
             _local.observer = outer

@@ -26,6 +26,7 @@ from tests.texts import (
     schedule_as_large,
     texts,
 )
+from tests.torch_versions import IS_OLDEST
 from tests.waves.skipping.test_skipping_together import answers
 from wavelet.engine.synchronous.audit import spilling
 from wavelet.engine.synchronous.shares import Shares
@@ -149,6 +150,8 @@ FAULTS = {  # what is trained, where the fault is planted, and the path that is 
 
 @pytest.mark.parametrize("feature", FAULTS)
 def test_a_planted_fault_is_caught_before_it_counts_and_costs_only_its_feature(feature, monkeypatch):
+    if feature == "a second wave" and IS_OLDEST:
+        pytest.skip("on torch 2.8 the default rule runs one wave")
     (make, loss, make_batch), owner, name, plant, path = FAULTS[feature]
     model, batch = make(), make_batch()
     options = {"microbatches": 1, "skip": True} if make is causal else {}
@@ -170,7 +173,7 @@ def test_a_planted_fault_is_caught_before_it_counts_and_costs_only_its_feature(f
         assert_close(found, gradients(model))
         assert_plain(engine, model, loss, batch, path=path)
     assert feature not in engine.schedule.rewritten
-    if path.startswith("split"):
+    if path.startswith("split") and not IS_OLDEST:
         assert engine.schedule.waves == (1 if feature == "a second wave" else 2)
 
 

@@ -11,6 +11,13 @@ CHANNELS_TESTS = "tests/waves/skipping/test_channels_last.py"
 
 MUTANTS = [
     Mutant(
+        "write-log-refilled-weight",
+        "waves/write_log.py",
+        "storage_id(tensor) in self._resized",
+        "False",
+        f"{OBSERVER_TESTS}::test_a_weight_that_the_loss_frees_and_refills_keeps_its_values[default-later]",
+    ),
+    Mutant(
         "observer-undo",
         "waves/microbatches/verification.py",
         "self._observer.undo()",

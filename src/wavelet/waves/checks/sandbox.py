@@ -17,7 +17,7 @@ from __future__ import annotations
 import traceback
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, NamedTuple, NoReturn
 
@@ -156,6 +156,7 @@ class Sandbox(EagerDispatchMode):
         self._is_in_forward = True
         self._refusal: Refusal | None = None
         self._writes = WriteLog()
+        self._entered = ExitStack()
         self._generators: dict[torch.Generator, Tensor] = {}  # each with its state before the first draw
         self.counts = OperatorCounts()
         self.arrangements = Arrangements()
@@ -188,8 +189,14 @@ class Sandbox(EagerDispatchMode):
         self._note(operator, args, arguments, result)
         return result
 
+    def __enter__(self) -> Sandbox:
+        self._entered.enter_context(self._writes.watching())
+        super().__enter__()  # type: ignore[no-untyped-call]
+        return self
+
     def __exit__(self, *exception: Any) -> None:
         super().__exit__(*exception)  # type: ignore[no-untyped-call]
+        self._entered.close()
         self._masks.draw()
         self._writes.undo()
         while self._generators:
