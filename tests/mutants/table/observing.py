@@ -11,6 +11,13 @@ CHANNELS_TESTS = "tests/waves/skipping/test_channels_last.py"
 
 MUTANTS = [
     Mutant(
+        "reads-one-padded-position",
+        "waves/skipping/reads.py",
+        "elif not layout.real[positions].all():",
+        "elif False:",
+        f"{READS_TESTS}::test_one_samples_padded_position_computes_all_tokens",
+    ),
+    Mutant(
         "write-log-refilled-weight",
         "waves/write_log.py",
         "storage_id(tensor) in self._resized",
@@ -146,21 +153,21 @@ MUTANTS = [
     Mutant(
         "reads-index",
         "waves/skipping/reads.py",
-        "self._require_real(layout, self.indexed_positions(values, index, layout))",
+        "self.verify_selected(layout, self.indexed_positions(values, index, layout))",
         "pass",
         f"{READS_TESTS}::test_selecting_a_padded_position_computes_all_tokens[computed]",
     ),
     Mutant(
         "reads-gather",
         "waves/skipping/reads.py",
-        "self._require_real(layout, self._gathered_positions(func.__name__, args, kwargs, layout))",
+        "self.verify_selected(layout, self._gathered_positions(func.__name__, args, kwargs, layout))",
         "pass",
         f"{READS_TESTS}::test_selecting_a_padded_position_computes_all_tokens[gather]",
     ),
     Mutant(
         "reads-padded-position",
         "waves/skipping/reads.py",
-        "positions is not None and not layout.real[positions].all()",
+        "not is_scan and not layout.real.view(layout.grid)[:, sorted(columns)].all()",
         "False",
         f"{READS_TESTS}::test_selecting_a_padded_position_computes_all_tokens[select]",
     ),

@@ -227,7 +227,7 @@ def with_a_caught_refusal(model, batch):
     scores = logits(model, batch)
     if batch["is_on"]:
         with suppress(Exception):
-            scores.register_hook(lambda gradient: 2 * gradient)
+            model.words.weight.sum().backward()
     return F.cross_entropy(scores[:, 0], batch["classes"])
 
 
@@ -249,7 +249,7 @@ REFUSED_IN_A_BATCH = {
     "ranking": (with_a_ranking, "ranks or counts tokens by their activations"),
     "selection by activations": (with_a_selection_by_activations, "ranks or counts tokens by their activations"),
     "written buffer": (with_a_written_buffer, "the forward changes 'statistic'"),
-    "caught refusal": (with_a_caught_refusal, "uses the gradient or the .data of an activation"),
+    "caught refusal": (with_a_caught_refusal, "runs a backward of its own"),
 }
 
 

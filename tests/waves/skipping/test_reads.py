@@ -40,6 +40,30 @@ def test_selecting_a_padded_position_computes_all_tokens(how):
     assert "the loss depends on the padding" in engine.schedule.reason
 
 
+def test_one_samples_padded_position_computes_all_tokens():
+    def loss(model, batch):
+        features = logits(model["frozen"], batch)[torch.arange(len(batch["marker"])), batch["marker"]]
+        return F.cross_entropy(model["head"](features), batch["classes"])
+
+    model, last = probe(), texts()["attention_mask"].sum(1) - 1
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        assert_plain(engine, model, loss, {**texts(), "marker": last}, path="whole skipping")
+        last[last.argmin()] += 1
+        assert_plain(engine, model, loss, {**texts(), "marker": last}, path="whole")
+
+
+def test_a_scan_over_all_positions_still_skips():
+    def loss(model, batch):
+        states, state = logits(model, batch), 0
+        for position, is_real in enumerate(batch["attention_mask"].T):
+            state = state + is_real[:, None] * states[:, position]
+        return F.cross_entropy(state, batch["classes"])
+
+    model = Text()
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        assert_plain(engine, model, loss, texts(), path="whole skipping")
+
+
 def additive(allowed):
     return torch.zeros(allowed.shape).masked_fill(~allowed, -1e4)
 

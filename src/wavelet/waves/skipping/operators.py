@@ -123,6 +123,7 @@ class Skipping(Rewriting):
         if any(storage.is_written or version_of(selection) for storage, selection in self._selections):
             self.ledger.note(Code.WRITES_IN_PLACE, "the forward writes to tokens that it has selected")
         self._selections.clear()
+        self._reads.finish()
         for reference in self._fused_outputs:
             computed(reference())  # an output that is still alive may be read after the weights have changed
         super()._finish()
@@ -410,9 +411,10 @@ class Skipping(Rewriting):
         positions = self._reads.indexed_positions(values, index, layout)
         if positions is None:
             return None
+        # An expert takes flattened tokens, and puts them back in their places.
+        if len(layout.skipped) and values.shape[:-1] == layout.grid:
+            self._reads.verify_selected(layout, positions)
         if not self._are_real(layout, positions):
-            if values.shape[:-1] == layout.grid:  # an expert takes flattened tokens, and puts them back in their places
-                self.ledger.note(Code.READS_PADDING, READS_PADDING)
             return None
         wanted = send(layout.packed_row[positions].flatten(), layout.device)
         selection = self._rows_to_select(values).get(wanted).view(*positions.shape, values.size(-1))

@@ -9,6 +9,7 @@ key, and ``hidden[:, -1]`` may not select it.
 from __future__ import annotations
 
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -43,6 +44,7 @@ class PaddingReads:
         self._layout_of = layout_of
         self._last_mask: weakref.ref[Tensor] | None = None
         self._last_use: tuple[Any, ...] = ()
+        self._columns: dict[Layout, set[int]] = defaultdict(set)  # that were selected from all samples
 
     def verify_attention(self, args: Any, kwargs: dict[str, Any]) -> None:
         """Verify that a call of ``scaled_dot_product_attention`` lets no real query see a skipped key."""
@@ -73,13 +75,32 @@ class PaddingReads:
         names_positions = len(index) > 1 and not isinstance(index[1], slice)
         layout = self._skipping_layout(values) if names_positions else None
         if layout is not None and self._is_known_to_host(index):
-            self._require_real(layout, self.indexed_positions(values, index, layout))
+            self.verify_selected(layout, self.indexed_positions(values, index, layout))
 
     def verify_gather(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
         """Verify ``gather`` and its like in the same way. As a handler, this leaves the call to torch."""
         layout = self._skipping_layout(args[0])
         if layout is not None and self._is_known_to_host((*args[1:], *kwargs.values())):
-            self._require_real(layout, self._gathered_positions(func.__name__, args, kwargs, layout))
+            self.verify_selected(layout, self._gathered_positions(func.__name__, args, kwargs, layout))
+
+    def verify_selected(self, layout: Layout, positions: Tensor | None) -> None:
+        """Verify the flat positions that were selected. One column of all samples is judged only in `finish`."""
+        if positions is None:
+            return
+        num_samples, width = layout.grid
+        columns = (positions % width).unique()
+        if len(columns) == 1 and positions.numel() == num_samples:
+            self._columns[layout].add(int(columns))
+        elif not layout.real[positions].all():
+            self._fail()
+
+    def finish(self) -> None:
+        """End the forward. A scan, as in an RNN or a CRF, takes each column in turn, and so may take the padding."""
+        while self._columns:
+            layout, columns = self._columns.popitem()
+            is_scan = len(columns) >= layout.grid[1] - 1  # one that predicts the next token leaves out the last
+            if not is_scan and not layout.real.view(layout.grid)[:, sorted(columns)].all():
+                self._fail()
 
     def indexed_positions(self, values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor | None:
         """Return the flat positions of the tokens that an index selects; None unless it selects single, whole ones."""
@@ -138,10 +159,6 @@ class PaddingReads:
 
     def _is_known_to_host(self, items: Iterable[Any]) -> bool:
         return all(self._mirror.knows(item) for item in items if isinstance(item, Tensor))
-
-    def _require_real(self, layout: Layout, positions: Tensor | None) -> None:
-        if positions is not None and not layout.real[positions].all():
-            self._fail()
 
     def _fail(self) -> None:
         self._ledger.note(Code.READS_PADDING, READS_PADDING)
