@@ -15,6 +15,7 @@ import wavelet
 from tests import oracle
 from tests.engine.asynchronous.user_changes import each_rule
 from tests.models import assert_same, batches, loss, trained_weights
+from tests.processes import completed
 from wavelet.waves.turns import NoProgressError, Turns
 
 from .engines import make, momentum, small
@@ -213,11 +214,7 @@ def test_20528_a_backward_that_draws_is_refused():
                 engine.step(batch)
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_130610_a_wave_may_fork_itself():
-    """A process that is forked in a backward must not wait for that very backward to end."""
-
+def fork_in_each_backward():
     def fork(gradient):
         child = os.fork()
         if child == 0:
@@ -232,6 +229,17 @@ def test_130610_a_wave_may_fork_itself():
     with make(loss_function=forking, timeout=20.0)[1] as engine:
         for batch in batches(3):
             engine.step(batch)
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_130610_a_wave_may_fork_itself():
+    """A process that is forked in a backward must not wait for that very backward to end.
+
+    It needs a process of its own. The child frees what the main thread has cached, and after a test with DTensors that
+    includes a gloo group, whose destructor waits for threads that the child does not have.
+    """
+    process = completed(fork_in_each_backward)
+    assert process.returncode == 0, process.stderr
 
 
 @each_rule
