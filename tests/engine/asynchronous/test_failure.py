@@ -451,10 +451,7 @@ def test_drawing_random_numbers_in_a_backward_ends_the_engine():
         engine.step(batches(1)[0])
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_fork_in_another_thread_does_not_lend_the_recompute_lock():
-    """Lent in the middle of a forward, a wave's recomputation could swap the random state under that forward."""
+def fork_beside_each_forward():
     lent = []
 
     def fork():
@@ -477,6 +474,17 @@ def test_a_fork_in_another_thread_does_not_lend_the_recompute_lock():
         for batch in batches(3):
             engine.step(batch)
     assert lent and not any(lent)
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_fork_in_another_thread_does_not_lend_the_recompute_lock():
+    """Lent in the middle of a forward, a wave's recomputation could swap the random state under that forward.
+
+    It needs a process of its own, since the child would hang while freeing a gloo group that an earlier test has left
+    in the main thread's cache for DTensors.
+    """
+    process = completed(fork_beside_each_forward)
+    assert process.returncode == 0, process.stderr
 
 
 @each_rule
