@@ -469,7 +469,7 @@ def fork_beside_each_forward():
         value.register_hook(lambda gradient: time.sleep(0.05))
         return value
 
-    _, _, engine = make(loss_function=forward_beside_fork)
+    _, _, engine = make(loss_function=forward_beside_fork, update="predicted")
     with engine:
         for batch in batches(3):
             engine.step(batch)

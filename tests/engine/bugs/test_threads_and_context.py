@@ -226,7 +226,7 @@ def fork_in_each_backward():
         value.register_hook(fork)
         return value
 
-    with make(loss_function=forking, timeout=20.0)[1] as engine:
+    with make(loss_function=forking, update="predicted", timeout=20.0)[1] as engine:
         for batch in batches(3):
             engine.step(batch)
 
