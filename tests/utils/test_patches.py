@@ -31,7 +31,7 @@ def train(update, fails):
     model, seen = Text(reentrant=False), set()
 
     def loss(model, batch):
-        seen.update(name for name, patch in PATCHES.items() if patch.is_installed)
+        seen.update(name for name, patch in PATCHES.items() if patch._num_users)
         if fails and not engine.checking and len(batch["ids"]):
             raise KeyboardInterrupt
         return next_token(model, batch)
@@ -51,7 +51,7 @@ def test_all_are_used_and_then_restored(large_models):
         with pytest.raises(KeyboardInterrupt):
             train(update, fails=True)
     assert patchable() == before
-    assert not any(patch.is_installed for patch in PATCHES.values())
+    assert not any(patch._num_users for patch in PATCHES.values())
 
 
 def test_the_design_page_lists_each():

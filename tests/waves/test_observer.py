@@ -3,6 +3,7 @@
 import copy
 import ctypes
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, path_of, pooled, texts
+from wavelet.waves.write_log import WriteLog
 
 pytestmark = pytest.mark.usefixtures("large_models")
 START = 2
@@ -121,6 +123,15 @@ def test_a_weight_that_the_loss_frees_and_refills_keeps_its_values(start, option
 
     schedules = compare_steps(Text(), make_loss, map(texts, range(start + 1)), **options)
     assert path_of(schedules[start]) == "whole"
+
+
+def test_undoing_writes_nothing_into_memory_that_has_been_freed():
+    weight, log = torch.ones(4), WriteLog()
+    log.save(weight)
+    weight.untyped_storage().resize_(0)
+    with mock.patch.object(torch.Tensor, "copy_") as copy_:
+        log.undo()
+    copy_.assert_not_called()
 
 
 def attack_with_backward(model, batch):

@@ -66,7 +66,8 @@ class Wavelet:
         channels_last: whether convolutions on a CPU get channels-last activations; the default is as for
             ``fast_dropout``.
         audit: how often a whole batch is compared with the plain loop before it counts: a number of batches, or
-            ``"auto"`` for growing intervals. None audits nothing.
+            ``"auto"`` for growing intervals. None audits nothing. It raises with a budget, a plan, FSDP2 or an
+            asynchronous rule.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor

@@ -64,7 +64,7 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
             observer.see(func, args, kwargs)
 
 
-def bears_function_mode(modules: Iterable[nn.Module]) -> bool:
+def allows_function_mode(modules: Iterable[nn.Module]) -> bool:
     """Whether these modules compute the same under a function mode.
 
     Without one, torch's ``TransformerEncoder`` returns zeros at the padding in evaluation. With one it does not.
@@ -95,7 +95,7 @@ class Observer:
     @contextmanager
     def forward(self, *, has_mode: bool = False) -> Iterator[None]:
         """Surround a call of the loss function. If it ``has_mode`` of the fast path, that does the reporting."""
-        needs_mode = not has_mode and bears_function_mode(self._state.modules)
+        needs_mode = not has_mode and allows_function_mode(self._state.modules)
         outer = getattr(_local, "observer", None)
         _local.observer = self
         try:

@@ -92,6 +92,19 @@ def test_running_statistics_are_updated_once():
     assert engine.schedule.audit.error < 5e-5
 
 
+def test_a_fault_that_shows_only_in_a_buffer_is_caught():
+    def loss(model, images):
+        maps = model(images)
+        model.stride.fill_(maps.stride(1))  # which channels-last changes
+        return maps.square().mean()
+
+    model = convolutions()
+    model.register_buffer("stride", torch.zeros(()))
+    with wavelet.Wavelet(model, None, loss, audit=1) as engine, pytest.warns(wavelet.ScheduleWarning, match="buffers"):
+        engine.backward(torch.randn(4, 3, 8, 8))
+    assert model.stride == 4 * 4
+
+
 def of_tokens(model, batch):
     scores = model[2](model[1](model[0](batch["input_ids"])).cumsum(1))
     return F.cross_entropy(scores.view(-1, WORDS), batch["labels"].flatten())

@@ -6,6 +6,13 @@ TESTS = "tests/engine/synchronous/test_audit.py"
 
 MUTANTS = [
     Mutant(
+        "audit-buffers",
+        "engine/synchronous/audit/outcome.py",
+        "_largest_error(found.buffers, wanted.buffers, ())",
+        "0.0",
+        f"{TESTS}::test_a_fault_that_shows_only_in_a_buffer_is_caught",
+    ),
+    Mutant(
         "audit-mismatch",
         "engine/synchronous/audit/auditor.py",
         "raise AuditFailed(*refusal)",
@@ -15,7 +22,7 @@ MUTANTS = [
     Mutant(
         "audit-after-a-check",
         "engine/synchronous/audit/auditor.py",
-        " or num_checks > audit.checks_before",
+        " or may_be_new",
         "",
         f"{TESTS}::test_it_runs_again_for_much_wider_samples",
     ),
@@ -29,8 +36,8 @@ MUTANTS = [
     Mutant(
         "audit-large-rounding",
         "engine/synchronous/audit/auditor.py",
-        " and audit.rounding <= _MAX_ROUNDING * tolerance",
-        "",
+        "audit.rounding <= _MAX_ROUNDING * tolerance",
+        "True",
         f"{TESTS}::test_a_difference_that_another_order_of_the_samples_makes_too_is_rounding",
     ),
     Mutant(

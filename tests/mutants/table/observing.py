@@ -11,6 +11,13 @@ CHANNELS_TESTS = "tests/waves/skipping/test_channels_last.py"
 
 MUTANTS = [
     Mutant(
+        "write-log-freed-weight",
+        "waves/write_log.py",
+        "if not is_freed:",
+        "if True:",
+        f"{OBSERVER_TESTS}::test_undoing_writes_nothing_into_memory_that_has_been_freed",
+    ),
+    Mutant(
         "reads-one-padded-position",
         "waves/skipping/reads.py",
         "elif not layout.real[positions].all():",
@@ -97,14 +104,14 @@ MUTANTS = [
     Mutant(
         "observer-torchs-encoder",
         "waves/observer.py",
-        " and bears_function_mode(self._state.modules)",
+        " and allows_function_mode(self._state.modules)",
         "",
         f"{OBSERVER_TESTS}::test_torchs_own_encoder_still_returns_zeros_at_the_padding[options0]",
     ),
     Mutant(
         "fast-path-torchs-encoder",
         "engine/synchronous/fast_paths.py",
-        "not bears_function_mode(self._all_modules())",
+        "not allows_function_mode(self._all_modules())",
         "False",
         f"{OBSERVER_TESTS}::test_torchs_own_encoder_still_returns_zeros_at_the_padding[options1]",
     ),

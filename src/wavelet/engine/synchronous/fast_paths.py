@@ -18,7 +18,7 @@ from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.microbatches.microbatch import elements_of
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
-from wavelet.waves.observer import bears_function_mode
+from wavelet.waves.observer import allows_function_mode
 from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import LEAST_COMPUTED
@@ -94,8 +94,7 @@ class FastPaths:
         saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
     ) -> tuple[FastPath | None, Refusal | None]:
         """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
-        is_forced = split.verdict is None and not split.is_whole
-        if is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
+        if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
             return None, None
         if not self.wants_skipping():
             return self._without_skipping(context, split, retry), None
@@ -200,7 +199,7 @@ class FastPaths:
             return None
         if self._model.communicates and split.verdict is None:  # only a checked forward can leave out DDP or FSDP
             return None
-        if not bears_function_mode(self._all_modules()):  # and no check would show the difference
+        if not allows_function_mode(self._all_modules()):  # and no check would show the difference
             return None
         if context.elements < _LARGER_THAN_IDLE * verdict.idle:
             return None

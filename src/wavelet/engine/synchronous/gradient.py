@@ -103,7 +103,7 @@ class BatchGradient:
         split, choice = self._split, self._choice
         microbatch = split.microbatches[index]
         is_last = index == len(split.microbatches) - 1
-        is_forced = not split.is_whole and not choice.is_checked_split
+        is_forced = split.is_forced
         if not split.is_whole:
             clear_cached_weights()  # microbatches would share their nodes
         partial = self._earlier.take_partial() if is_forced else {}

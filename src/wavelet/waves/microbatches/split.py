@@ -65,6 +65,11 @@ class Split(NamedTuple):
         return self.refusal is not None
 
     @property
+    def is_forced(self) -> bool:
+        """Whether no check has allowed the microbatches, so that their gradient may differ from the whole batch's."""
+        return not self.is_whole and self.verdict is None
+
+    @property
     def sides(self) -> Sequence[Side]:
         """The padding that is removed from the microbatches."""
         return () if self.verdict is None else self.verdict.evidence.sides

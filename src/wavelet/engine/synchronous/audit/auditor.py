@@ -2,7 +2,7 @@
 
 1. An audit is due at the intervals that the options ask for, and whenever a check has run, since the program or the
    data may then be new.
-2. It knows no feature. After a mismatch the batch gives up the first of its features, and is chosen and audited again.
+2. It compares only results. After a mismatch the batch gives up its first feature, and is chosen and audited again.
 3. When it then passes, or has become the plain loop, the feature that went last is at fault. That one stays off for
    this kind of batch, and the others come back with the next batch, which is audited too.
 
@@ -71,10 +71,13 @@ class Auditor:
 
     def prepare(self, audit: BatchAudit, choice: BatchChoice, num_checks: int) -> bool:
         """Run the plain loop if this choice must be audited before it runs, and return whether it can and must be."""
-        is_forced = not choice.split.is_whole and not choice.is_checked_split  # the user has accepted another gradient
-        if audit.is_settled or is_forced or not self._features_of(choice):
+        if audit.is_settled or not self._features_of(choice):
             return False
-        if not (audit.record.timing.is_due or num_checks > audit.checks_before or audit.suspect is not None):
+        if choice.split.is_forced:  # the user has accepted another gradient
+            return False
+        may_be_new = num_checks > audit.checks_before
+        has_failed = audit.suspect is not None
+        if not (audit.record.timing.is_due or may_be_new or has_failed):
             return False
         with self._checking():
             audit.note_reference(audit.reference or self._reference(audit.context.batch))
@@ -173,7 +176,9 @@ class Auditor:
             model = self._workspace.model.module
             in_reverse = self._reference(rows.select(list(reversed(range(rows.size)))))
             audit.note_rounding(gradient_error(model, in_reverse.outcome, reference.outcome) if in_reverse else 0.0)
-        return audit.rounding if audit.rounding and audit.rounding <= _MAX_ROUNDING * tolerance else 0.0
+        assert audit.rounding is not None
+        is_rounding = audit.rounding <= _MAX_ROUNDING * tolerance
+        return audit.rounding if is_rounding else 0.0
 
     def _features_of(self, choice: BatchChoice, *, has_run: bool = False) -> list[Feature]:
         """Return the features of a choice, with those first that others do not need and that gain the least."""
