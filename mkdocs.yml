@@ -8,6 +8,7 @@ nav:
   - Overview: README.md
   - Installation: installation.md
   - Training loop: guide.md
+  - The guarantee: guarantee.md
   - Schedules: schedules.md
   - Skipping tokens: skipping.md
   - Memory budgets: memory.md

@@ -65,9 +65,9 @@ class Wavelet:
         chunk_loss: whether skipping computes a large head and its cross-entropy in chunks of tokens.
         channels_last: whether convolutions on a CPU get channels-last activations; the default is as for
             ``fast_dropout``.
-        audit: how often a whole batch is compared with the plain loop before it counts: a number of batches, or
-            ``"auto"`` for growing intervals. None audits nothing. It raises with a budget, a plan, FSDP2 or an
-            asynchronous rule.
+        audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
+            for growing intervals. With either, a batch is also audited if its program or its kind of data is new. None
+            audits nothing, and neither do the asynchronous rules.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
@@ -112,7 +112,7 @@ class Wavelet:
         fast_dropout: bool | None = None,
         chunk_loss: bool = True,
         channels_last: bool | None = None,
-        audit: int | Literal["auto"] | None = None,
+        audit: int | Literal["auto"] | None = "auto",
         split: SplitFunction | None = None,
         fused: bool | None = None,
         all_threads: bool = True,
@@ -160,10 +160,8 @@ class Wavelet:
             in_place, wanted = rule == "synchronous", exchange
             if not in_place and waves != 1:
                 check_torch_allows_waves(rule)
-            if audit is not None:
-                validation.check_audit(
-                    rule, is_bounded=budget is not None or plan is not None, is_sharded=is_sharded(model)
-                )
+            if not in_place and isinstance(audit, int):
+                raise ValueError(f"update={rule!r} does not train as the plain loop does, so leave out audit=.")
             if is_sharded(model):
                 unknown = {
                     "budget": not in_place and budget,

@@ -4,6 +4,7 @@
 2. A backward inside the loss function.
 3. The kinds of operator that rank, reorder, slide a window or count positions from the end, whether or not they have a
    gradient.
+4. Which of torch's functions it calls at all, from where, and in which grad mode.
 
 The observer is a function mode. Where the fast path's own mode is on, that reports to it instead, since each mode adds
 a few microseconds to every operator.
@@ -30,6 +31,7 @@ from wavelet._utils.blame import delegate
 from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
 from wavelet.waves.checks.module_state import ModuleState
 from wavelet.waves.checks.sandbox import OWN_BACKWARD
+from wavelet.waves.program import Call, describe_call
 from wavelet.waves.refusal import Refusal, Refused
 from wavelet.waves.write_log import WriteLog
 
@@ -52,14 +54,19 @@ def _in_place_functions() -> set[Any]:
 
 
 _WRITERS = frozenset(_in_place_functions())
-OBSERVED = _WRITERS | BACKWARDS | {*KIND_OF_FUNCTION, Tensor.__getitem__}
-"""The functions that a mode must `report`, beside any call with ``out=``."""
+_ALIASES = frozenset({Tensor.data.__get__, Tensor.detach, torch.detach})  # type: ignore[attr-defined]
+"""Through these a loss writes to a parameter of a module that it has not yet called, such as a momentum encoder."""
+_LOOKED_INTO = _WRITERS | BACKWARDS | _ALIASES | {*KIND_OF_FUNCTION, Tensor.__getitem__}
+"""The functions whose arguments matter, beside any call with ``out=``."""
 
 
 def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
-    """Show a call to the observer of this thread's forward, if there is one, before it runs."""
+    """Show a call to the observer of this thread's forward, if there is one. Only a mode's own method may call this."""
     observer = getattr(_local, "observer", None)
-    if observer is not None:
+    if observer is None:
+        return
+    observer.calls.add(describe_call(func, depth=1))
+    if func in _LOOKED_INTO or "out" in kwargs:
         with without_modes():
             observer.see(func, args, kwargs)
 
@@ -82,6 +89,7 @@ class Observer:
     Attributes:
         written: the name of the first parameter that was written, or an empty string.
         kinds: of the operators of item 3 that were called.
+        calls: those of item 4.
     """
 
     def __init__(self, state: ModuleState, *, allows_backward: bool = True) -> None:
@@ -89,8 +97,12 @@ class Observer:
         self._allows_backward = allows_backward
         self._log = WriteLog()
         self._refusal: Refusal | None = None
+        self._parameters: dict[
+            int | None, Tensor
+        ] = {}  # that the forward has touched; holding them keeps the ids unique
         self.written = ""
         self.kinds: set[str] = set()
+        self.calls: set[Call | None] = set()
 
     @contextmanager
     def forward(self, *, has_mode: bool = False) -> Iterator[None]:
@@ -116,6 +128,8 @@ class Observer:
         elif func in BACKWARDS and not self._allows_backward:
             self._refusal = OWN_BACKWARD
             raise Refused(*OWN_BACKWARD)
+        elif func in _ALIASES and args:
+            self._note_parameter(args[0])
         elif func in _WRITERS:
             self._save(args[0] if args else kwargs.get("tensor"))  # ``nn.init`` passes its tensor by name
         self._save(kwargs.get("out"))
@@ -126,13 +140,18 @@ class Observer:
 
     def _save(self, target: Any) -> None:
         for tensor in target if isinstance(target, (list, tuple)) else (target,):
-            name = self._parameter_names.get(storage_id(tensor)) if _has_own_storage(tensor) else None
-            if name is not None:
-                self.written = self.written or name
+            self._note_parameter(tensor)
+            key = storage_id(tensor) if _has_own_storage(tensor) else None
+            if key in self._parameters or key in self._parameter_names:
+                self.written = self.written or self._parameter_names.get(key, "a parameter outside the model")
                 self._log.save(tensor)
 
+    def _note_parameter(self, value: Any) -> None:
+        if type(value) is nn.Parameter and _has_own_storage(value):
+            self._parameters[storage_id(value)] = value
+
     @cached_property
-    def _parameter_names(self) -> dict[int, str]:
+    def _parameter_names(self) -> dict[int | None, str]:
         """By the ids of their storages."""
         named = self._state.named_parameters()
         return {storage_id(parameter): name for name, parameter in named if _has_own_storage(parameter)}
@@ -145,8 +164,7 @@ class _Reporting(TorchFunctionMode):
         kwargs = kwargs or {}
         if torch.compiler.is_compiling():  # the compiler traces this method, and must find nothing but the call
             return func(*args, **kwargs)
-        if func in OBSERVED or "out" in kwargs:
-            report(func, args, kwargs)
+        report(func, args, kwargs)
         return delegate(func, *args, **kwargs)
 
 

@@ -28,6 +28,7 @@ class Feature(_Named):
     SECOND_WAVE = "a second wave"
     INSIDE = "microbatches inside modules"
     DROPPED_CACHES = "dropped caches"
+    RECOMPUTATION = "recomputation"
     PLAN = "the budget's plan"
 
     # The parts of the fast path. `Schedule.rewritten` shows their values.
@@ -46,7 +47,10 @@ class Feature(_Named):
 
 
 _AROUND_THE_FORWARD = frozenset(
-    {Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.INSIDE, Feature.DROPPED_CACHES, Feature.PLAN}
+    {
+        *(Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE),
+        *(Feature.INSIDE, Feature.DROPPED_CACHES, Feature.RECOMPUTATION, Feature.PLAN),
+    }
 )
 
 
@@ -109,6 +113,7 @@ class Code(_Named):
     OUTPUT = "output"
     TERMS = "terms"
     ZERO_GRADIENT = "zero gradient"
+    NOT_AUDITED = "not audited"
 
     # The program is no longer the one that was checked or measured.
     LOSS_CHANGED = "loss changed"

@@ -74,4 +74,7 @@ def _fill(target: Tensor, source: Tensor) -> Tensor:
     values = source.detach().flatten()
     for part in target.detach().view(-1).split(len(values)) if len(values) else ():
         part.copy_(values[: len(part)])
+    if 0 < target.numel() < len(values):  # a reduce-scatter, whose result should depend on all values
+        for part in values.split(target.numel())[1:]:
+            target.detach().view(-1)[: len(part)].add_(part)
     return target

@@ -17,7 +17,6 @@ _ADDED_IN_VERSION_6: dict[str, Any] = {
     "has_faint_term": False,
     "reads_padding": False,
     "is_rescaled": False,
-    "widths": {},
     "passed_at": None,
     "retries": 0,
     "rechecks": 0,
@@ -70,7 +69,6 @@ def _skip_verdict(old: dict[str, Any]) -> dict[str, Any]:
         **old,
         "refusal": _refusal(old["refusal"], "tokens") if old["refusal"] else None,
         "refused": [_refusal(text, part, "forever") for part, text in old["refused"].items()],
-        "largest": old["widths"].get("", 0),
     }
 
 

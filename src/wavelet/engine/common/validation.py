@@ -208,13 +208,3 @@ def check_tensor_parallel(
             "under a budget or a plan each rank decides alone what it recomputes, so the ranks of a tensor-parallel "
             "model may call different collectives: leave it out, and use smaller batches with accumulate=."
         )
-
-
-def check_audit(update: str, *, is_bounded: bool, is_sharded: bool) -> None:
-    """Raise a `ValueError` for the settings under which the plain loop cannot be run beside the engine."""
-    if update != "synchronous":
-        raise ValueError(f"update={update!r} does not train as the plain loop does, so leave out audit=.")
-    if is_bounded:
-        raise ValueError("an audit runs the whole batch at once, which could exceed the budget: leave one of them out.")
-    if is_sharded:
-        raise ValueError("an audit runs on one rank alone, which a sharded model cannot: leave out audit=.")

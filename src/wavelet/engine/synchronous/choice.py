@@ -14,6 +14,7 @@ from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.waves import schedules
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.program import Program
 from wavelet.waves.refusal import Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
@@ -42,6 +43,10 @@ class BatchChoice(NamedTuple):
         prepare: called before each forward.
         fast: how its operators are rewritten, if they are.
         inside: how modules run as microbatches under its whole loss, if any do.
+        recomputes: whether a budget has blocks recomputed.
+        room: the bytes that a budget leaves to an audit's plain loop; None without a budget.
+        program: to which its forwards add what they call, if it is audited.
+        refuses_new_program: whether it must be abandoned, and audited first, if that is anything new.
         is_shortcut: whether `shortcut` has made it, so that its schedule says all that there is to say.
     """
 
@@ -52,6 +57,10 @@ class BatchChoice(NamedTuple):
     prepare: Callable[[], None] | None = None
     fast: FastPath | None = None
     inside: InsideModules | None = None
+    recomputes: bool = False
+    room: int | None = None
+    program: Program | None = None
+    refuses_new_program: bool = False
     is_shortcut: bool = False
 
     @classmethod
@@ -74,3 +83,8 @@ class BatchChoice(NamedTuple):
     def skips(self) -> bool:
         """Whether it skips tokens."""
         return self.fast is not None and self.fast.skips
+
+    def was_checked_at(self, batch_number: int) -> bool:
+        """Whether its splitting or its skipping has passed a check at this batch."""
+        verdicts = self.split.verdict, None if self.fast is None else self.fast.verdict
+        return any(verdict is not None and verdict.checks.passed_at == batch_number for verdict in verdicts)

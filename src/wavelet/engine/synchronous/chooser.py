@@ -89,11 +89,6 @@ class Chooser:
         self._takes_shortcuts = tuning.microbatches in ("auto", 1) and not has_budget
         self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)
 
-    @property
-    def num_checks(self) -> int:
-        """How many checks have run, of splitting and of skipping."""
-        return self.splitter.num_checks + self.fast_paths.skipper.num_checks
-
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
         """Return the plain loop's way if the batch needs no closer look."""
         refusal = self._shortcuts.take(context) if self._takes_shortcuts else None
@@ -107,8 +102,6 @@ class Chooser:
             self.fast_paths.check(context, split, retry)
             split, verdict = self.split(context, request, retry)
         split, fast, unskipped = self.fast_path(context, split, verdict, retry)
-        if split.is_trimmed and Feature.TRIM in retry.refusals:
-            split = _untrimmed(split, context, retry.refusals[Feature.TRIM])
 
         split = split._replace(overlapped_bytes=context.overlapped_bytes)
         # After an error the batch runs in one wave, as it does without a verdict.
@@ -185,7 +178,10 @@ class Chooser:
         assert isinstance(context.rows, Rows)
         request = replace(request, skipping=self.fast_paths.time_per_token(context, retry))
         with self._model.without_ddp():
-            return self.splitter.split(context.rows, verdict, request)
+            split = self.splitter.split(context.rows, verdict, request)
+        if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):
+            return split.untrimmed(context.rows).with_note(f"padding stays because {refusal.text}")
+        return split
 
     def fast_path(
         self,
@@ -335,19 +331,6 @@ class Chooser:
         """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
         measured = verdict.evidence.cost
         return is_autocast(self._model, self._options) or (measured is not None and measured.casts_weights)
-
-
-def _untrimmed(split: Split, context: BatchContext, refusal: Refusal) -> Split:
-    """Return the same microbatches with all of their padding."""
-    rows = context.rows
-    assert isinstance(rows, Rows)
-    microbatches = [
-        microbatch._replace(batch=rows.select(microbatch.rows), cuts=((0, 0),) * len(microbatch.cuts))
-        for microbatch in split.microbatches
-    ]
-    return split._replace(microbatches=microbatches, keeps_padding=True).with_note(
-        f"padding stays because {refusal.text}"
-    )
 
 
 def _will_stay_whole(split: Split, verdict: Verdict | None) -> bool:

@@ -88,7 +88,7 @@ class BatchGradient:
         self._bypasses_ddp = choice.is_checked_split or is_rewritten or peers.is_local
         self._bypassed: list[tuple[nn.Module, bool]] = []
         self._reduces_each_backward = bool(model.sharded_modules()) if self._bypasses_ddp else model.communicates
-        self.is_shared = self._reduces_each_backward
+        self.is_shared = self._reduces_each_backward and not peers.is_local
         self.is_spoiled = False
 
         self.shares = Shares(choice.split, request, is_averaged_at_once=self._reduces_each_backward)
@@ -117,6 +117,8 @@ class BatchGradient:
             assert self._verifier is not None
             result = self._verifier.after_forward(result, loss, graph, is_last=is_last)
             self._earlier.set_aside(graph.leaves.values())  # the loss may train tensors outside the model
+        if self._verifier is not None:
+            self._verifier.compare_program()
         factor = self.shares.add(result, weight)
 
         # A check would have refused a backward inside the loss, but any other forward may have run one.

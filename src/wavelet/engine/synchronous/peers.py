@@ -56,7 +56,7 @@ class Peers:
         return choice
 
     def abandon_choice(self) -> None:
-        """Tell the ranks that wait for this one's choice that it has raised."""
+        """Tell the ranks that still wait for this one's choice that it has raised."""
 
     def begin(self) -> None:
         """Precede each attempt. Only the first call has an effect."""

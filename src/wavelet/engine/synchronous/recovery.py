@@ -5,6 +5,7 @@
 | A refusal of a part of the fast path | That part |
 | A refusal of the microbatches | Nothing if another check may help, and otherwise the microbatches |
 | A failed audit | The feature that it names |
+| A new program | Nothing; the next attempt is audited first |
 | A refusal of the budget's plan | The plan, which is made again with what the attempt has shown |
 | A failed allocation under a budget | Half of the memory that the plan has used |
 | A fault in Wavelet's own code | Every feature, with a warning |
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import gc
 import logging
+from collections.abc import Sequence
 from typing import NoReturn
 
 from wavelet.devices import Device
@@ -33,7 +35,8 @@ from wavelet.waves.checks.outside_ddp import CallsDDP
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.microbatches.retry import Retry, drop_frames, may_be_due_to_splitting
-from wavelet.waves.refusal import Code, Feature, Refused, blames_fast_path, refused_feature
+from wavelet.waves.program import NewProgram
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, blames_fast_path, refused_feature
 
 logger = logging.getLogger("wavelet")
 _MAX_FAILED_ALLOCATIONS = 5
@@ -41,7 +44,7 @@ _MAX_FAILED_ALLOCATIONS = 5
 
 
 class Recovery:
-    """Carries one batch from each attempt to the next.
+    """Carries one batch from each attempt to the next. ``standing`` are the refusals of earlier audits.
 
     Attributes:
         retry: what the batch has given up so far.
@@ -49,7 +52,13 @@ class Recovery:
     """
 
     def __init__(
-        self, model: Model, device: Device, planner: BudgetPlanner | None, request: GradientRequest, peers: Peers
+        self,
+        model: Model,
+        device: Device,
+        planner: BudgetPlanner | None,
+        request: GradientRequest,
+        peers: Peers,
+        standing: Sequence[Refusal],
     ) -> None:
         self._model = model
         self._device = device
@@ -60,28 +69,33 @@ class Recovery:
         self._has_garbage = False
         self._has_new_path = False
         self.retry = Retry(is_bounded=planner is not None)
+        self.retry.give_up(standing)
+        self._standing = standing
         self._request = request
         self.peers = peers
 
     def next_attempt(self, workspace: Workspace, choice: BatchChoice) -> Attempt:
         """Make an attempt with the request and the peers that hold now."""
-        return Attempt(workspace, choice, self._request, self.peers, is_repeated=bool(self.retry.refusals))
+        is_repeated = any(refusal not in self._standing for refusal in self.retry.refusals.values())
+        return Attempt(workspace, choice, self._request, self.peers, is_repeated=is_repeated)
 
     def give_up(self, error: Exception, attempt: Attempt | None) -> bool:
         """Prepare the next attempt, or return False if none could succeed. Without ``attempt``, choosing has raised."""
         self._has_garbage = True
-        if isinstance(error, AuditFailed):
-            self.retry.give_up([error.refusal])
-            may_repeat = True
-        elif attempt is not None:
-            may_repeat = attempt.has_begun and self._after_attempt(error, attempt)
-        else:
-            may_repeat = False
-            try:
+        may_repeat = False
+        try:
+            if isinstance(error, AuditFailed):
+                self.retry.give_up([error.refusal])
+                may_repeat = True
+            elif isinstance(error, NewProgram):
+                may_repeat = True
+            elif attempt is not None:
+                may_repeat = attempt.has_begun and self._after_attempt(error, attempt)
+            else:
                 may_repeat = self._after_choosing(error)
-            finally:
-                if not may_repeat:
-                    self.peers.abandon_choice()
+        finally:
+            if not may_repeat:
+                self.peers.abandon_choice()
         if may_repeat:
             drop_frames(error)
         return may_repeat

@@ -19,8 +19,7 @@ from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.attempt import Workspace
-from wavelet.engine.synchronous.audit.auditor import Auditor
-from wavelet.engine.synchronous.audit.runs import candidate_for
+from wavelet.engine.synchronous.audit.auditor import Auditor, BatchAudit
 from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.chooser import Chooser
@@ -36,7 +35,7 @@ from wavelet.exchange import Exchange
 from wavelet.waves import schedules
 from wavelet.waves.executor import Executor
 from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.refusal import Refusal
+from wavelet.waves.refusal import Code, Refusal
 from wavelet.waves.schedules import Schedule
 
 logger = logging.getLogger("wavelet")
@@ -48,7 +47,7 @@ class Runner:
     Attributes:
         chooser: chooses the features of each attempt.
         planner: makes them fit the budget, if there is one.
-        auditor: compares them with the plain loop, if the options ask for that.
+        auditor: compares them with the plain loop.
         released: how batches are split, if a state of an earlier release says so.
     """
 
@@ -72,23 +71,22 @@ class Runner:
 
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
         """Run a batch, and return its loss and outputs."""
-        recovery = Recovery(self._model, self._device, self.planner, request, peers)
-        retry = recovery.retry
         self._prepare()
-        audit = None
-        if self._options.tuning.audit is not None:
-            audit = self.auditor.begin(context, self.chooser.num_checks)
-            retry.give_up(audit.record.refusals)
+        audit = BatchAudit(self.auditor, context)
+        standing = self.auditor.refusals(context)
+        recovery = Recovery(self._model, self._device, self.planner, request, peers, standing)
+        retry = recovery.retry
         with peers.batch(retry):
             while True:
                 attempt = None
                 recovery.clean_up()
                 try:
-                    choice = recovery.peers.agree_on(self._choose(context, recovery.peers, retry))
-                    if audit is not None and self.auditor.prepare(audit, choice, self.chooser.num_checks):
-                        attempt = candidate_for(self._workspace, choice)
-                        self.auditor.audit(audit, attempt)
-                    attempt = recovery.next_attempt(self._workspace, choice)
+                    choice = self._choose(context, recovery.peers, retry)
+                    if (attempt := audit.candidate(choice)) is not None:
+                        audit.compare(choice, attempt)
+                        attempt = None
+                    choice = recovery.peers.agree_on(choice)
+                    attempt = recovery.next_attempt(self._workspace, audit.watching(choice))
                     with attempt:  # which is undone unless it is committed
                         attempt.run()
                         attempt.verify()
@@ -97,13 +95,32 @@ class Runner:
                 except Exception as error:
                     if not recovery.give_up(error, attempt):
                         raise
-            self._conclude(choice, attempt.obstacle)
-            if audit is not None:
-                self.schedule = replace(self.schedule, audit=self.auditor.end(audit))
+            self._conclude(choice, attempt.obstacle, retry)
+            self.schedule = audit.end(choice, self.schedule, standing)
+            self._log_if_new()
             if retry.fault_report:
                 warn(retry.fault_report, ScheduleWarning)
             peers.finish(recovery.take_correction())
         return attempt.gradient.shares
+
+    def check_without_training(self, context: BatchContext) -> None:
+        """For benchmarks: run the checks and the audits that a batch would cause, and count it as if it had run."""
+        audit = BatchAudit(self.auditor, context)
+        standing = self.auditor.refusals(context)
+        recovery = Recovery(self._model, self._device, self.planner, GradientRequest.constant(1.0), Peers(), standing)
+        while True:
+            attempt = None
+            try:
+                choice = self._choose(context, recovery.peers, recovery.retry)
+                if (attempt := audit.candidate(choice)) is not None:
+                    audit.compare(choice, attempt)
+                break
+            except Exception as error:
+                if not recovery.give_up(error, attempt):
+                    raise
+        if choice.verdict is not None:
+            choice.verdict.count_batch(was_split=choice.is_checked_split)
+        self.schedule = audit.end(choice, self.schedule, standing)
 
     def keep_freed_memory(self) -> None:
         """Let the CPU's allocator reuse what a batch frees, which pays once that is more than a tiny one."""
@@ -167,18 +184,21 @@ class Runner:
         choice = self.planner.choose(context, retry, given=imposed or released)
         return choice._replace(prepare=released.prepare) if released else choice
 
-    def _conclude(self, choice: BatchChoice, obstacle: Refusal | None) -> None:
+    def _conclude(self, choice: BatchChoice, obstacle: Refusal | None, retry: Retry) -> None:
         """Tell the verdicts and the planner that a batch has run, and say how it did."""
         if choice.verdict is not None:
             choice.verdict.count_batch(was_split=choice.is_checked_split)
             if obstacle is not None and choice.schedule.microbatches == 1:
                 choice.verdict.note_obstacle(obstacle)
         if choice.fast is not None:
-            choice.fast.succeeded(choice.split.elements())
+            awaits_audit = any(refusal.code is Code.NOT_AUDITED for refusal in retry.refusals.values())
+            choice.fast.succeeded(0 if awaits_audit else choice.split.elements())  # or it would count as idle
         if self.planner is not None:
             self.planner.end_batch(choice.inside)
 
         self.schedule = _as_it_ran(choice, obstacle, is_sharded=self._model.is_sharded)
+
+    def _log_if_new(self) -> None:
         key = self.schedule.name, self.schedule.trimmed, self.schedule.reason
         if key not in self._logged:
             self._logged.add(key)

@@ -40,7 +40,6 @@ from wavelet.engine.synchronous.updater import Updater
 from wavelet.engine.updates import members
 from wavelet.exchange import ExchangeError, Share
 from wavelet.waves.memory.plan import Plan
-from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import NoProgressError
 from wavelet.waves.watcher import Event
@@ -164,10 +163,9 @@ class SynchronousRuntime(Runtime):
             return self._finished(shares, None)
 
     def check_without_training(self, batch: Any) -> None:
-        """For benchmarks: run the checks that a batch would cause, and count it as if it had been split."""
-        context = self._context(batch, is_last=True, accumulates=False, sends=False)
-        if verdict := self.chooser.choose(context, Retry()).verdict:
-            verdict.count_batch(was_split=True)
+        """For benchmarks: run the checks and the audits that a batch would cause, and count it as if it had run."""
+        self._runner.check_without_training(self._context(batch, is_last=True, accumulates=False, sends=False))
+        self._num_batches += 1
 
     def simulate_overlap(self, overlapped_bytes: int) -> None:
         """For the simulator: schedule batches as if ranks sent so many bytes during each last backward."""

@@ -122,11 +122,11 @@ class ShardedPeers(Peers):
     def imposed_choice(self, retry: Retry) -> BatchChoice | None:
         self._has_voted_on_choice = False
         if self._mode is _Mode.BUDGET:
-            return self._under_budget(retry)
+            return self._whole_with_fast_path(_UNDER_BUDGET, retry)
         if not self._is_first_choice or self._mode is _Mode.FREE:
             return None
         if self._mode is _Mode.SKIPPING:
-            return BatchChoice.plain(self._context.batch, _SKIPS)._replace(fast=self._fast)
+            return self._whole_with_fast_path(_SKIPS, retry)
         if self._mode is _Mode.GATHERED:
             return self._runner.chooser.choose(self._context, retry)
         return self._whole(self._gathering.refusal, self._unskipped)
@@ -265,10 +265,10 @@ class ShardedPeers(Peers):
             abandon_forward(self._model.module)
             raise Refused(*_FAILED_ELSEWHERE)
 
-    def _under_budget(self, retry: Retry) -> BatchChoice:
-        """Return the whole batch and its fast path, which the planner must take as they are."""
+    def _whole_with_fast_path(self, refusal: Refusal, retry: Retry) -> BatchChoice:
+        """Return the whole batch and what is left of its fast path. A planner must take both as they are."""
         given_up = retry.refusals.get(Feature.TOKENS)
-        choice = self._whole(_UNDER_BUDGET, given_up or self._unskipped)
+        choice = self._whole(refusal, given_up or self._unskipped)
         if given_up or self._fast is None:
             return choice
         return choice._replace(fast=replace(self._fast, parts={*self._fast.parts} - retry.refusals.keys()))

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager
 
 from torch import Tensor
 
+from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choice import BatchChoice
@@ -14,6 +15,7 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.verification import Verification
+from wavelet.waves.program import NewProgram
 from wavelet.waves.refusal import Refusal
 
 
@@ -25,7 +27,9 @@ class Verifier:
     """
 
     def __init__(self, model: Model, options: Options, choice: BatchChoice) -> None:
+        self._model = model
         self._choice = choice
+        self._new_program: Refusal | None = None
         self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
         self._verification = Verification(
             model.module,
@@ -57,6 +61,27 @@ class Verifier:
         rewritten = set() if fast is None else fast.added_operators
         return self._verification.after_forward(result, loss, graph, is_last=is_last, added=rewritten)
 
+    def compare_program(self) -> None:
+        """After a forward, raise `NewProgram` if it has called anything that no audit has seen.
+
+        A batch that could not be repeated counts all the same, and the next one is audited.
+        """
+        choice, fast = self._choice, self._choice.fast
+        if choice.program is None:
+            return
+        used = set() if fast is None else {part.value for part in fast.ledger.used}
+        refusal = self._verification.add_to(choice.program, used)
+        if refusal is None or not choice.refuses_new_program:
+            return
+        if self._model.sharded_modules():  # the ranks vote, and all repeat the batch
+            self._new_program = refusal
+            return
+        # A check has shown that the loss calls no collective, and a backward of its own is stopped in the fast path.
+        is_checked = choice.is_checked_split or choice.skips
+        is_undone = fast is not None or choice.inside is not None or choice.recomputes
+        if is_checked or (is_undone and not has_other_ranks()):
+            raise NewProgram(*refusal)
+
     def end_backwards(self) -> None:
         """Add the alarms that the backwards have left."""
         self._verification.add_leak_alarm()
@@ -66,7 +91,9 @@ class Verifier:
         fast, inside = self._choice.fast, self._choice.inside
         if fast is not None and fast.ledger.failure:
             return fast.ledger.failure
-        return None if inside is None else inside.failure
+        if inside is not None and inside.failure:
+            return inside.failure
+        return self._new_program
 
     def after_backwards(self, *, can_repeat: bool) -> None:
         """Verify the whole attempt, once the alarms have been read."""

@@ -71,6 +71,10 @@ class CheckSchedule:
         """Make a check due."""
         self.due_at = self.num_batches
 
+    def wait(self, num_batches: int) -> None:
+        """Make the next check due after so many more batches."""
+        self.due_at = self.num_batches + num_batches
+
     def note_pass(self, batch_number: int) -> None:
         """Remember a pass, so that a later failure can say since when gradients may be wrong."""
         self.passed_at = batch_number
@@ -83,15 +87,12 @@ class CheckSchedule:
         """End a series of inconclusive checks."""
         self.num_inconclusive = 0
 
-    def postpone(self, scope: Scope = Scope.UNTIL_NEXT_CHECK, *, is_urgent: bool = False, earliest: int = 0) -> None:
+    def postpone(self, scope: Scope = Scope.UNTIL_NEXT_CHECK, *, is_urgent: bool = False) -> None:
         """Set when the next check is due, after a pass or after a refusal with ``scope``.
 
-        Args:
-            scope: of the refusal.
-            is_urgent: check after 1, 2 and 4 batches too.
-            earliest: the fewest batches before a regular check.
+        One that ``is_urgent`` is due after 1, 2 and 4 batches too.
         """
-        regular = max(earliest, self._next_regular(is_urgent=is_urgent))
+        regular = self._next_regular(is_urgent=is_urgent)
         if scope is Scope.FOREVER:
             self.due_at = _NEVER
         elif scope is Scope.UNTIL_RETRY:

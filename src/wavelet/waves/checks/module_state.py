@@ -37,6 +37,7 @@ class ModuleState:
 
     Attributes:
         called: the outermost modules outside the model that have joined it.
+        calls: by their ids, all modules that were called while it was `watching`.
     """
 
     def __init__(self, model: nn.Module, others: Iterable[nn.Module] = (), *, covers_model: bool = True) -> None:
@@ -46,6 +47,7 @@ class ModuleState:
         self._model_ids = set(self._seen)
         self._snapshots = [Snapshot(modules if covers_model else ())]
         self.called: list[nn.Module] = []
+        self.calls: dict[int, nn.Module] = {}
         for module in others:
             self._add(module)
         self._num_known = len(self._snapshots)
@@ -134,6 +136,7 @@ class ModuleState:
         if is_outside_ddp(module, self._model_ids):
             self.called.append(module)
             raise CallsDDP(module)
+        self.calls[id(module)] = module
         self._add(module)
 
     def _trace(self, frame: FrameType, event: str, _: Any) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import traceback
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, NamedTuple, NoReturn
@@ -156,6 +156,7 @@ class Sandbox(EagerDispatchMode):
         self._is_in_forward = True
         self._refusal: Refusal | None = None
         self._writes = WriteLog()
+        self._ignored_leaves: Sequence[Tensor] = ()
         self._entered = ExitStack()
         self._generators: dict[torch.Generator, Tensor] = {}  # each with its state before the first draw
         self.counts = OperatorCounts()
@@ -212,6 +213,10 @@ class Sandbox(EagerDispatchMode):
         """Allow a backward from now on, and stop counting."""
         self._is_in_forward = False
 
+    def ignore_gradients_of(self, leaves: Sequence[Tensor]) -> None:
+        """Allow writes to their ``.grad``, which the caller drops. A wave's thread allocates it outside the sandbox."""
+        self._ignored_leaves = leaves
+
     def has_made(self, tensor: Tensor) -> bool:
         """Whether the tensor was allocated inside the sandbox."""
         return tensor.layout == torch.strided and _storage_of(tensor) in self._allocated
@@ -247,8 +252,13 @@ class Sandbox(EagerDispatchMode):
             written = ["running_mean", "running_var"]
         for name in written:
             for tensor in _tensors_in(arguments.get(name)):
-                if _storage_of(tensor) not in self._allocated:
+                if _storage_of(tensor) not in self._allocated and not self._is_ignored(tensor):
                     self._contain_write(operator, tensor)
+
+    def _is_ignored(self, tensor: Tensor) -> bool:
+        gradients = [leaf.grad for leaf in self._ignored_leaves if leaf.grad is not None]
+        self._allocated.update(map(_storage_of, gradients))
+        return _storage_of(tensor) in self._allocated
 
     def _contain_write(self, operator: _Operator, tensor: Tensor) -> None:
         is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided

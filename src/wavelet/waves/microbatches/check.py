@@ -119,7 +119,6 @@ class Check:
         needs_outputs: whether an output that cannot be merged fails the check.
         limit: what the check may take, under a budget.
         is_repeat: whether the losses of a part of the batch, in two microbatches, are enough.
-        is_wider: whether the gradients should include that of the longest sample.
 
     Attributes:
         operators: the kinds of autograd node whose backward it has run, and the kinds of `Arrangements`.
@@ -136,7 +135,6 @@ class Check:
         needs_outputs: bool,
         limit: CheckLimit | None,
         is_repeat: bool,
-        is_wider: bool,
     ) -> None:
         self._model = model
         self._loss = loss
@@ -146,7 +144,6 @@ class Check:
         self._needs_outputs = needs_outputs
         self._limit = limit
         self._is_repeat = is_repeat
-        self._is_wider = is_wider
         self._dropped = DroppedActivations(model)
         self._freezes = False
         self._cost: Cost | None = None
@@ -366,12 +363,10 @@ class Check:
         shares = known_shares([make_microbatch(rows, [index], (), self._padding_ids) for index in order])
         of_labels = [share for name, share in shares.items() if str(IGNORED) in name] or [shares[SAMPLES]]
         labelled = [index for index, share in zip(order, numpy.min(of_labels, axis=0), strict=True) if share] or order
-        shortest, median, longest = labelled[0], labelled[len(labelled) // 2], labelled[-1]
+        shortest, median = labelled[0], labelled[len(labelled) // 2]
 
         if self._limit is not None and not evidence.weightings:  # only short samples are sure to fit
             preferred = [shortest, labelled[len(labelled) // 4], labelled[len(labelled) // 8]]
-        elif self._is_wider and self._limit is None:
-            preferred = [shortest, longest, median]
         else:  # the sample on which the weightings disagree most tells them apart best
             candidates = {*(evidence.weightings or shares), SAMPLES} - {SUM}
             table = numpy.array([share for name, share in shares.items() if name in candidates])

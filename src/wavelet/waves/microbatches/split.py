@@ -72,12 +72,12 @@ class Split(NamedTuple):
     @property
     def sides(self) -> Sequence[Side]:
         """The padding that is removed from the microbatches."""
-        return () if self.verdict is None else self.verdict.evidence.sides
+        return () if self.verdict is None or self.keeps_padding else self.verdict.evidence.sides
 
     @property
     def is_trimmed(self) -> bool:
         """Whether there is any such padding."""
-        return bool(self.sides) and not self.keeps_padding
+        return bool(self.sides)
 
     def elements(self) -> int:
         """Return the number of elements in all microbatches."""
@@ -86,6 +86,14 @@ class Split(NamedTuple):
     def is_whole_because(self, *codes: Code) -> bool:
         """Whether the batch stays whole for one of these causes."""
         return self.refusal is not None and self.refusal.code in codes
+
+    def untrimmed(self, rows: Rows) -> Split:
+        """Return the same microbatches of a batch with all of their padding."""
+        microbatches = [
+            microbatch._replace(batch=rows.select(microbatch.rows), cuts=((0, 0),) * len(microbatch.cuts))
+            for microbatch in self.microbatches
+        ]
+        return self._replace(microbatches=microbatches, keeps_padding=True)
 
     def with_note(self, note: str) -> Split:
         """Return the same split with a further clause in its reason."""

@@ -2,17 +2,16 @@
 
 A batch is checked before it is split if any of these holds:
 
-1. A regular check is due.
-2. It has padding that no checked batch had, or is much wider than they were.
+1. A regular check is due. None is while whole batches pass their audits.
+2. It has padding that no checked batch had.
 3. The weightings that have matched so far would give its microbatches different shares.
 
 If only its number of samples or the loss's factor is new, comparing losses is enough. For example, after a check on
-shape (32, 40), the shape (32, 50) needs none, (17, 40) has its losses compared, and (32, 70) gets the whole check.
+shape (32, 40), the shape (32, 50) needs none, and (17, 40) has its losses compared.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -35,9 +34,6 @@ from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Sco
 _TOO_FEW = Refusal(Code.TOO_FEW_SAMPLES, "the batch has too few samples to split")
 _UNDECIDED = Refusal(Code.TERMS, "the check could not tell what the loss is a mean over", scope=Scope.UNTIL_RETRY)
 _TOLD_BY_FORWARDS = (REPORTED, DIVISOR)
-_WIDER = 1.5
-"""How many times as wide as any checked batch a batch must be to be checked. A model may change its behaviour with the
-width, as at the end of a sliding window, and this keeps such checks few while the widest batches turn up."""
 _MAX_MIN_ROWS = 2
 """A loss that raises on a single sample, as after ``squeeze()``, gets microbatches of at least so many."""
 
@@ -98,7 +94,7 @@ class Splitter(Checker):
         else:
             verdict.confirm(evidence)
         if gradients and evidence.weightings:
-            verdict.note_pass(request.batch_number, _widths(rows))
+            verdict.checks.note_pass(request.batch_number)
         if passed_at is not None and evidence.untrimmed and len(evidence.sides) < len(before.sides):
             _warn_of_withdrawal(passed_at, request.batch_number, "keep padding", evidence.untrimmed)
 
@@ -115,7 +111,6 @@ class Splitter(Checker):
             needs_outputs=not request.count,
             limit=request.limit,
             is_repeat=is_familiar and not is_thorough,
-            is_wider=bool(verdict.widths) and _is_wider(rows, verdict),
         )
 
 
@@ -125,16 +120,17 @@ def _allowed_split(rows: Rows, verdict: Verdict, request: SplitRequest) -> Split
     if not evidence.weightings:  # without a refusal, the check has found that the batch is not worth comparing
         return Split.whole(rows.batch, verdict.refusal or TOO_SMALL)
     groups, skips = request.groups(rows, evidence)
-    split = _weighted_split(rows, verdict, groups, request.padding_ids)
+    split = weighted_split(rows, verdict, groups, request.padding_ids)
     if split is None:
         return None
     verdict.checks.note_decided()
     return split._replace(needs_skipping=skips)
 
 
-def _weighted_split(
+def weighted_split(
     rows: Rows, verdict: Verdict, groups: Sequence[list[int]], padding_ids: Sequence[int]
 ) -> Split | None:
+    """Make microbatches of these samples; None if the weightings that have matched disagree about their shares."""
     evidence = verdict.evidence
     microbatches = [make_microbatch(rows, group, evidence.sides, padding_ids) for group in groups]
     if len(groups) == 1 and not any(map(any, microbatches[0].cuts)):
@@ -165,33 +161,7 @@ def _is_new(rows: Rows, verdict: Verdict, request: SplitRequest) -> bool:
     """Whether a batch differs from those that have passed. After a refusal nothing is checked before it is due."""
     if verdict.refusal:
         return False
-    return not _covers(verdict.evidence, rows, request) or _is_wider(rows, verdict)
-
-
-def _widths(rows: Rows) -> dict[str, float]:
-    """Return the elements per sample of each field."""
-    widths: dict[str, float] = {}
-    for name, tensor in fields_of(rows.batch).items():
-        is_listed_sample = tensor.dim() > 0 and len(tensor) != rows.size
-        field = re.sub(r"\d+", "", name) if is_listed_sample else name  # ``images.0`` and ``images.1`` are one field
-        widths[field] = max(widths.get(field, 0), tensor.numel() / rows.size)
-    return widths
-
-
-def _is_wider(rows: Rows, verdict: Verdict) -> bool:
-    """Whether a batch is clearly wider than the checked ones, or wider at all while no microbatch keeps its width."""
-    growths = (width / max(1, verdict.widths.get(field, width)) for field, width in _widths(rows).items())
-    growth = max(growths, default=1)
-    if growth <= 1:
-        return False
-    if growth > _WIDER:
-        return True
-    fields = fields_of(rows.batch)
-    for side in verdict.evidence.sides:
-        width = side.width(fields)
-        if width and side.lengths(fields).max() < width:  # only the plain loop would see this width
-            return True
-    return False
+    return not _covers(verdict.evidence, rows, request)
 
 
 def _covers(evidence: Evidence, rows: Rows, request: SplitRequest) -> bool:

@@ -141,7 +141,6 @@ class Verdict:
     Args:
         refusal: why they stay whole, if the last check has failed.
         operators: the kinds of autograd node that the checked loss had. Another kind means that the loss has changed.
-        widths: for each field, the most elements per sample in a checked batch.
         reads_padding: whether a backward has shown that the loss depends on the padding.
         is_rescaled: whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
         obstacle: why a whole batch's backward is not shared between two waves, if it is not.
@@ -152,7 +151,6 @@ class Verdict:
     setbacks: Setbacks = field(default_factory=Setbacks)
     refusal: Refusal | None = None
     operators: set[str] = field(default_factory=set)
-    widths: dict[str, float] = field(default_factory=dict)
     reads_padding: bool = False
     is_rescaled: bool = False
     obstacle: Refusal | None = None
@@ -168,18 +166,17 @@ class Verdict:
         self.refusal = None
         self.operators |= operators
         self.confirm(evidence)
+        self.checks.postpone(is_urgent=evidence.has_faint_term)  # a faint term is checked while it is still small
 
     def confirm(self, evidence: Evidence) -> None:
         """Take over what a comparison of losses alone has shown."""
         self.evidence = evidence
         self.is_rescaled = False
-        self.checks.postpone(is_urgent=evidence.has_faint_term)  # a faint term is checked while it is still small
 
-    def note_pass(self, batch_number: int, widths: dict[str, float]) -> None:
-        """Remember the batch on which the gradients have matched."""
-        self.checks.note_pass(batch_number)
-        for name, width in widths.items():
-            self.widths[name] = max(width, self.widths.get(name, 0))
+    def note_audited(self, batches_before_next: int) -> None:
+        """Put off the next check until after the next audit, since a whole batch shows more than a few samples do."""
+        if self.evidence.weightings and not self.evidence.has_faint_term:
+            self.checks.wait(batches_before_next + 1)
 
     def refuse(self, refusal: Refusal) -> None:
         """Keep batches whole for as long as the refusal's scope says."""
@@ -249,7 +246,6 @@ class Verdict:
             **self.setbacks.state_dict(),
             "refusal": refusal_to_state(self.refusal),
             "operators": sorted(self.operators),
-            "widths": dict(self.widths),
             "reads_padding": self.reads_padding,
             "is_rescaled": self.is_rescaled,
             "obstacle": refusal_to_state(self.obstacle),
@@ -264,7 +260,6 @@ class Verdict:
             setbacks=Setbacks.from_state(state),
             refusal=state["refusal"] and refusal_from_state(state["refusal"]),
             operators=set(state["operators"]),
-            widths=dict(state["widths"]),
             reads_padding=state["reads_padding"],
             is_rescaled=state["is_rescaled"],
             obstacle=state["obstacle"] and refusal_from_state(state["obstacle"]),

@@ -35,7 +35,8 @@ from wavelet.waves.microbatches.outputs import without_caches
 from wavelet.waves.microbatches.terms import read_terms
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.observer import Observer
-from wavelet.waves.refusal import Code, Refused, Scope
+from wavelet.waves.program import Program
+from wavelet.waves.refusal import Code, Refusal, Refused, Scope
 
 
 class Verification:
@@ -64,6 +65,7 @@ class Verification:
         has_mode: bool = False,
         alarms: Alarms | None = None,
     ) -> None:
+        self._model = model
         self._verdict = verdict
         self._alarms = alarms or Alarms()
         self._leaks = Leaks()
@@ -116,6 +118,11 @@ class Verification:
         self._coefficients.verify(result)
         self._leaks.watch(graph, result.microbatch.batch, evidence.sides)
         return result
+
+    def add_to(self, program: Program, more: set[str]) -> Refusal | None:
+        """Add what the forwards so far have called to a program, and return what `Program.add` does."""
+        writes = {"a write to a parameter"} if self._observer.written else set()
+        return program.add(self._observer.calls, self._state.calls, self._model, more | writes)
 
     def require_same_parameters(self) -> None:
         """Verify that no forward has written to one. Another microbatch or a deferred layer would read it too late."""

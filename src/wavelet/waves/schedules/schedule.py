@@ -31,15 +31,21 @@ class Action(NamedTuple):
 
 
 class Audit(NamedTuple):
-    """A comparison of a whole batch with the plain loop that has passed.
+    """A comparison of a batch with the plain loop that has passed.
 
     Args:
         batch: the number of that batch, counting from 0.
         error: the largest relative difference in its gradient, loss, outputs and buffers.
+        share: of its samples that were compared. It is below 1 if the memory or the disk had no room for all.
     """
 
     batch: int
     error: float
+    share: float = 1.0
+
+    def __str__(self) -> str:
+        compared = f"batch {self.batch}" if self.share == 1 else f"{self.share:.0%} of batch {self.batch}"
+        return f"{compared} passed an audit within {self.error:.1g}"
 
 
 @dataclass(frozen=True)
@@ -57,7 +63,7 @@ class Schedule:
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
         rewritten: which of ``"fast dropout"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"`` and
             ``"fused heads"`` have changed an operator.
-        audit: the last one of this kind of batch, if ``audit=`` asks for any.
+        audit: the last one that this kind of batch has passed, if any has. What runs as in the plain loop needs none.
     """
 
     name: str
@@ -78,5 +84,5 @@ class Schedule:
         saved = (
             f", {self.computed:.0%} of the tokens computed" if self.computed < 1 else ", padding trimmed" * self.trimmed
         )
-        audited = f"; batch {self.audit.batch} passed an audit within {self.audit.error:.1g}" if self.audit else ""
+        audited = f"; {self.audit}" if self.audit else ""
         return f"{batches}{saved}, {waves} ({self.name}): {self.reason}{audited}"

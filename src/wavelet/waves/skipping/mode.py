@@ -103,8 +103,7 @@ class Rewriting(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func in observer.OBSERVED or "out" in kwargs:
-            observer.report(func, args, kwargs)
+        observer.report(func, args, kwargs)
         if not self._layouts and func not in self._handlers:
             return self._call(func, args, kwargs)
         if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as quantized weights

@@ -23,7 +23,7 @@ from torch import Tensor
 from wavelet._utils.blame import delegate
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import map_tensors, move
-from wavelet.waves.checks.history import FIRST_RECHECK, GROWTH, operators_of
+from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import FLOOR, Checker, Probe, Probed
 from wavelet.waves.checks.projection import Projection, norm_of
 from wavelet.waves.faults import is_own_fault
@@ -43,8 +43,6 @@ from wavelet.waves.skipping.layouts import Padding
 from wavelet.waves.skipping.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION, TOKENS
 from wavelet.waves.skipping.verdict import GUESSES
 
-_LARGER = 2
-"""How many times as large as any checked batch a batch must be to be checked."""
 _MAX_COMPUTED = 0.95
 """The share of the linear layers' work above which packing and unpacking cost more than skipping saves."""
 _MAX_REPEATED = 0.03
@@ -116,8 +114,6 @@ class Skipper(Checker):
             return True
         if verdict.refusal:
             return False
-        if verdict.largest and elements_of(request.batch) > _LARGER * verdict.largest:
-            return True
         return PREFIXES not in verdict.confirmed and bool(request.sharing_rows())
 
     def plan(self, request: SkipRequest) -> FastPath | Refusal:
@@ -140,10 +136,7 @@ class Skipper(Checker):
             if is_own_fault(error):
                 raise
         else:
-            # The first repeat of the check for trimming already compares with and without padding.
-            is_trimmed = request.split is not None and bool(request.split.sides)
-            earliest = FIRST_RECHECK * GROWTH if is_trimmed else 0
-            verdict.accept(request.batch_number, elements_of(request.batch), earliest_recheck=earliest)
+            verdict.accept(request.batch_number)
 
         if passed_at is None:
             return

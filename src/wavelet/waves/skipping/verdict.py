@@ -30,7 +30,6 @@ class SkipVerdict:
         operators: the kinds of autograd node that the checked loss had, with and without skipping.
         added: those among them that skipping has added.
         first_norm, first_loss: the gradient norm and the loss at the first check.
-        largest: the elements of the largest batch that has passed a check; 0 before the first.
         idle: the elements of a batch in which no operator was large enough to rewrite.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
         workload: of a forward, on a GPU.
@@ -45,7 +44,6 @@ class SkipVerdict:
     added: set[str] = field(default_factory=set)
     first_norm: float = 0.0
     first_loss: float = 0.0
-    largest: int = 0
     idle: int = 0
     per_token: float = 0.0
     workload: GpuWorkload | None = None
@@ -74,13 +72,12 @@ class SkipVerdict:
         self.added |= added
         self.operators |= operators | added
 
-    def accept(self, batch_number: int, elements: int, *, earliest_recheck: int) -> None:
-        """Allow skipping after a check of a batch with so many elements."""
+    def accept(self, batch_number: int) -> None:
+        """Allow skipping after a check. From then on the audits compare it with the plain loop."""
         self.refusal = None
-        self.largest = max(self.largest, elements)
         self.checks.note_pass(batch_number)
         self.checks.note_decided()
-        self.checks.postpone(earliest=earliest_recheck)
+        self.checks.postpone(Scope.FOREVER)
 
     def refuse(self, refusal: Refusal) -> None:
         """Skip nothing for as long as the refusal's scope says."""
@@ -122,7 +119,6 @@ class SkipVerdict:
             "added": sorted(self.added),
             "norm": self.first_norm,
             "loss": self.first_loss,
-            "largest": self.largest,
             "idle": self.idle,
             "per_token": self.per_token,
             "workload": [] if self.workload is None else _workload_to_state(self.workload),
@@ -144,7 +140,6 @@ class SkipVerdict:
             added=set(state["added"]),
             first_norm=state["norm"],
             first_loss=state["loss"],
-            largest=state["largest"],
             idle=state["idle"],
             per_token=state["per_token"],
             workload=GpuWorkload(*state["workload"]) if state["workload"] else None,

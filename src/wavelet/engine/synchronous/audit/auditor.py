@@ -1,10 +1,11 @@
 """Deciding when a batch is audited, and what a mismatch costs.
 
-1. An audit is due at the intervals that the options ask for, and whenever a check has run, since the program or the
-   data may then be new.
+1. An audit is due at the intervals that the options ask for, once the weights have first moved, after a check has
+   passed, and for a batch whose program, data or features are new.
 2. It compares only results. After a mismatch the batch gives up its first feature, and is chosen and audited again.
 3. When it then passes, or has become the plain loop, the feature that went last is at fault. That one stays off for
    this kind of batch, and the others come back with the next batch, which is audited too.
+4. If it cannot be made, the features that have a check of their own stay on. Fast kernels have none, and so wait.
 
 For example, a batch has the fast dropout, skipping and two waves, and skipping is wrong. It fails with all three, fails
 without the fast dropout, and passes without skipping. Later batches have the fast dropout and two waves.
@@ -16,39 +17,30 @@ import logging
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
-from wavelet.engine.synchronous.audit.outcome import difference, gradient_error
-from wavelet.engine.synchronous.audit.records import AuditRecord, BatchAudit
-from wavelet.engine.synchronous.audit.runs import Reference, run_candidate, run_plainly
+from wavelet.engine.synchronous.audit import novelty
+from wavelet.engine.synchronous.audit.comparison import BatchComparison, Inconclusive
+from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
-from wavelet.waves.faults import is_own_fault
-from wavelet.waves.microbatches.padding import find_sides
-from wavelet.waves.microbatches.rows import Rows, fields_of
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
-from wavelet.waves.schedules import Audit
+from wavelet.waves.schedules import Audit, Schedule
+from wavelet.waves.skipping.kernels import KERNELS
 
 logger = logging.getLogger("wavelet")
 
-_ROUNDING_MARGIN = 4
-"""How many times the plain loop's own difference between two orders of its samples still counts as rounding."""
-_MAX_ROUNDING = 20
-"""In tolerances. A larger difference shows that the order matters to the loss, and is no rounding."""
-_CHANNELS_LAST_ROUNDING = 0.1
-"""What ``channels_last=True`` accepts. BatchNorm's coarser sums switch ReLUs, which moves gradients by up to 5%."""
-
 
 class AuditFailed(Refused):
-    """The chosen way differs from the plain loop. Its feature is the next to do without."""
+    """The chosen way may differ from the plain loop. Its feature is the next to do without."""
 
 
 class Auditor:
-    """Audits the batches of one engine.
+    """Keeps what the audits of one engine have found.
 
     Attributes:
         checking: whether the loss function is being called for an audit.
@@ -56,55 +48,38 @@ class Auditor:
     """
 
     def __init__(self, workspace: Workspace, device: Device) -> None:
-        self._workspace = workspace
-        self._device = device
-        self._tuning = workspace.options.tuning
+        self.workspace = workspace
+        self.device = device
         self._records: dict[str, AuditRecord] = {}
         self.checking = False
         self.num_checks = 0
         self.seconds = 0.0
 
-    def begin(self, context: BatchContext, num_checks: int) -> BatchAudit:
-        """Start on a batch, given how many checks the chooser has run so far."""
-        self._workspace.model.refresh()  # its kind depends on the modules
-        return BatchAudit(context, self._records.setdefault(context.kind, AuditRecord()), num_checks)
+    def refusals(self, context: BatchContext) -> list[Refusal]:
+        """Return the features that a batch must do without from its first attempt on."""
+        if not any(record.refusals for record in self._records.values()):  # a tiny model never needs the kind
+            return []
+        self.workspace.model.refresh()
+        record = self._records.get(context.kind)
+        return [] if record is None else record.standing_refusals()
 
-    def prepare(self, audit: BatchAudit, choice: BatchChoice, num_checks: int) -> bool:
-        """Run the plain loop if this choice must be audited before it runs, and return whether it can and must be."""
-        if audit.is_settled or not self._features_of(choice):
-            return False
-        if choice.split.is_forced:  # the user has accepted another gradient
-            return False
-        may_be_new = num_checks > audit.checks_before
-        has_failed = audit.suspect is not None
-        if not (audit.record.timing.is_due or may_be_new or has_failed):
-            return False
-        with self._checking():
-            audit.note_reference(audit.reference or self._reference(audit.context.batch))
-        return audit.reference is not None
+    def record_for(self, kind: str) -> AuditRecord:
+        """Return the record of a kind of batch, which may be new."""
+        if kind not in self._records:
+            self._records[kind] = AuditRecord()
+        return self._records[kind]
 
-    def audit(self, audit: BatchAudit, candidate: Attempt) -> None:
-        """Compare an attempt with the plain loop, after `prepare`.
-
-        Raises:
-            AuditFailed: they differ.
-            Exception: whatever the attempt raises.
-        """
-        assert audit.reference is not None
-        with self._checking():
-            self._compare(audit, audit.reference, candidate)
-
-    def end(self, audit: BatchAudit) -> Audit | None:
-        """Count a batch that has run, and return the last audit of its kind."""
-        record = audit.record
-        earlier = record.last
-        if audit.passed is not None:
-            record.note_pass(audit.passed, self._period(record))
-        record.timing.count_batch()
-        if audit.suspect is not None:
-            record.note_fault(audit.suspect)
-            _warn_of_failure(audit.suspect, audit.context.number, earlier)
-        return record.last
+    @contextmanager
+    def timing(self, *, is_comparison: bool = False) -> Iterator[None]:
+        """Surround all calls of the loss function for an audit."""
+        started = time.perf_counter()
+        self.checking = True
+        self.num_checks += is_comparison
+        try:
+            yield
+        finally:
+            self.checking = False
+            self.seconds += time.perf_counter() - started
 
     def state_dict(self) -> dict[str, Any]:
         """Return the records as plain values."""
@@ -114,96 +89,205 @@ class Auditor:
         """Restore what `state_dict` returned."""
         self._records = {kind: AuditRecord.from_state(stored) for kind, stored in state.items()}
 
-    @contextmanager
-    def _checking(self) -> Iterator[None]:
-        started = time.perf_counter()
-        self.checking = True
-        try:
-            yield
-        finally:
-            self.checking = False
-            self.seconds += time.perf_counter() - started
 
-    def _reference(self, batch: Any) -> Reference | None:
-        """Run the plain loop. If that is not possible the batch is not audited, and raises its own errors later."""
-        try:
-            reference = run_plainly(self._workspace, self._device, batch)
-        except Exception as error:
-            if is_own_fault(error) and not isinstance(error, OSError):
-                raise
-            logger.warning("A batch is not audited, since the plain loop could not be run beside it: %s", str(error))
+class BatchAudit:
+    """The audit of one batch, over all of its attempts."""
+
+    def __init__(self, auditor: Auditor, context: BatchContext) -> None:
+        self._auditor = auditor
+        self._context = context
+        self._record: AuditRecord | None = None  # once a choice has had a feature
+        self._comparison: BatchComparison | None = None
+        self._suspect: Refusal | None = None  # the feature that was given up last after a mismatch
+        self._waiting: list[Refusal] = []  # the kernels that were given up for want of an audit
+        self._passed: Audit | None = None
+        self._obstacle = ""  # why the audit was inconclusive
+
+    def candidate(self, choice: BatchChoice) -> Attempt | None:
+        """If a choice must be audited before it runs, run the plain loop and return the attempt to `compare` with it.
+
+        Raises:
+            AuditFailed: the audit cannot be made, and a feature needs one.
+        """
+        if not self._is_audited(choice):
             return None
-        return reference if reference.outcome.is_finite else None
+        self._record = record = self._auditor.record_for(self._context.kind)
+        if not self._is_due(record, choice):
+            return None
+        if not self._obstacle:
+            self._comparison = self._comparison or BatchComparison(
+                self._auditor.workspace, self._auditor.device, self._context
+            )
+            try:
+                with self._auditor.timing():
+                    return self._comparison.candidate(choice._replace(program=record.program))
+            except Inconclusive as error:
+                self._obstacle = str(error)
+        self._do_without_audit(choice)
+        return None
 
-    def _compare(self, audit: BatchAudit, reference: Reference, candidate: Attempt) -> None:
-        context, model = audit.context, self._workspace.model.module
-        self.num_checks += 1
-        found = run_candidate(candidate, self._device, reference.trained)
-        fields = fields_of(context.batch)
-        paddings = [side.padding(fields) for side in find_sides(context.batch, context.padding_ids)]
-        error, name = difference(model, found, reference.outcome, paddings)
+    def compare(self, choice: BatchChoice, candidate: Attempt) -> None:
+        """Run the `candidate` for a choice.
 
-        tolerance = self._tolerance(reference, candidate.choice)
-        if error > tolerance and error > _ROUNDING_MARGIN * self._rounding(audit, reference, tolerance):
+        Raises:
+            AuditFailed: it differs from the plain loop.
+            Exception: whatever it raises.
+        """
+        assert self._comparison is not None
+        try:
+            with self._auditor.timing(is_comparison=True):
+                error, name, is_rounding = self._comparison.compare(candidate)
+        except Inconclusive as inconclusive:
+            self._obstacle = str(inconclusive)
+            self._do_without_audit(choice)
+            return
+        if not is_rounding:
             text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size"
-            feature = self._features_of(candidate.choice, has_run=True)[0]
-            refusal = Refusal(Code.DIFFERENT_RESULT, text, feature, Scope.FOREVER)
-            audit.note_mismatch(refusal)
-            raise AuditFailed(*refusal)
-        audit.note_match(error)
+            self._fail(Refusal(Code.DIFFERENT_RESULT, text, self._suspect_in(choice, candidate), Scope.FOREVER))
+        self._passed = Audit(self._context.number, error, self._comparison.share)
+        self._settle(choice)
 
-    def _period(self, record: AuditRecord) -> int | None:
-        """Return after how many batches the next audit is due; None for the growing intervals of the checks."""
-        if isinstance(self._tuning.audit, int):
-            return self._tuning.audit
-        # Terms and adapters that start at zero have a gradient once the weights have moved.
-        return None if record.timing.num_batches else self._workspace.options.settings.accumulate
+    def watching(self, choice: BatchChoice) -> BatchChoice:
+        """Return the choice for the real attempt, whose forwards are compared with the audited program."""
+        if self._record is None or not self._is_audited(choice):
+            return choice
+        is_settled = self._passed is not None or bool(self._obstacle)
+        return choice._replace(program=self._record.program, refuses_new_program=not is_settled)
 
-    def _tolerance(self, reference: Reference, choice: BatchChoice) -> float:
-        has_channels_last = choice.fast is not None and Feature.CHANNELS_LAST in choice.fast.ledger.used
-        if has_channels_last and self._tuning.asks_for_channels_last:
-            return _CHANNELS_LAST_ROUNDING
-        if reference.is_rounded:
-            return TOLERANCE_IN_16_BITS
-        return TOLERANCE if self._workspace.model.device.type == "cpu" else TOLERANCE_ON_GPU
+    def end(self, choice: BatchChoice, schedule: Schedule, standing: list[Refusal]) -> Schedule:
+        """Count a batch that has run, and return its schedule with what the audits say."""
+        record = self._record
+        if record is None and standing:
+            record = self._auditor.record_for(self._context.kind)
+        if record is None:
+            return schedule
+        earlier = record.last
+        self._note_outcome(record, choice)
+        if self._suspect is not None:
+            _report_failure(self._suspect, self._context.number, earlier)
 
-    def _rounding(self, audit: BatchAudit, reference: Reference, tolerance: float) -> float:
-        """Measure how much the plain loop's gradient changes with its samples in reverse; 0 if that is no rounding."""
-        rows = audit.context.rows
-        if not isinstance(rows, Rows) or reference.is_rounded:
-            return 0.0
-        if audit.rounding is None:
-            model = self._workspace.model.module
-            in_reverse = self._reference(rows.select(list(reversed(range(rows.size)))))
-            audit.note_rounding(gradient_error(model, in_reverse.outcome, reference.outcome) if in_reverse else 0.0)
-        assert audit.rounding is not None
-        is_rounding = audit.rounding <= _MAX_ROUNDING * tolerance
-        return audit.rounding if is_rounding else 0.0
+        notes = [
+            f"{refusal.feature} is off because {refusal.text}"
+            for refusal in record.refusals
+            if refusal.text not in schedule.reason
+        ]
+        return replace(schedule, reason="; ".join([schedule.reason, *notes]), audit=record.last)
 
-    def _features_of(self, choice: BatchChoice, *, has_run: bool = False) -> list[Feature]:
+    def _is_audited(self, choice: BatchChoice) -> bool:
+        tuning = self._context.tuning
+        if choice.is_shortcut or tuning.audit is None:
+            return False
+        if choice.split.is_forced:  # the user has accepted another gradient
+            return False
+        features = self._features_of(choice)
+        if features == [Feature.SECOND_WAVE] and tuning.microbatches == 1:  # which promises one call of the loss
+            return tuning.audit != "auto"
+        return bool(features)
+
+    def _is_due(self, record: AuditRecord, choice: BatchChoice) -> bool:
+        context = self._context
+        if record.program.has_grown:
+            record.note_new_program()
+        if not self._traits_of(choice) <= record.traits:
+            return True
+        if self._passed is not None or self._obstacle:
+            return False
+        if record.awaits_update:
+            record.note_weights(novelty.fingerprint_of_weights(context.model))
+        if record.timing.is_due or self._suspect is not None:
+            return True
+        is_evaluated_again = record.last is not None and record.last.batch == context.number  # as by L-BFGS
+        if choice.was_checked_at(context.number) and not is_evaluated_again:
+            return True
+        return novelty.is_wider(novelty.widths_of(context), record.widths, choice)
+
+    def _traits_of(self, choice: BatchChoice) -> set[str]:
+        return {feature.value for feature in self._features_of(choice)} | novelty.traits_of(self._context, choice)
+
+    def _settle(self, choice: BatchChoice) -> None:
+        """Remember a choice as audited, and free the reference's outputs before the real attempt."""
+        assert self._record is not None
+        self._comparison = None
+        if self._record.program.has_grown:
+            self._record.note_new_program()
+        self._record.note_batch(self._traits_of(choice), novelty.widths_of(self._context))
+
+    def _fail(self, refusal: Refusal) -> None:
+        assert self._suspect is None or self._suspect.feature is not refusal.feature, "a refusal was ignored"
+        self._suspect = refusal
+        raise AuditFailed(*refusal)
+
+    def _do_without_audit(self, choice: BatchChoice) -> None:
+        """Go on with the features that have been checked in another way, unless one of them has just failed."""
+        assert self._record is not None
+        features = self._features_of(choice)
+        if self._suspect is not None and self._passed is None:
+            self._fail(self._suspect.of(features[0]))
+        is_asked_for = {Feature.CHANNELS_LAST} if self._context.tuning.asks_for_channels_last else set()
+        unchecked = {kernel.feature for kernel in KERNELS} - is_asked_for
+        if self._record.last is None and (waiting := sorted(unchecked.intersection(features))):
+            text = f"the batch could not be audited, as {self._obstacle}"
+            self._waiting.append(Refusal(Code.NOT_AUDITED, text, waiting[0], Scope.UNTIL_RETRY))
+            raise AuditFailed(*self._waiting[-1])
+        self._settle(choice)
+
+    def _note_outcome(self, record: AuditRecord, choice: BatchChoice) -> None:
+        setting = self._context.tuning.audit
+        period = setting if isinstance(setting, int) else None
+        if self._passed is not None:
+            if record.last is None and period is None:
+                record.note_weights(novelty.fingerprint_of_weights(self._context.model))
+            record.note_pass(self._passed, period)
+        elif self._obstacle:
+            logger.info("Batch %d is not audited, because %s.", self._context.number, self._obstacle)
+            record.note_inconclusive(period)
+        if self._passed is not None or self._obstacle:
+            record.program.note_audited()  # what only the real forward calls, no audit can see
+        elif record.program.has_grown:
+            record.note_new_program()
+        record.timing.count_batch()
+
+        for refusal in self._waiting:
+            record.note_refusal(refusal)
+        if self._suspect is not None:
+            record.note_refusal(self._suspect)
+        if self._passed is not None and self._passed.share == 1 and choice.split.verdict is not None:
+            choice.split.verdict.note_audited(record.timing.due_at - record.timing.num_batches)
+
+    def _features_of(self, choice: BatchChoice) -> list[Feature]:
         """Return the features of a choice, with those first that others do not need and that gain the least."""
         features = []
-        if choice.schedule.waves > 1 and not self._workspace.model.wrappers:  # DDP needs the backwards joined
+        if choice.schedule.waves > 1 and not self._context.model.wrappers:  # DDP needs the backwards joined
             features.append(Feature.SECOND_WAVE)
         if choice.fast is not None:
             parts = {*choice.fast.parts}
-            if has_run:
-                parts &= {*choice.fast.ledger.used, Feature.SELECTION, Feature.TOKENS}
             features += sorted(parts - {Feature.TOKENS}) + sorted(parts & {Feature.TOKENS})
         if choice.split.is_trimmed:
             features.append(Feature.TRIM)
         if not choice.split.is_whole:
             features.append(Feature.SPLIT)
-        if has_run and not features:  # a part that has changed no operator is the only difference that is left
-            assert choice.fast is not None
-            features += sorted(choice.fast.parts)
+        if choice.inside is not None:
+            features.append(Feature.INSIDE)
+        if choice.recomputes:
+            features.append(Feature.RECOMPUTATION)
         return features
 
+    def _suspect_in(self, choice: BatchChoice, candidate: Attempt) -> Feature:
+        """Return the first feature of a choice, but a part of the fast path that has changed no operator last."""
+        fast = candidate.choice.fast
+        idle = set() if fast is None else {*fast.parts} - {*fast.ledger.used, Feature.SELECTION, Feature.TOKENS}
+        features = self._features_of(choice)
+        if fast is not None and Feature.CHANNELS_LAST in fast.ledger.used:  # it is by far the likeliest
+            return Feature.CHANNELS_LAST
+        return min(features, key=idle.__contains__)
 
-def _warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit | None) -> None:
-    since = f" Results since the audit of batch {passed.batch} may differ from the plain loop's." if passed else ""
-    warn(
-        f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
-        f"{refusal.feature.value!r}.{since}",
-        ScheduleWarning,
-    )
+
+def _report_failure(refusal: Refusal, batch_number: int, passed: Audit | None) -> None:
+    """Warn if earlier batches may have been wrong. Otherwise all is well, and the schedule has the reason."""
+    if passed is not None:
+        warn(
+            f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the "
+            f"feature {refusal.feature.value!r}. Results since the audit of batch {passed.batch} may differ from the "
+            "plain loop's.",
+            ScheduleWarning,
+        )

@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from wavelet.devices import tensors_in
+from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of
+from wavelet.waves.microbatches.outputs import without_caches
 
 _SMALL = 1e-2
 """A loss or a statistic may be what is left of larger terms, so below this size differences count absolutely."""
 _NOT_AVERAGED = 2
 """An output may differ by so many times the tolerance, since it is not averaged as a loss is."""
+_PIECES = 16
+"""A large tensor is compared in so many pieces, so that the temporaries stay small beside it."""
+_MIN_PIECE = 2**12
+"""In elements. Smaller pieces would only take longer."""
+
+Kept = Callable[[], Tensor]
+"""Returns a tensor, which may be in a file until then."""
 
 
 class BatchOutcome(NamedTuple):
@@ -28,9 +38,9 @@ class BatchOutcome(NamedTuple):
     """
 
     loss: float
-    outputs: Mapping[str, Any]
+    outputs: Mapping[str, Sequence[Kept]]
     gradient: Projection
-    buffers: Sequence[Tensor]
+    buffers: Sequence[Kept]
 
     @property
     def is_finite(self) -> bool:
@@ -38,14 +48,34 @@ class BatchOutcome(NamedTuple):
         return math.isfinite(self.loss) and math.isfinite(norm_of(self.gradient))
 
 
-class Difference(NamedTuple):
-    """The largest relative error among the results of two outcomes, and the name of that result."""
+def kept(tensors: Iterable[Tensor], spill: Spill | None) -> list[Kept]:
+    """Keep tensors for a comparison, in a file if one is given."""
+    if spill is None:
+        return [tensor.detach for tensor in tensors]
+    return [partial(spill.unpack, spill.pack(tensor)) for tensor in tensors]
 
-    error: float
-    name: str
+
+def kept_outputs(outputs: Mapping[str, Any], spill: Spill | None) -> dict[str, list[Kept]]:
+    """Keep the numbers in the outputs of a loss function."""
+    return {name: kept(_numbers_in(output), spill) for name, output in without_caches(outputs).items()}
 
 
-def gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome) -> float:
+def differences(
+    model: nn.Module, found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]
+) -> dict[str, float]:
+    """Return the error of each result. Outputs count only at real tokens, given the ``paddings`` of the batch."""
+    errors = {
+        "gradient": _gradient_error(model, found, wanted),
+        "loss": abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),
+        "buffers": _largest_error(found.buffers, wanted.buffers, ()),
+    }
+    for name, output in wanted.outputs.items():
+        errors[f"output {name!r}"] = _largest_error(found.outputs.get(name, ()), output, paddings) / _NOT_AVERAGED
+    # NaN is the worst error of all, but compares as false with any.
+    return {name: math.inf if math.isnan(error) else error for name, error in errors.items()}
+
+
+def _gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome) -> float:
     """Return the relative error of the whole gradient, or of one parameter's on the same scale if that is larger."""
     if not (found.gradient or wanted.gradient):
         return 0.0
@@ -53,47 +83,53 @@ def gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome) 
     return max(overall, of_parameter)
 
 
-def difference(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]) -> Difference:
-    """Compare all results. Outputs are compared only at real tokens, given the ``paddings`` of the batch."""
-    differences = [
-        Difference(gradient_error(model, found, wanted), "gradient"),
-        Difference(abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL), "loss"),
-        Difference(_largest_error(found.buffers, wanted.buffers, ()), "buffers"),
-    ]
-    for name, output in wanted.outputs.items():
-        error = _largest_error(_numbers_in(found.outputs.get(name)), _numbers_in(output), paddings)
-        differences.append(Difference(error / _NOT_AVERAGED, f"output {name!r}"))
-    # NaN is the worst error of all, but compares as false with any.
-    differences = [each._replace(error=math.inf) if math.isnan(each.error) else each for each in differences]
-    return max(differences, key=lambda each: each.error)
-
-
 def _numbers_in(output: Any) -> list[Tensor]:
     if isinstance(output, float):
         return [torch.tensor(output, device="cpu")]
-    return [tensor.detach() for tensor in tensors_in(output)]
+    return list(tensors_in(output))
 
 
-def _largest_error(found: Sequence[Tensor], wanted: Sequence[Tensor], paddings: Sequence[Tensor]) -> float:
-    if [tensor.shape for tensor in found] != [tensor.shape for tensor in wanted]:
+def _largest_error(found: Sequence[Kept], wanted: Sequence[Kept], paddings: Sequence[Tensor]) -> float:
+    if len(found) != len(wanted):
         return math.inf
-    errors = [0.0]
-    for ours, plain in zip(found, wanted, strict=True):
-        if not plain.is_floating_point() or plain.layout != torch.strided:  # rounding may change an argmax altogether
-            continue
-        is_ignored = (ours == plain) | (ours.isnan() & plain.isnan()) | _at_padding(ours, paddings)
-        distance = float((ours - plain).masked_fill_(is_ignored, 0).norm(dtype=torch.float64))
-        size = float(plain.nan_to_num(0, 0, 0).norm(dtype=torch.float64))
-        errors.append(math.inf if math.isnan(distance) else distance / max(size, _SMALL))
-    return max(errors)
+    return max((_error(ours(), plain(), paddings) for ours, plain in zip(found, wanted, strict=True)), default=0.0)
 
 
-def _at_padding(output: Tensor, paddings: Sequence[Tensor]) -> Tensor:
-    """Return which entries of an output belong to padding, in a shape that broadcasts to its own."""
+def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor]) -> float:
+    if plain.is_nested or plain.layout != torch.strided:
+        return 0.0
+    if ours.shape != plain.shape:
+        return math.inf
+    if not plain.is_floating_point():  # rounding may change an argmax altogether
+        return 0.0
+    ours, plain = torch.atleast_1d(ours, plain)
+    padding = _padding_of(ours, paddings)
+    # In other shapes, such as shifted ones, trimming has left zeros.
+    ignores_zeros = padding is None and bool(paddings) and ours.dim() > 1
+
+    num_pieces = max(1, min(_PIECES, len(plain), plain.numel() // _MIN_PIECE))
+    distance = 0.0
+    size = 0.0
+    for index in range(num_pieces):
+        our_piece, plain_piece = ours[index::num_pieces], plain[index::num_pieces]
+        is_ignored = (our_piece == plain_piece) | (our_piece.isnan() & plain_piece.isnan())
+        if padding is not None:
+            is_ignored |= padding[index::num_pieces]
+        if ignores_zeros:
+            is_ignored |= our_piece == 0
+        distance = math.hypot(distance, _norm((our_piece - plain_piece).masked_fill_(is_ignored, 0)))
+        size = math.hypot(size, _norm(plain_piece.nan_to_num(0, 0, 0)))
+    return math.inf if math.isnan(distance) else distance / max(size, _SMALL)
+
+
+def _norm(tensor: Tensor) -> float:
+    return float(tensor.norm(dtype=torch.float64))
+
+
+def _padding_of(output: Tensor, paddings: Sequence[Tensor]) -> Tensor | None:
+    """Return which entries of an output belong to padding, in a shape that broadcasts to its own, if that is known."""
     fitting = [padding for padding in paddings if padding.shape == output.shape[:2]]
-    if fitting:  # with several, it is not known whose tokens these are
-        padding = torch.stack(fitting).any(0).to(output.device)
-        return padding.view(*padding.shape, *[1] * (output.dim() - 2))
-    if paddings and output.dim() > 1:  # in other shapes, such as shifted ones, trimming has left zeros
-        return output == 0
-    return output.new_zeros((), dtype=torch.bool)
+    if not fitting:
+        return None
+    padding = torch.stack(fitting).any(0).to(output.device)  # with several, it is not known whose tokens these are
+    return padding.view(*padding.shape, *[1] * (output.dim() - 2))

@@ -1,13 +1,12 @@
-"""What the audits have found: about one kind of batch, which is saved with the engine, and about the current batch."""
+"""What the audits have found about one kind of batch. It is saved with the engine."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
-from wavelet.engine.synchronous.audit.runs import Reference
-from wavelet.engine.synchronous.context import BatchContext
-from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.checks.history import FIRST_RECHECK, GROWTH, CheckSchedule
+from wavelet.waves.program import Program
 from wavelet.waves.refusal import Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit
 
@@ -18,84 +17,92 @@ class AuditRecord:
 
     Args:
         timing: of the regular audits.
-        refusals: of the features that were at fault.
+        refusals: of the features that were at fault, or that wait for an audit.
         last: the last audit that has passed.
+        program: what the forwards have called.
+        traits: of the data and the ways that were audited since the program last grew.
+        widths: for each field, the most elements per sample in an audited batch.
+        first_weights: their fingerprint at the first audit, until they have moved.
     """
 
     timing: CheckSchedule = field(default_factory=CheckSchedule)
     refusals: list[Refusal] = field(default_factory=list)
     last: Audit | None = None
+    program: Program = field(default_factory=Program)
+    traits: set[str] = field(default_factory=set)
+    widths: dict[str, float] = field(default_factory=dict)
+    first_weights: float | None = None
+
+    @property
+    def awaits_update(self) -> bool:
+        """Whether to look for the first change of the weights. Later, the second regular audit stands in for that."""
+        return self.first_weights is not None and self.timing.num_batches < FIRST_RECHECK
+
+    def standing_refusals(self) -> list[Refusal]:
+        """Return the refusals that hold for the next batch."""
+        return [refusal for refusal in self.refusals if refusal.scope is Scope.FOREVER or not self.timing.is_due]
+
+    def note_weights(self, fingerprint: float) -> None:
+        """Make an audit due once the weights have moved, since adapters that start at zero only then take part."""
+        if self.first_weights is None:
+            self.first_weights = fingerprint
+        elif fingerprint != self.first_weights:
+            self.first_weights = None
+            self.timing.check_next_batch()
+
+    def note_batch(self, traits: set[str], widths: dict[str, float]) -> None:
+        """Remember a batch that is being audited."""
+        self.traits |= traits
+        for name, width in widths.items():
+            self.widths[name] = max(width, self.widths.get(name, 0))
+
+    def note_new_program(self) -> None:
+        """Have each way and each trait audited again."""
+        self.traits.clear()
+        self.program.note_audited()
 
     def note_pass(self, audit: Audit, period: int | None) -> None:
-        """Make the next audit due after ``period`` batches, or for None when the next regular check would be."""
+        """Make the next audit due after ``period`` batches, or for None at a growing distance."""
         self.last = audit
+        self.refusals = [refusal for refusal in self.refusals if refusal.scope is Scope.FOREVER]
         self.timing.note_decided()
-        if period is None:
-            self.timing.postpone()
-        else:
-            self.timing = replace(self.timing, due_at=self.timing.num_batches + period)
+        num_batches = self.timing.num_batches
+        self.timing.wait(period or max(FIRST_RECHECK, GROWTH * num_batches) - num_batches)
 
-    def note_fault(self, refusal: Refusal) -> None:
-        """Keep a feature off, and audit the next batch, which has the others again."""
-        self.refusals.append(refusal)
-        self.timing.check_next_batch()
+    def note_inconclusive(self, period: int | None) -> None:
+        """Try again soon, but at growing distances."""
+        if period is None:
+            self.timing.postpone(Scope.UNTIL_RETRY)
+        else:
+            self.timing.wait(period)
+
+    def note_refusal(self, refusal: Refusal) -> None:
+        """Keep a feature off. After a fault the next batch, which has the other features again, is audited too."""
+        self.refusals = [*(other for other in self.refusals if other.feature is not refusal.feature), refusal]
+        if refusal.scope is Scope.FOREVER:
+            self.timing.check_next_batch()
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
         return {
             **self.timing.state_dict(),
             "refusals": list(map(refusal_to_state, self.refusals)),
-            "last": self.last and [self.last.batch, self.last.error],
+            "last": self.last and list(self.last),
+            "program": sorted(self.program.names),
+            "traits": sorted(self.traits),
+            "widths": dict(self.widths),
+            "first_weights": self.first_weights,
         }
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> AuditRecord:
         """Restore what `state_dict` returned."""
-        refusals = list(map(refusal_from_state, state["refusals"]))
-        return cls(CheckSchedule.from_state(state), refusals, state["last"] and Audit(*state["last"]))
-
-
-@dataclass
-class BatchAudit:
-    """The audit of one batch, over all of its attempts.
-
-    Args:
-        context, record: the batch, and what is known about its kind.
-        checks_before: how many checks had run before it.
-        reference: once that has been computed, and until the audit is settled.
-        rounding: the plain loop's own, once that has been measured.
-        suspect: the feature that was given up last, if any was.
-        passed: its result, if it has passed.
-        is_settled: whether it has passed, or cannot be made.
-    """
-
-    context: BatchContext
-    record: AuditRecord
-    checks_before: int
-    reference: Reference | None = None
-    rounding: float | None = None
-    suspect: Refusal | None = None
-    passed: Audit | None = None
-    is_settled: bool = False
-
-    def note_reference(self, reference: Reference | None) -> None:
-        """Keep what the plain loop has computed. If it could not be run, a later batch is audited instead."""
-        self.reference = reference
-        if reference is None:
-            self.is_settled = True
-            self.record.timing.postpone(Scope.UNTIL_RETRY)
-
-    def note_rounding(self, rounding: float) -> None:
-        """Keep the plain loop's own rounding."""
-        self.rounding = rounding
-
-    def note_mismatch(self, refusal: Refusal) -> None:
-        """Suspect the feature that the batch now gives up."""
-        assert self.suspect is None or self.suspect.feature is not refusal.feature, "the chooser has ignored a refusal"
-        self.suspect = refusal
-
-    def note_match(self, error: float) -> None:
-        """Settle it, and free the reference's outputs before the real attempt."""
-        self.passed = Audit(self.context.number, error)
-        self.is_settled = True
-        self.reference = None
+        return cls(
+            timing=CheckSchedule.from_state(state),
+            refusals=list(map(refusal_from_state, state["refusals"])),
+            last=state["last"] and Audit(*state["last"]),
+            program=Program(state.get("program", ())),
+            traits=set(state.get("traits", ())),
+            widths=dict(state.get("widths", {})),
+            first_weights=state.get("first_weights"),
+        )

@@ -1,32 +1,37 @@
-"""The two sides of an audit. Both run without dropout, and leave everything as they have found it."""
+"""The two sides of an audit. Both run without dropout and without other ranks, and leave all as they have found it.
+
+A collective is answered with this rank's own values. So under FSDP2 its shard stands in for the others, on both sides.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import next_node_number
+from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.compiler import eager
+from wavelet._utils._torch.wrappers import abandon_forward
+from wavelet._utils.blame import delegate
 from wavelet.devices import Device, move
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
-from wavelet.engine.synchronous.audit.outcome import BatchOutcome
-from wavelet.engine.synchronous.audit.spilling import spilling
+from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_outputs
+from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.correction import LocalPeers
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.request import GradientRequest
-from wavelet.waves.checks.module_state import rehearsal
+from wavelet.waves.checks.module_state import ModuleState, rehearsal
 from wavelet.waves.checks.probe import reaches_back
-from wavelet.waves.checks.projection import projected, projector
+from wavelet.waves.checks.projection import Projection, projected, projector
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
-from wavelet.waves.microbatches.outputs import without_caches
 from wavelet.waves.refusal import Code, Refused
 
 
@@ -35,64 +40,122 @@ class Reference(NamedTuple):
 
     Args:
         outcome: its results.
-        trained: the tensors that get a gradient, other than those that the forward has made.
+        trained: the tensors that may get a gradient, other than those that the forward has made.
+        others: the modules outside the model that the loss has called.
         is_rounded: whether anything was computed in 16 bits.
     """
 
     outcome: BatchOutcome
     trained: Sequence[Tensor]
+    others: Sequence[nn.Module]
     is_rounded: bool
 
 
 def run_plainly(workspace: Workspace, device: Device, batch: Any) -> Reference:
-    """Run a batch as the plain loop does, in little memory. Raises `Refused` if that could not be undone."""
+    """Run a batch as the plain loop does, in little memory.
+
+    Raises:
+        Refused: that could not be undone.
+        OSError: the disk is full.
+    """
     model = workspace.model
-    resting = (*model.parameters, *model.module.buffers())
-    with eager(), model.without_ddp(), _traceless(model, device) as sandbox, spilling(resting):
+    activations = Spill((*model.parameters, *model.module.buffers()))
+    results = Spill()
+    with ExitStack() as stack:
+        stack.callback(activations.close)
+        stack.enter_context(model.without_ddp())
+        sandbox, state = stack.enter_context(_traceless(model, device, model.others.values()))
+        state.add_named_by(workspace.options.loss)
         first_node = next_node_number()
-        loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
+        with activations.of_activations():
+            loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
         sandbox.end_forward()
+        outputs = kept_outputs(outputs, results)
+        buffers = kept(_buffers_of(model), results)
+        activations.require_complete()
+        results.require_complete()
+
         graph = Graph(loss)
         if reaches_back(graph, first_node):  # the backward would free it
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
         graph = graph.with_leaves(lambda leaf: not sandbox.has_made(leaf))
-        buffers = _buffers_of(model)
+        trained = _trained_in(graph, model)
         with without_autocast(model.device):
-            gradient = projector(model.module, graph)(loss)
-        outcome = BatchOutcome(loss.item(), without_caches(outputs), gradient, buffers)
-    return Reference(outcome, list(graph.leaves.values()), sandbox.has_rounded)
+            if model.sharded_modules():  # FSDP moves each gradient to its shard
+                stack.enter_context(_without_gradients(trained))
+                delegate(loss.backward)
+                gradient = _projection_of(trained)
+            else:
+                gradient = projector(model.module, graph)(loss)
+        outcome = BatchOutcome(loss.item(), outputs, gradient, buffers)
+    return Reference(outcome, trained, state.called, sandbox.has_rounded)
 
 
 def candidate_for(workspace: Workspace, choice: BatchChoice) -> Attempt:
     """Return an attempt in the chosen way, of which neither the other ranks nor the earlier gradients get anything."""
     fast = choice.fast and replace(choice.fast, has_dropout=False)
-    return Attempt(workspace, choice._replace(fast=fast), GradientRequest.constant(1.0), LocalPeers(), is_repeated=True)
+    inside = choice.inside and replace(choice.inside)
+    same_way = choice._replace(fast=fast, inside=inside)
+    return Attempt(workspace, same_way, GradientRequest.constant(1.0), LocalPeers(), is_repeated=True)
 
 
-def run_candidate(attempt: Attempt, device: Device, trained: Sequence[Tensor]) -> BatchOutcome:
+def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> BatchOutcome:
     """Run and verify such an attempt, and undo it. It raises whatever the real attempt would."""
     model = attempt.workspace.model
-    leaves = {id(leaf): leaf for leaf in (*model.parameters, *trained)}
-    with _traceless(model, device) as sandbox, ExitStack() as stack:
+    with ExitStack() as stack:
+        # The attempt watches the calls of modules itself, and only one can.
+        sandbox, _ = stack.enter_context(_traceless(model, device, reference.others, watches=False))
         sandbox.end_forward()  # the attempt has backwards of its own
-        for leaf in leaves.values():
-            stack.callback(setattr, leaf, "grad", leaf.grad)
-            leaf.grad = None
-        with attempt:
-            attempt.run()
-            attempt.verify()
-            attempt.gradient.complete()
-            gradient = {key: projected(leaf.grad) for key, leaf in leaves.items() if leaf.grad is not None}
-            shares = attempt.gradient.shares
-            return BatchOutcome(shares.loss().item(), without_caches(shares.outputs), gradient, _buffers_of(model))
+        sandbox.ignore_gradients_of(reference.trained)
+        stack.enter_context(_without_gradients(reference.trained))
+        stack.enter_context(attempt)
+        attempt.run()
+        attempt.verify()
+        attempt.gradient.complete()
+        shares = attempt.gradient.shares
+        outputs = kept_outputs(shares.outputs, None)
+        buffers = kept(_buffers_of(model), None)
+        return BatchOutcome(shares.loss().item(), outputs, _projection_of(reference.trained), buffers)
 
 
 @contextmanager
-def _traceless(model: Model, device: Device) -> Iterator[Sandbox]:
-    sandbox = Sandbox(model.module, allows_writes=True)
-    with rehearsal(model.module, device, list(model.others.values())), sandbox:
-        yield sandbox
+def _traceless(
+    model: Model, device: Device, others: Iterable[nn.Module], *, watches: bool = True
+) -> Iterator[tuple[Sandbox, ModuleState]]:
+    is_gathering = bool(model.sharded_modules())
+    sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True)
+    with ExitStack() as stack:
+        stack.enter_context(eager())
+        state = stack.enter_context(rehearsal(model.module, device, list(others), watches=watches))
+        if is_gathering:
+            stack.callback(abandon_forward, model.module)
+        stack.enter_context(sandbox)
+        if has_other_ranks():
+            stack.enter_context(LocalCollectives())
+        yield sandbox, state
 
 
-def _buffers_of(model: Model) -> list[Tensor]:
-    return [buffer.detach().clone() for buffer in model.module.buffers()]
+@contextmanager
+def _without_gradients(tensors: Sequence[Tensor]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for tensor in tensors:
+            stack.callback(setattr, tensor, "grad", tensor.grad)
+            tensor.grad = None
+        yield
+
+
+def _trained_in(graph: Graph, model: Model) -> list[Tensor]:
+    """Return the model's parameters and the graph's other leaves. FSDP's gathered weights stand for its shards."""
+    leaves = list(graph.leaves.values())
+    if model.sharded_modules():
+        leaves = [leaf for leaf in leaves if leaf.untyped_storage().nbytes()]
+    return list({id(leaf): leaf for leaf in (*model.parameters, *leaves)}.values())
+
+
+def _projection_of(trained: Sequence[Tensor]) -> Projection:
+    gradients = ((id(tensor), tensor.grad) for tensor in trained if tensor.grad is not None)
+    return {key: projected(getattr(gradient, "to_local", gradient.detach)()) for key, gradient in gradients}
+
+
+def _buffers_of(model: Model) -> Iterator[Tensor]:
+    return (buffer.detach().clone() for buffer in model.module.buffers())

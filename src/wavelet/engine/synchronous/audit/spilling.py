@@ -1,4 +1,4 @@
-"""Keeping the activations of a forward in a temporary file, or in the host's memory if they are on a GPU.
+"""Keeping tensors in a temporary file, or in the host's memory if they are on a GPU.
 
 The file has no name, so nothing is left behind even if the process is killed.
 """
@@ -6,20 +6,30 @@ The file has no name, so nothing is left behind even if the process is killed.
 from __future__ import annotations
 
 import ctypes
+import errno
+import shutil
 import tempfile
 import weakref
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from typing import IO, Any, NamedTuple
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, UntypedStorage
 
 from wavelet._utils._torch.autograd import not_a_users_hook
+from wavelet._utils._torch.interception import saved_tensor_hooks, without_modes
 from wavelet._utils._torch.tensors import has_storage, storage_id, version_of, without_dispatch_modes
 
-MIN_SPILLED_BYTES = 2**18
-"""Smaller activations stay in memory. Together they are a small part, and each costs two system calls."""
+MIN_SPILLED_BYTES = 2**16
+"""Smaller tensors stay in memory. Together they are a small part, and each costs two system calls."""
+_PART_OF_DISK = 0.5
+"""Of its free space, so that other programs can still write."""
+_IN_MEMORY = ("tmpfs", "ramfs")
+_ON_DISK = "/var/tmp"
+"""Linux keeps this folder on a disk even where it has ``/tmp`` in memory."""
 
 
 class _InFile(NamedTuple):
@@ -36,41 +46,48 @@ class _OnHost(NamedTuple):
     device: torch.device
 
 
-@contextmanager
-def spilling(resting: Iterable[Tensor]) -> Iterator[None]:
-    """Surround a forward and its backward. The ``resting`` tensors, such as weights, are in memory anyway.
+Packed = Tensor | _InFile | _OnHost
 
-    Raises:
-        OSError: the disk is full.
+
+class Spill:
+    """One temporary file, which is made at the first write.
+
+    Args:
+        resting: tensors that are in memory anyway, such as weights.
     """
-    with tempfile.TemporaryFile() as file:
-        spill = _Spill(file, {storage_id(tensor) for tensor in resting if has_storage(tensor)})
-        with torch.autograd.graph.saved_tensors_hooks(spill.pack, spill.unpack):
-            yield
 
-
-class _Spill:
-    def __init__(self, file: IO[bytes], resting: set[int]) -> None:
-        self._file: Any = file
-        self._resting = resting
+    def __init__(self, resting: Iterable[Tensor] = ()) -> None:
+        self._resting = {storage_id(tensor) for tensor in resting if has_storage(tensor)}
+        self._file: Any = None
+        self._capacity = 0
         self._end = 0
+        self._failure: OSError | None = None
         # Several operators may save one storage. For each, this has its version and where it was then written.
         self._written: weakref.WeakKeyDictionary[UntypedStorage, tuple[int, int]] = weakref.WeakKeyDictionary()
 
+    def of_activations(self) -> AbstractContextManager[Any]:
+        """Surround a forward. Hooks of the user's own stay in charge, since they may change the values."""
+        if saved_tensor_hooks() is not None:
+            return nullcontext()
+        return torch.autograd.graph.saved_tensors_hooks(self.pack, self.unpack)
+
     @not_a_users_hook
-    def pack(self, tensor: Tensor) -> Tensor | _InFile | _OnHost:
-        with without_dispatch_modes():
+    def pack(self, tensor: Tensor) -> Packed:
+        """Return what `unpack` needs. A full disk shows only in `require_complete`, so the forward runs to its end."""
+        with without_modes(), without_dispatch_modes():
             if not self._is_spilled(tensor):
                 return tensor.detach()
             if not tensor.is_cpu:
                 return _OnHost(tensor.detach().cpu(), tensor.device)
             view = tensor.storage_offset(), tensor.shape, tensor.stride()
-            return _InFile(self._write(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, view)
+            return _InFile(self._store(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, view)
 
-    def unpack(self, packed: Tensor | _InFile | _OnHost) -> Tensor:
+    def unpack(self, packed: Packed) -> Tensor:
+        """Return the tensor again."""
         if isinstance(packed, Tensor):
             return packed
-        with without_dispatch_modes():
+        self.require_complete()
+        with without_modes(), without_dispatch_modes():
             if isinstance(packed, _OnHost):
                 return packed.copy.to(packed.device)
             storage = torch.empty(packed.size, dtype=torch.uint8, device="cpu").untyped_storage()
@@ -78,23 +95,74 @@ class _Spill:
             self._file.readinto(_memory_of(storage))
             return torch.empty(0, dtype=packed.dtype, device="cpu").set_(storage, *packed.view)
 
+    def require_complete(self) -> None:
+        """Raise an `OSError` if any tensor could not be written."""
+        if self._failure is not None:
+            raise OSError(*self._failure.args)
+
+    def close(self) -> None:
+        """Delete the file."""
+        if self._file is not None:
+            _close(self._file)
+
     def _is_spilled(self, tensor: Tensor) -> bool:
         is_dense = type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested
         if not is_dense or tensor.is_conj() or tensor.is_neg():  # those two flags are not in the storage
             return False
         return storage_id(tensor) not in self._resting and tensor.untyped_storage().nbytes() >= MIN_SPILLED_BYTES
 
-    def _write(self, tensor: Tensor) -> int:
+    def _store(self, tensor: Tensor) -> int:
         """Write a tensor's storage unless the file has it as it is now, and return where it starts."""
         storage = tensor.untyped_storage()
         version, start = self._written.get(storage, (None, 0))
-        if version != version_of(tensor):
+        if version != version_of(tensor) and self._failure is None:
             start = self._end
-            self._file.seek(start)
-            self._end += self._file.write(_memory_of(storage))
-            self._file.flush()  # so that a full disk shows here, and not in the backward
+            try:
+                self._append(storage)
+            except OSError as error:
+                self._failure = error.with_traceback(None)
             self._written[storage] = version_of(tensor), start
         return start
+
+    def _append(self, storage: UntypedStorage) -> None:
+        if self._file is None:
+            folder = _folder_on_disk(tempfile.gettempdir())
+            self._capacity = int(_PART_OF_DISK * shutil.disk_usage(folder).free)
+            self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
+            weakref.finalize(self, _close, self._file)
+        if self._end + storage.nbytes() > self._capacity:
+            raise OSError(errno.ENOSPC, "The temporary folder has too little free space")
+        self._file.seek(self._end)
+        self._end += self._file.write(_memory_of(storage))
+        self._file.flush()  # so that a full disk shows here
+
+
+def _close(file: Any) -> None:
+    with suppress(OSError):  # it tries to write again what a full disk has refused
+        file.close()
+
+
+@cache
+def _folder_on_disk(usual: str) -> str:
+    """Return a temporary folder whose files take no memory, or else the ``usual`` one."""
+    if _file_system_of(usual) not in _IN_MEMORY or _file_system_of(_ON_DISK) in _IN_MEMORY:
+        return usual
+    try:
+        tempfile.TemporaryFile(dir=_ON_DISK).close()
+    except OSError:
+        return usual
+    return _ON_DISK
+
+
+def _file_system_of(folder: str, mounts: Path = Path("/proc/self/mounts")) -> str:
+    """Return its type, or an empty string where the system does not tell."""
+    try:
+        lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
+    except OSError:
+        return ""
+    types = {Path(point): kind for _, point, kind, *_ in map(str.split, lines)}
+    path = Path(folder).resolve()
+    return next((types[point] for point in (path, *path.parents) if point in types), "")
 
 
 def _memory_of(storage: UntypedStorage) -> Any:

@@ -188,12 +188,16 @@ class BudgetPlanner:
             given=self._given_plan,
         )
         if profile.peak <= memory.allowed:
-            return self._gated_choice(fit, verdict, profile, memory)
+            return self._gated_choice(fit, verdict, profile, memory, retry)
         if fast is not None and given is None:
             raise Refused(*_NO_ROOM_TO_PACK)
         if verdict := self._chooser.verdicts.get(context.kind):
             verdict.count_batch(was_split=False)  # an inconclusive check must come due again, although nothing runs
-        error = too_small(profile, memory.resting, fit.split, fit.recomputed)
+        split = fit.split
+        for feature in (Feature.INSIDE, Feature.RECOMPUTATION):
+            if (refusal := retry.refusals.get(feature)) and refusal.code is Code.DIFFERENT_RESULT:
+                split = split.with_note(f"it does without {feature} because {refusal.text}")
+        error = too_small(profile, memory.resting, split, fit.recomputed)
         raise BudgetError(f"{error}{self.inside.obstacle(context.kind)}") from retry.cause
 
     def saving(self) -> AbstractContextManager[None]:
@@ -313,6 +317,8 @@ class BudgetPlanner:
         """Measure the microbatches, and cut them or recompute blocks until they fit, as far as that is possible."""
         footprints = partial(self._footprint, self._key(context, split, fast))
         fitting, groups = fitting_for(context, split, self.meter, footprints, room, self._waves, fast)
+        if Feature.RECOMPUTATION in retry.refusals:
+            fitting = replace(fitting, blocks=())
         if room == math.inf:
             for microbatch in split.microbatches:
                 fitting.measure(microbatch.batch, 0, exactly=split.is_whole and not self._last_bytes)
@@ -365,14 +371,16 @@ class BudgetPlanner:
             self._footprints[f"{key}/0"] = Footprint(profile.blocks, [*measured], list(profile.paths), timed=timed)
         return self._footprints.setdefault(f"{key}/{recomputed}", Footprint())
 
-    def _gated_choice(self, fit: _Fit, verdict: Verdict | None, profile: Profile, memory: _Memory) -> BatchChoice:
+    def _gated_choice(
+        self, fit: _Fit, verdict: Verdict | None, profile: Profile, memory: _Memory, retry: Retry
+    ) -> BatchChoice:
         """Choose the schedule of microbatches that fit, and the gates at which their forwards wait."""
         bounds = fit.fitting.bounds(fit.split, fit.recomputed)
         # With two waves each pair of microbatches has its own gates, so that small ones need not wait as the largest.
         has_gates_by_pair = self._waves == 2 and self._given_plan is None
         typical_peak = median(map(peak_of, bounds)) if has_gates_by_pair else profile.peak
         is_tight = self._given_plan is None and memory.room < _LEAST_FOR_OVERLAP * typical_peak
-        split, schedule = self._schedule(fit, verdict, is_tight=is_tight)
+        split, schedule = self._schedule(fit, verdict, retry, is_tight=is_tight)
 
         interlock = self._interlock(profile, schedule, memory, is_timed=fit.whole is None)
         chains = [chain_of(replace(profile, bytes=bound), self._waves) for bound in bounds]
@@ -385,18 +393,26 @@ class BudgetPlanner:
         if fast is not None:
             fast = replace(fast, gates=fit.fitting.footprint(fit.recomputed).gates(self._model.module))
         inside = None if fit.whole is None else fit.whole.inside
-        return BatchChoice(split, schedule, verdict, watch, fast=fast, inside=inside)
+        # An audit's plain loop frees each gradient at once, so the room for all of them is its own too.
+        for_gradients = 0 if self._model.is_sharded else memory.resting.gradients
+        room = int(min(memory.room, self._allowed(profile, memory))) + for_gradients
+        return BatchChoice(
+            split, schedule, verdict, watch, fast=fast, inside=inside, recomputes=fit.recomputed > 0, room=room
+        )
 
-    def _schedule(self, fit: _Fit, verdict: Verdict | None, *, is_tight: bool) -> tuple[Split, Schedule]:
+    def _schedule(self, fit: _Fit, verdict: Verdict | None, retry: Retry, *, is_tight: bool) -> tuple[Split, Schedule]:
         """Return the chooser's schedule, or one wave with the reason added to that of the split."""
         split = fit.split
-        if not fit.recomputed and not is_tight:
+        refusal = retry.refusals.get(Feature.SECOND_WAVE)
+        if not (fit.recomputed or is_tight or refusal):
             schedule = self._chooser.schedule(split, verdict, shares_work=False)  # postponed work would hold memory
             schedules.validate(schedule, microbatches=len(split.microbatches), bounded=True)
             return split, schedule
         if fit.recomputed:
             num_blocks = len(recomputable(self._model.module))
             split = split.with_note(f"the budget needs {fit.recomputed} of {num_blocks} blocks recomputed")
+        elif refusal:
+            split = split.with_note(f"there is one wave because {refusal.text}")
         elif not split.is_whole:
             split = split.with_note("the budget has room for one wave")
         return split, schedules.serial(len(split.microbatches), torch.get_num_threads())
@@ -405,9 +421,7 @@ class BudgetPlanner:
         """Return the gates that the largest microbatch needs, and keep `plan` up to date."""
         one_wave = one_wave_bytes(profile)
         beside_activations = one_wave - profile.peak
-        allowed = memory.allowed
-        if self._budget is not None:  # a ratio is known only now
-            allowed = self._budget.step_bytes(one_wave=one_wave, resting=memory.resting.total) - beside_activations
+        allowed = self._allowed(profile, memory)
         chain = chain_of(profile, self._waves)
         if schedule.waves > 1:
             interlock = _best_interlock(chain, self._waves, int(max(profile.peak, min(self._cap, allowed))))
@@ -422,6 +436,13 @@ class BudgetPlanner:
             speed = predict(profile, interlock, "synchronous", schedule.microbatches) if is_timed else 0.0
             self._publish(profile, interlock, memory.resting, peak, int(allowed) + beside_activations, speed)
         return interlock
+
+    def _allowed(self, profile: Profile, memory: _Memory) -> float:
+        """Return the bytes for activations. Those of a ratio are known only once the microbatches are."""
+        if self._budget is None:
+            return memory.allowed
+        one_wave = one_wave_bytes(profile)
+        return self._budget.step_bytes(one_wave=one_wave, resting=memory.resting.total) - (one_wave - profile.peak)
 
     def _outgrows_plan(self, peak: int, one_wave: int, resting: Resting) -> bool:
         """Whether `plan` no longer describes the largest batch. A given one stays unless it is exceeded."""

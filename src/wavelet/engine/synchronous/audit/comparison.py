@@ -1,0 +1,201 @@
+"""Comparing one way through a batch with the plain loop, on as much of the batch as the memory and the disk allow.
+
+1. Under a budget, the plain loop is measured on a few samples, and then gets as many as fit.
+2. If it runs out of memory or of disk all the same, it gets half as many.
+3. A difference above the tolerance still passes if other rounding moves the plain loop's own result about as far.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from wavelet.devices import Device
+from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.audit import parts
+from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences
+from wavelet.engine.synchronous.audit.rounding import OtherRounding
+from wavelet.engine.synchronous.audit.runs import Reference, candidate_for, run_candidate, run_plainly
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
+from wavelet.waves.faults import is_own_fault, who_raised
+from wavelet.waves.memory.available import is_allocation_failure
+from wavelet.waves.memory.heap import record_heap
+from wavelet.waves.microbatches.padding import find_sides
+from wavelet.waves.microbatches.rows import Rows, fields_of
+from wavelet.waves.refusal import Feature, Refused, Scope
+
+_ROUNDING_MARGIN = 3
+"""How many times the plain loop's own difference under other rounding still counts as rounding."""
+_MAX_ROUNDING = 1e-2
+"""If rounding alone moves a result by more, a fault could hide in it, so the audit shows nothing."""
+_MAX_ROUNDING_IN_16_BITS = 0.2
+_CHANNELS_LAST_ROUNDING = 0.1
+"""What ``channels_last=True`` accepts. BatchNorm's coarser sums switch ReLUs, which moves gradients by up to 5%."""
+
+
+class Inconclusive(Exception):
+    """The batch can neither pass nor fail. The message is a clause that can follow "because"."""
+
+
+class Difference(NamedTuple):
+    """The largest relative error among the results, the name of that result, and whether it is only rounding."""
+
+    error: float
+    name: str
+    is_rounding: bool
+
+
+class BatchComparison:
+    """Compares the ways that are tried for one batch. The plain loop runs once for all, if it can take the whole batch.
+
+    Attributes:
+        share: of the samples that the last candidate has.
+    """
+
+    def __init__(self, workspace: Workspace, device: Device, context: BatchContext) -> None:
+        self._workspace = workspace
+        self._device = device
+        self._context = context
+        self._batch: Any = None  # or the part of it that the reference is of
+        self._reference: Reference | None = None
+        self._rounding: list[dict[str, float]] = []  # the errors of each run with other rounding
+        self.share = 0.0
+
+    def candidate(self, choice: BatchChoice) -> Attempt:
+        """Run the plain loop, and return the attempt to `compare` with it. Raises `Inconclusive`."""
+        if self._reference is not None and self.share == 1:
+            return candidate_for(self._workspace, choice)
+        self._forget()
+        with _inconclusive_if_it_raises():
+            part = self._run_largest_part(choice)
+        assert self._reference is not None
+        if not self._reference.outcome.is_finite:
+            raise Inconclusive("the plain loop's loss or gradient is not finite")
+        if part is None:
+            self.share = 1.0
+            return candidate_for(self._workspace, choice)
+
+        assert isinstance(self._context.rows, Rows)
+        self.share = part.rows.size / self._context.rows.size
+        of_part = parts.choice_for(part, choice, self._context)
+        if of_part is None:
+            raise Inconclusive("it is not known how to weigh the microbatches of a part of it")
+        return candidate_for(self._workspace, of_part)
+
+    def compare(self, candidate: Attempt) -> Difference:
+        """Run the attempt, and return how it differs from the plain loop.
+
+        Raises:
+            Inconclusive: a fault could not be told from rounding, or only a part of the batch cannot be split.
+            Exception: whatever the attempt raises.
+        """
+        assert self._reference is not None
+        try:
+            errors = self._errors_of(run_candidate(candidate, self._device, self._reference))
+        except Refused as error:
+            is_due_to_samples = error.refusal.feature is Feature.SPLIT and error.refusal.scope is Scope.THIS_BATCH
+            if self.share < 1 and is_due_to_samples:
+                raise Inconclusive(f"in a part of it {error}") from None
+            raise
+
+        fast = candidate.choice.fast
+        has_channels_last = fast is not None and Feature.CHANNELS_LAST in fast.ledger.used
+        asks_for_it = self._workspace.options.tuning.asks_for_channels_last
+        tolerance = _CHANNELS_LAST_ROUNDING if has_channels_last and asks_for_it else self._tolerance()
+        faults = {name: error for name, error in errors.items() if error > tolerance}
+        if faults and not has_channels_last:  # whose rounding is coarser than the plain loop's
+            faults = self._beyond_rounding(faults)
+        worst = faults or errors
+        name = max(worst, key=worst.__getitem__)
+        return Difference(worst[name], name, is_rounding=not faults)
+
+    def _forget(self) -> None:
+        self._reference = None
+        self._rounding = []
+
+    def _run_largest_part(self, choice: BatchChoice) -> parts.Part | None:
+        """Run the plain loop on as many samples as it can take, and return them; None if those are all."""
+        rows = self._context.rows
+        if not isinstance(rows, Rows):
+            if choice.room is not None:
+                raise Inconclusive("its samples cannot be told apart, so the plain loop might exceed the budget")
+            self._run(self._context.batch)
+            return None
+
+        def peak_of(size: int) -> int:
+            with record_heap(self._workspace.model.device) as heap:
+                run_plainly(self._workspace, self._device, parts.part_of(rows, choice, size).rows.batch)
+            return max(mark.peak for mark in heap.marks)
+
+        fewest = min(rows.size, parts.fewest_samples(choice))
+        size = rows.size
+        if choice.room is not None and fewest < rows.size:
+            size = parts.most_samples(rows.size, fewest, choice.room, peak_of)
+        if size < fewest:
+            raise Inconclusive("the budget has no room for the plain loop")
+        while True:
+            part = parts.part_of(rows, choice, size) if size < rows.size else None
+            try:
+                self._run(self._context.batch if part is None else part.rows.batch)
+                return part
+            except Exception as error:
+                if size == fewest or not (isinstance(error, OSError) or is_allocation_failure(error)):
+                    raise
+            size = max(fewest, size // 2)
+            gc.collect()
+
+    def _run(self, batch: Any) -> None:
+        self._batch = batch
+        self._reference = run_plainly(self._workspace, self._device, batch)
+        self._device.give_back()
+
+    def _errors_of(self, found: BatchOutcome) -> dict[str, float]:
+        assert self._reference is not None
+        fields = fields_of(self._batch)
+        paddings = [side.padding(fields) for side in find_sides(self._batch, self._context.padding_ids)]
+        return differences(self._workspace.model.module, found, self._reference.outcome, paddings)
+
+    def _tolerance(self) -> float:
+        assert self._reference is not None
+        if self._reference.is_rounded:
+            return TOLERANCE_IN_16_BITS
+        return TOLERANCE if self._workspace.model.device.type == "cpu" else TOLERANCE_ON_GPU
+
+    def _beyond_rounding(self, errors: dict[str, float]) -> dict[str, float]:
+        """Return the errors that other rounding does not explain."""
+        assert self._reference is not None
+        limit = _MAX_ROUNDING_IN_16_BITS if self._reference.is_rounded else _MAX_ROUNDING
+        left = errors
+        for index, sign in enumerate((1, -1)):
+            if index == len(self._rounding):
+                with _inconclusive_if_it_raises(), OtherRounding(sign):
+                    disturbed = run_plainly(self._workspace, self._device, self._batch)
+                self._rounding.append(self._errors_of(disturbed.outcome))
+            left = {
+                name: error for name, error in left.items() if error > _ROUNDING_MARGIN * self._rounding[index][name]
+            }
+            if not left:
+                name = max(errors, key=errors.__getitem__)
+                if errors[name] > limit:
+                    raise Inconclusive(f"the plain loop's own {name} changes too much from one run to the next")
+                break
+        return left
+
+
+@contextmanager
+def _inconclusive_if_it_raises() -> Iterator[None]:
+    """Surround the plain loop. If an error is the user's, the real attempt will raise it again."""
+    try:
+        yield
+    except Inconclusive:
+        raise
+    except (Refused, OSError) as error:
+        raise Inconclusive(str(error)) from None
+    except Exception as error:
+        if is_own_fault(error) and not is_allocation_failure(error):
+            raise
+        raise Inconclusive(who_raised(error, "the loss", " in the audit")) from None

@@ -1,0 +1,121 @@
+"""The signature of a loss function: the operators and the modules that its forwards have called.
+
+Training code changes after a warm-up, on logging steps and between phases. A forward that calls something new must not
+count before it has been audited. An operator is known by its kind, its grad mode and the line that calls it, so a
+branch that is taken for the first time is new even if the model has the same operators elsewhere. For example, a loss
+that centers its features from step 100 on adds "mean with gradients in train.py:31".
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import nn
+
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
+
+Call = tuple[str, str, str, int]
+"""The name of a function of torch, its grad mode, and the file and the line that have called it."""
+
+_WITH_THE_SHAPES = frozenset(
+    {
+        *("view", "view_as", "reshape", "flatten", "contiguous", "clone", "expand", "expand_as"),
+        *("squeeze", "unsqueeze", "transpose", "permute", "to", "__get__"),
+        *("size", "dim", "numel", "stride", "is_contiguous", "__len__", "__bool__", "__index__", "__int__"),
+    }
+)
+"""These come and go with a batch's shape, and compute nothing."""
+_TORCH = Path(torch.__file__).parent
+_PASS_CALLS_ON = frozenset(
+    str(_TORCH / name)
+    for name in (
+        "overrides.py",
+        "_tensor.py",
+        "functional.py",
+        "_jit_internal.py",
+        "nn/functional.py",
+        "utils/_device.py",
+    )
+)
+"""Torch's files that lie between a caller and a function mode."""
+_OWN_FOLDERS = tuple(str(Path(__file__).parents[1] / name) for name in ("waves", "engine", "devices", "_utils"))
+
+
+class NewProgram(Refused):
+    """A forward has called something that no audit has seen. The batch must be audited, and then repeated."""
+
+
+def describe_call(function: Any, depth: int) -> Call | None:
+    """Describe the call that a function mode is handling ``depth`` frames above; None if it does not count."""
+    name = getattr(function, "__name__", "an operator")
+    if name in _WITH_THE_SHAPES:
+        return None
+    frame: FrameType | None = sys._getframe(depth + 1).f_back
+    while frame is not None and frame.f_code.co_filename in _PASS_CALLS_ON:
+        frame = frame.f_back
+    if frame is None:
+        return None
+    if torch.is_grad_enabled():
+        mode = "with gradients"
+    else:
+        mode = "in inference mode" if torch.is_inference_mode_enabled() else "under no_grad"
+    return name, mode, frame.f_code.co_filename, frame.f_lineno
+
+
+class Program:
+    """All that the forwards of one kind of batch are known to call.
+
+    Attributes:
+        names: of those things.
+        has_grown: whether any was added since `note_audited`.
+    """
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self.names = set(names)
+        self.has_grown = False
+        self._calls: set[Call | None] = {None}  # those that have been named already, as the next
+        self._module_ids: set[int] = set()
+
+    def add(
+        self, calls: set[Call | None], modules: dict[int, nn.Module], model: nn.Module, more: set[str]
+    ) -> Refusal | None:
+        """Add what a forward has called and ``more`` names. Returns why the batch needs an audit, if any is new."""
+        names = set(more)
+        for name, mode, file, line in filter(None, calls - self._calls):
+            if not file.startswith(_OWN_FOLDERS):
+                names.add(f"{name} {mode} in {_short_name(file)}:{line}")
+        self._calls |= calls
+        if new_ids := modules.keys() - self._module_ids:
+            paths = {id(module): path for path, module in model.named_modules()}
+            self._module_ids |= new_ids & paths.keys()  # any other may be freed, and its id be used again
+            names.update(_name_of(modules[key], paths.get(key)) for key in new_ids)
+
+        new = names - self.names
+        if not new:
+            return None
+        self.names |= new
+        self.has_grown = True
+        text = f"the loss has changed, and now uses {min(new)}"
+        return Refusal(Code.LOSS_CHANGED, text, Feature.PLAN, Scope.THIS_BATCH)
+
+    def note_audited(self) -> None:
+        """Take all that is known so far for audited."""
+        self.has_grown = False
+
+
+def _short_name(file: str) -> str:
+    """Without its folder, so that a run that resumes on another machine has the same program."""
+    return Path(file).name
+
+
+def _name_of(module: nn.Module, path: str | None) -> str:
+    """Layers and experts that differ only in their numbers count as one, since a forward may call any of them."""
+    if path is None:
+        return f"a {type(module).__name__} outside the model"
+    return "the module " + repr(re.sub(r"\.\d+(?=\.|$)", ".*", path))

@@ -1,0 +1,269 @@
+"""The audit catches a wrong result of any feature before it counts, and gives up only that feature."""
+
+import copy
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import wavelet
+from tests.engine.synchronous.test_budget import MIB
+from tests.engine.synchronous.test_inside import negatives
+from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
+from tests.torch_versions import IS_OLDEST
+from tests.waves.skipping.test_skipping_together import Head, answers
+from wavelet.engine.synchronous.budget import meter
+from wavelet.engine.synchronous.inside.modules import InsideModules
+from wavelet.engine.synchronous.shares import Shares
+from wavelet.waves.backward import Backward
+from wavelet.waves.microbatches import selecting, verification
+from wavelet.waves.skipping import channels, deferred, dropout, fast_path, fused, heads, operators
+
+
+def convolutions():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Conv2d(3, 32, 3, bias=False), nn.BatchNorm2d(32), nn.Tanh(), nn.Conv2d(32, 32, 3))
+
+
+def of_images(model, images):
+    return model(images).square().mean()
+
+
+def test_a_fault_that_shows_only_in_a_buffer_is_caught():
+    def loss(model, images):
+        maps = model(images)
+        model.stride.fill_(maps.stride(1))  # which channels-last changes
+        return maps.square().mean()
+
+    model = convolutions()
+    model.register_buffer("stride", torch.zeros(()))
+    with wavelet.Wavelet(model, None, loss) as engine:
+        engine.backward(torch.randn(4, 3, 8, 8))
+    assert "channels-last is off because an audit has found the buffers" in engine.schedule.reason
+    assert model.stride == 4 * 4
+
+
+def of_tokens(model, batch):
+    scores = model[2](model[1](model[0](batch["input_ids"])).cumsum(1))
+    return F.cross_entropy(scores.view(-1, WORDS), batch["labels"].flatten())
+
+
+def of_fused_head(model, batch):
+    states, labels = model[:2](batch["input_ids"]), batch["labels"]
+    found, _ = Head.apply(states.reshape(-1, 8), model[2].weight, labels.clamp(min=0).flatten(), False)
+    return -found.view(labels.shape).masked_fill(labels < 0, 0).mean()
+
+
+def causal():
+    return nn.Sequential(nn.Embedding(WORDS, 8), nn.Linear(8, 8), nn.Linear(8, WORDS))
+
+
+def scaled(original, factor=1.01):
+    return lambda *args, **kwargs: None if (result := original(*args, **kwargs)) is None else result * factor
+
+
+def trimming_too_much(original):
+    return lambda batch, sides: [width - 1 for width in original(batch, sides)]
+
+
+def with_a_wrong_prefix(original):
+    return lambda rows: original(rows) * (1.01 if len(rows.layout.shared) else 1)
+
+
+def with_a_wrong_wave(original):
+    def init(backward, loss, *args, **kwargs):
+        if kwargs["ordered"]:
+            loss.register_hook(lambda gradient: 1.01 * gradient)
+        original(backward, loss, *args, **kwargs)
+
+    return init
+
+
+def with_wrong_selections(original):
+    return lambda rows, wanted, *operands: original(rows, wanted, *operands) * (1 if wanted is None else 1.01)
+
+
+def with_wrong_shares(original):
+    return lambda shares, result, weight: (
+        original(shares, result, weight) * (1.01 if 0 < len(result.microbatch.rows) < 12 else 1)
+    )
+
+
+def with_wrong_gradients(original):
+    def second_pass(inside, *args):
+        *where, gradients = args
+        return original(inside, *where, [None if gradient is None else 1.01 * gradient for gradient in gradients])
+
+    return second_pass
+
+
+TEXT = Text, classify, texts
+ANSWERS = causal, of_tokens, answers
+IMAGES = convolutions, of_images, lambda: torch.randn(4, 3, 8, 8)
+LARGE_AND_WHOLE = lambda: Text(width=32, depth=6), negatives, lambda: texts(size=48, longest=30)
+WHOLE = {"whole", "whole skipping"}
+FAULTS = {  # what is trained, where the fault is planted, and the path that is left
+    "tokens": (TEXT, deferred.TokenRows, "unpacked", scaled, "split trimmed"),
+    "selected tokens": (ANSWERS, deferred.TokenRows, "run", with_wrong_selections, "whole skipping"),
+    "shared prefixes": (ANSWERS, deferred.TokenRows, "unpacked", with_a_wrong_prefix, "whole skipping"),
+    "chunked loss": (ANSWERS, operators, "chunked_cross_entropy", scaled, "whole skipping"),
+    "fused heads": ((causal, of_fused_head, answers), fused.FusedCall, "result", scaled, "whole skipping"),
+    "fast dropout": (TEXT, dropout.Mask, "apply", scaled, "split skipping"),
+    "channels-last": (IMAGES, channels.ChannelsLast, "_convolution", scaled, "whole"),
+    "trimming": (TEXT, selecting, "needed_widths", trimming_too_much, "split skipping"),
+    "a second wave": (TEXT, Backward, "__init__", with_a_wrong_wave, "split skipping"),
+    "microbatches inside modules": (LARGE_AND_WHOLE, InsideModules, "_second_pass", with_wrong_gradients, WHOLE),
+    "microbatches": (TEXT, Shares, "add", with_wrong_shares, "whole skipping"),
+}
+
+
+@pytest.mark.parametrize("feature", FAULTS)
+def test_a_planted_fault_is_caught_before_it_counts_and_costs_only_its_feature(feature, monkeypatch):
+    if feature == "a second wave" and IS_OLDEST:
+        pytest.skip("on torch 2.8 the default rule runs one wave")
+    (make, loss, make_batch), owner, name, plant, path = FAULTS[feature]
+    model, batch = make(), make_batch()
+    options = {"microbatches": 1, "skip": True} if make is causal else {}
+    if feature == "microbatches inside modules":
+        options = {"budget": 5 * MIB}
+    if feature == "chunked loss":
+        monkeypatch.setattr(heads, "MIN_CLASSES", 1)
+        monkeypatch.setattr(heads, "CHUNK", 4)
+    if feature == "fast dropout":
+        model = Text(dropout=1e-12)  # which drops nothing, so that the plain loop can be compared
+    with wavelet.Wavelet(model, None, loss, audit=1, **options) as engine:
+        engine.backward(batch)  # the checks pass before the fault is there
+        model.zero_grad()
+        for guarding in (fast_path, verification):
+            monkeypatch.setattr(guarding, "require_checked_operators", lambda *_: None)
+        monkeypatch.setattr(owner, name, plant(getattr(owner, name)))
+        with pytest.warns(wavelet.ScheduleWarning, match=f"at batch 1, .* do without the feature '{feature}'"):
+            engine.backward(batch)
+        found = gradients(model)
+        loss(model, batch).backward()
+        assert_close(found, gradients(model))
+        assert_plain(engine, model, loss, batch, path=path)
+    assert feature not in engine.schedule.rewritten
+    if path in ("split trimmed", "split skipping") and not IS_OLDEST:
+        assert engine.schedule.waves == (1 if feature == "a second wave" else 2)
+
+
+@pytest.mark.parametrize("feature", ["trimming", "a second wave"])
+def test_a_budget_does_without_a_feature_that_is_wrong_on_a_part_of_the_batch(feature, monkeypatch):
+    if feature == "a second wave" and IS_OLDEST:
+        pytest.skip("on torch 2.8 the default rule runs one wave")
+    _, owner, name, plant, _ = FAULTS[feature]
+    model, batch = Text(width=32), texts(size=96, longest=30)
+    with wavelet.Wavelet(model, None, classify, audit=1, budget=2 * MIB, skip=False) as engine:
+        assert_plain(engine, model, classify, batch, path="split trimmed")
+        assert engine.schedule.audit.share < 1
+        monkeypatch.setattr(owner, name, plant(getattr(owner, name)))
+        with pytest.warns(wavelet.ScheduleWarning, match=f"do without the feature '{feature}'"):
+            assert_plain(engine, model, classify, batch, path="split" if feature == "trimming" else "split trimmed")
+
+
+def test_a_budget_that_needs_a_wrong_recomputation_is_refused(monkeypatch):
+    def recomputing(blocks, **options):
+        stack = ExitStack()
+        stack.enter_context(original(blocks, **options))
+        for block in blocks:
+            stack.enter_context(block.register_forward_hook(lambda module, inputs, output: 1.01 * output))
+        return stack
+
+    make, loss, make_batch = LARGE_AND_WHOLE
+    model, batch, original = make(), make_batch(), meter.recomputing
+    with wavelet.Wavelet(model, None, loss, audit=1, budget=5 * MIB, microbatches=1) as engine:
+        assert_plain(engine, model, loss, batch, path="whole")
+        assert "blocks recomputed" in engine.schedule.reason
+        monkeypatch.setattr(meter, "recomputing", recomputing)
+        with pytest.raises(wavelet.BudgetError, match="without recomputation because an audit has found"):
+            engine.backward(batch)
+    assert all(gradient is None for gradient in gradients(model))
+
+
+def test_channels_last_may_round_coarsely_only_if_it_was_asked_for_and_may_never_be_wrong():
+    def rewritten(factor, **options):
+        with (
+            mock.patch.object(channels.ChannelsLast, "_convolution", scaled(original, factor)),
+            wavelet.Wavelet(convolutions(), None, of_images, **options) as engine,
+        ):
+            engine.backward(torch.randn(4, 3, 8, 8))
+        return engine.schedule.rewritten
+
+    original = channels.ChannelsLast._convolution
+    assert rewritten(1) == ("channels-last",)
+    assert rewritten(1.001, channels_last=True) == ("channels-last",)
+    assert not rewritten(1.001)
+    assert not rewritten(1.5, channels_last=True)
+
+
+def late_mixup(now):
+    def loss(model, batch):
+        scores = pooled(model, batch)
+        others = scores[(torch.arange(len(scores)) + 1) % len(scores)]
+        return F.cross_entropy(scores + now["weight"] * others, batch["classes"])
+
+    return loss
+
+
+def test_what_it_has_given_up_stays_off_after_resuming():
+    model, now = Text(), {"weight": 0.0}
+    loss = late_mixup(now)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    with wavelet.Wavelet(model, optimizer, loss, audit=1) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+        now["weight"] = 0.5  # which no verification sees
+        with pytest.warns(wavelet.ScheduleWarning, match="'microbatches'. Results since the audit of batch 0"):
+            assert_plain(engine, model, loss, texts(), path="whole")
+        state = copy.deepcopy(engine.state_dict())
+    with wavelet.Wavelet(model, optimizer, loss, audit=100) as engine:
+        engine.load_state_dict(state)
+        assert_plain(engine, model, loss, texts(), path="whole skipping")
+    assert "an audit has found the" in engine.schedule.reason
+
+
+def test_outputs_are_compared_at_real_tokens():
+    def loss(model, batch):
+        scores = logits(model, batch)
+        size = len(scores) if depends_on_batch else 1
+        return {"loss": F.cross_entropy(scores[:, 0], batch["classes"]), "scores": scores.detach() * size}
+
+    model, depends_on_batch = Text(), False
+    with wavelet.Wavelet(model, None, loss, audit=1) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+        depends_on_batch = True
+        with pytest.warns(wavelet.ScheduleWarning, match="the output 'scores'"):
+            step, plain = assert_plain(engine, model, loss, texts(), path="whole")
+    torch.testing.assert_close(step.outputs["scores"], plain["scores"])
+
+
+class Kink(nn.Module):
+    """All inputs of its ReLU are what is left of two equal products, so that rounding decides which of them are on."""
+
+    def __init__(self, weight):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.head = nn.Linear(4, 16), nn.Linear(16, 1)
+        self.weight = weight
+        self.rounding = 0.0
+
+    def forward(self, inputs):
+        hidden = self.first(inputs)
+        again = F.linear(inputs, self.first.weight.flip(0), self.first.bias.flip(0)).flip(1).detach()
+        rounded = hidden - again + (self.rounding if len(inputs) < 16 else 0.0)
+        return self.head(hidden + self.weight * rounded.relu()).square().mean()
+
+
+@pytest.mark.parametrize(("weight", "is_audited"), [(1e-3, True), (0.5, False)])
+def test_a_difference_that_other_rounding_makes_too_is_no_fault(weight, is_audited):
+    model, batch = Kink(0.0), torch.randn(16, 4)
+    with wavelet.Wavelet(model, None, lambda model, batch: model(batch), audit=1) as engine:
+        engine.backward(batch)
+        model.weight, model.rounding = weight, 1e-8
+        engine.backward(batch)
+    assert engine.schedule.microbatches > 1
+    assert engine.schedule.audit.batch == is_audited  # a large difference could hide a fault, so it shows nothing
+    assert (engine.schedule.audit.error > 5e-5) == is_audited

@@ -1,0 +1,156 @@
+"""An audit leaves no trace, and audits less where the memory or the disk is too small."""
+
+import errno
+import logging
+import shutil
+import tempfile
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+import wavelet
+from tests.engine.synchronous.test_budget import MIB, peak  # noqa: F401
+from tests.models import assert_same
+from tests.texts import Text, assert_close, assert_plain, classify, gradients, next_token, texts
+from wavelet.engine.synchronous.audit import spilling
+
+from .test_faults import convolutions, of_images
+
+
+@pytest.fixture
+def all_spilled(monkeypatch):
+    monkeypatch.setattr(spilling, "MIN_SPILLED_BYTES", 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"autocast": torch.bfloat16}, {"accumulate": 2}, {"budget": MIB}])
+def test_training_has_the_same_bits_with_it(options, all_spilled):
+    def train(audit):
+        model = Text(dropout=0.2, reentrant=False)
+        optimizer = torch.optim.AdamW(model.parameters())
+        with wavelet.Wavelet(model, optimizer, classify, audit=audit, **options) as engine:
+            for seed in range(2):
+                engine.step(texts(seed))
+        assert (engine.schedule.audit is not None) == bool(audit)
+        return [*model.parameters(), torch.get_rng_state()]
+
+    assert_same(train(1), train(None))
+
+
+def test_running_statistics_are_updated_once():
+    model, plain, images = convolutions(), convolutions(), torch.randn(4, 3, 8, 8)
+    with wavelet.Wavelet(model, None, of_images, audit=1) as engine:
+        engine.backward(images)
+    of_images(plain, images).backward()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+    assert engine.schedule.rewritten == ("channels-last",)
+    assert engine.schedule.audit.error < 5e-5
+
+
+def test_a_graph_from_before_the_call_is_left_for_the_real_backward():
+    stem, model, images = nn.Conv2d(3, 3, 1), convolutions(), torch.randn(4, 3, 8, 8)
+    of_images(model, stem(images).tanh()).backward()
+    wanted = gradients(stem)
+    with wavelet.Wavelet(model, None, of_images, audit=1) as engine:
+        engine.backward(stem(images).tanh())
+    assert_close(gradients(stem), wanted)
+    assert engine.schedule.audit is None
+    assert not engine.schedule.rewritten
+    assert "channels-last is off because the batch could not be audited, as the loss uses" in engine.schedule.reason
+
+
+def test_a_kernel_that_has_waited_for_an_audit_comes_back_with_one():
+    model, images = convolutions(), torch.randn(4, 3, 8, 8)
+    with wavelet.Wavelet(model, None, of_images) as engine:
+        engine.backward(images * torch.nan)
+        assert not engine.schedule.rewritten
+        model.zero_grad()
+        engine.backward(images)
+    assert engine.schedule.rewritten == ("channels-last",)
+    assert "is off" not in engine.schedule.reason
+
+
+def test_the_plain_loop_takes_less_memory_than_the_batch_in_microbatches(peak, monkeypatch):  # noqa: F811
+    def train(audit):
+        with wavelet.Wavelet(model, None, next_token, audit=audit) as engine:
+            engine.backward(batch)
+        model.zero_grad()
+        assert (engine.schedule.audit is None) == (audit is None)
+        return peak()
+
+    model, batch = Text(width=64, depth=8), texts(size=32, longest=64)
+    without_audit = train(None)
+    assert train("auto") <= 1.1 * without_audit
+    monkeypatch.setattr(spilling, "MIN_SPILLED_BYTES", 2**30)
+    assert train("auto") > 2 * without_audit
+
+
+def test_under_a_budget_it_takes_the_samples_that_fit(peak):  # noqa: F811
+    model, batch, shares = Text(width=32), texts(size=96, longest=30), []
+    for budget in (2 * MIB, 32 * MIB):
+        with wavelet.Wavelet(model, None, classify, budget=budget) as engine:
+            engine.backward(batch)
+        assert peak() <= budget
+        shares.append(engine.schedule.audit.share)
+        assert ("% of batch 0 passed" in str(engine.schedule)) == (shares[-1] < 1)
+    assert 0.1 < shares[0] < shares[1] == 1
+
+
+def test_a_small_disk_makes_it_audit_fewer_samples(all_spilled, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: mock.Mock(free=200_000))
+    model = Text()
+    with wavelet.Wavelet(model, None, classify) as engine:
+        assert_plain(engine, model, classify, texts(), path="split skipping")
+    assert 0 < engine.schedule.audit.share < 1
+
+
+def test_a_full_disk_costs_only_the_audit_and_lets_the_forward_end(all_spilled, monkeypatch, caplog):
+    def loss(model, batch):
+        running.append(batch)
+        result = classify(model, batch)
+        running.pop()
+        return result
+
+    full = mock.Mock()
+    full.write.side_effect = full.close.side_effect = OSError(errno.ENOSPC, "No space left on device")
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda dir: full)
+    model, running = Text(), []
+    with caplog.at_level(logging.INFO, "wavelet"), wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+    assert engine.schedule.audit is None
+    assert "Batch 0 is not audited, because [Errno 28] No space left" in caplog.text
+    assert not running
+
+
+def test_it_leaves_no_file_open_or_behind(all_spilled, monkeypatch, tmp_path):
+    def opened(dir):
+        files.append(original(dir=tmp_path))
+        return files[-1]
+
+    files, original = [], tempfile.TemporaryFile
+    monkeypatch.setattr(tempfile, "TemporaryFile", opened)
+    with wavelet.Wavelet(convolutions(), None, of_images) as engine:
+        engine.backward(torch.randn(4, 3, 8, 8))
+        assert len(files) == 2
+        assert all(file.closed for file in files)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_temporary_folder_in_memory_is_recognized(tmp_path):
+    mounts = tmp_path / "mounts"
+    mounts.write_text("/dev/sda / ext4 rw 0 0\ntmpfs /scratch tmpfs rw 0 0\n/dev/sdb /scratch/disk xfs rw 0 0\n")
+    types = [spilling._file_system_of(folder, mounts) for folder in ("/home", "/scratch/a", "/scratch/disk/a")]
+    assert types == ["ext4", "tmpfs", "xfs"]
+    with mock.patch.object(spilling, "_file_system_of", lambda folder: "tmpfs" if folder == "/scratch" else "ext4"):
+        with mock.patch.object(spilling, "_ON_DISK", str(tmp_path)):
+            assert spilling._folder_on_disk.__wrapped__("/scratch") == str(tmp_path)
+        assert spilling._folder_on_disk.__wrapped__("/home") == "/home"
+
+
+def test_saved_tensor_hooks_of_the_users_own_apply_to_the_plain_loop_too(all_spilled):
+    model, images = convolutions(), torch.randn(4, 3, 8, 8)
+    shrinking = torch.autograd.graph.saved_tensors_hooks(lambda tensor: 0.9 * tensor.detach(), lambda tensor: tensor)
+    with shrinking, wavelet.Wavelet(model, None, of_images) as engine:
+        engine.backward(images)
+    assert engine.schedule.rewritten == ("channels-last",)

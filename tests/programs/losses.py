@@ -1,0 +1,139 @@
+"""Objectives, and the events by which a program departs from its objective from some step on."""
+
+import copy
+
+import torch
+from torch.nn import functional as F
+
+from .models import WORDS
+
+
+def classification(model, batch, encode):
+    logits = model.head(encode(model.first, batch["first"]))
+    return {"loss": F.cross_entropy(logits, batch["classes"]), "logits": logits}
+
+
+def summed(model, batch, encode):
+    return F.cross_entropy(model.head(encode(model.first, batch["first"])), batch["classes"], reduction="sum") / 8
+
+
+def language(model, batch, encode):
+    logits = model.vocabulary(model.first.tokens(batch["first"]))
+    return F.cross_entropy(logits.view(-1, WORDS), batch["first"]["labels"].flatten())
+
+
+def contrastive(model, batch, encode):
+    first, second = encode(model.first, batch["first"]), model.second(batch["second"])
+    scores = 4 * F.normalize(first, dim=1) @ F.normalize(second, dim=1).T
+    return F.cross_entropy(scores, torch.arange(len(scores))) + 0.1 * first.square().mean()
+
+
+def preference(model, batch, encode):
+    chosen, rejected = encode(model.first, batch["first"]), model.second(batch["second"])
+    return -F.logsigmoid(model.head(chosen - rejected)[:, 0]).mean()
+
+
+OBJECTIVES = {  # with the kinds of their inputs
+    classification: [("text",), ("text",), ("image",)],
+    summed: [("text",), ("image",)],
+    language: [("text",)],
+    contrastive: [("text", "text"), ("text", "text"), ("image", "text"), ("image", "image")],
+    preference: [("text", "text")],
+}
+
+OF_FEATURES = {
+    "mixup by flipping": lambda features: 0.7 * features + 0.3 * features.flip(0),
+    "mixup by indexing": lambda features: 0.7 * features + 0.3 * features[torch.arange(len(features)) - 1],
+    "centering": lambda features: features - 0.5 * features.mean(0),
+    "detached centering": lambda features: features - 0.5 * features.detach().mean(0),
+    "scaling by the largest": lambda features: features / features.detach().abs().max(),
+    "ranking": lambda features: features * (1 + features[:, :1].argsort(0).argsort(0) / 10),
+    "clipping": lambda features: features.tanh(),
+}
+"""Events that change the features of the first tower."""
+OF_LOSS = ("penalty", "teacher", "momentum", "running center", "adversary", "logging", "new factor", "padding", "root")
+"""Events that add to the loss function."""
+OF_MODEL = ("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode")
+"""Events between two steps."""
+SILENT = "mixup from a weight of zero"
+"""It runs the same lines before and after, so only ``audit=1`` sees it."""
+
+
+class Loss:
+    """An objective under the events that have begun."""
+
+    def __init__(self, model, objective, has_silent_event):
+        self.objective = objective
+        self.has_silent_event = has_silent_event
+        self.teacher = copy.deepcopy(model.first).requires_grad_(False).eval()
+        self.events = set()
+        self.logged = None
+
+    def begin(self, event, model):
+        self.events.add(event)
+        if event == "forward hook":
+            next(model.first.children()).register_forward_hook(lambda module, inputs, output: 0.5 * output)
+        elif event == "gradient hook":
+            trained = [parameter for parameter in model.first.parameters() if parameter.requires_grad]
+            for parameter in trained[-1:]:
+                parameter.register_hook(lambda gradient: gradient.clamp(-0.01, 0.01))
+        elif event == "unfreezing":
+            model.requires_grad_(True)
+        elif event == "freezing":
+            next(model.first.children()).requires_grad_(False)
+        elif event == "evaluation mode":
+            model.eval()
+
+    def __call__(self, model, batch):
+        events = self.events
+        if "momentum" in events:
+            for ours, theirs in zip(self.teacher.parameters(), model.first.parameters(), strict=True):
+                ours.data.mul_(0.9).add_(theirs.data, alpha=0.1)
+        if "adversary" in events:
+            return self._under_attack(model, batch)
+
+        result = self.objective(model, batch, lambda tower, inputs: self._encode(model, tower, inputs))
+        result = result if isinstance(result, dict) else {"loss": result}
+        loss = result["loss"]
+        if "penalty" in events:
+            loss = loss + 0.1 * model.head.weight.square().sum()
+        if events & {"teacher", "momentum"}:
+            with torch.no_grad():
+                target = self.teacher(batch["first"])
+            loss = loss + F.mse_loss(model.first(batch["first"]), 0.9 * target)
+        if "padding" in events and isinstance(batch["first"], dict):
+            loss = loss + 0.1 * model.first.tokens(batch["first"]).square().mean()
+        if "logging" in events:
+            self.logged = loss.item()
+        if "new factor" in events:
+            loss = 0.5 * loss
+        if "root" in events:
+            loss = (loss + 1).sqrt()
+        return {**result, "loss": loss}
+
+    def _encode(self, model, tower, inputs):
+        features = tower(inputs)
+        if self.has_silent_event:
+            features = features + 0.3 * (SILENT in self.events) * features[torch.arange(len(features)) - 1]
+        for event in sorted(self.events & OF_FEATURES.keys()):
+            features = OF_FEATURES[event](features)
+        if "running center" in self.events:
+            model.center.lerp_(features.detach().mean(0), 0.1)
+            features = features - model.center.clone()
+        return features
+
+    def _under_attack(self, model, batch):
+        """Take a backward, move a weight along its gradient, and return the loss there."""
+
+        def loss():
+            result = self.objective(model, batch, lambda tower, inputs: tower(inputs))
+            return result["loss"] if isinstance(result, dict) else result
+
+        weight = [parameter for parameter in model.first.parameters() if parameter.requires_grad][-1]
+        earlier = 0 if weight.grad is None else weight.grad.clone()
+        loss().backward()
+        kept = weight.data.clone()
+        weight.data.add_(0.1 * (weight.grad - earlier).tanh())
+        attacked = loss()
+        weight.data.copy_(kept)
+        return attacked

@@ -1,0 +1,142 @@
+"""Composing a training program from a seed, and running it with the plain loop and with Wavelet side by side."""
+
+import random
+import warnings
+from dataclasses import dataclass
+
+import torch
+
+import wavelet
+
+from . import data, losses
+from .models import Network
+
+STEPS = 7
+TOLERANCES = {torch.float64: 1e-7, torch.float32: 2e-3}
+"""Of each update. The two trainings drift apart by their rounding."""
+OPTIONS = [
+    *[{}] * 6,
+    {"audit": 1},
+    {"audit": 1},
+    {"skip": False},
+    {"trim": False},
+    {"trim": False, "skip": True},
+    {"microbatches": 1, "skip": True},
+    {"waves": 1, "microbatches": "auto"},
+    {"waves": 3},
+    {"clip_grad_norm": 0.5},
+    {"budget": "600KiB"},
+    {"budget": "2MiB"},
+]
+
+
+@dataclass
+class Program:
+    seed: int
+    objective: object
+    kinds: tuple
+    dtype: torch.dtype
+    options: dict
+    accumulate: int
+    shape: data.Shape
+    drifts: dict
+    events: dict
+
+    @classmethod
+    def of(cls, seed):
+        draw = random.Random(seed)
+        objective = draw.choice(list(losses.OBJECTIVES))
+        options = draw.choice(OPTIONS)
+        known = [*losses.OF_FEATURES, *losses.OF_LOSS, *losses.OF_MODEL]
+        if options.get("audit") == 1:
+            known += [losses.SILENT] * 10
+        return cls(
+            seed,
+            objective,
+            kinds=draw.choice(losses.OBJECTIVES[objective]),
+            dtype=draw.choice(list(TOLERANCES)),
+            options=options,
+            accumulate=1 if "clip_grad_norm" in options else draw.choice([1, 1, 2]),
+            shape=data.first_shape(draw),
+            drifts={drift: draw.randrange(1, STEPS) for drift in draw.sample(list(data.DRIFTS), draw.randint(0, 2))},
+            events={event: draw.randrange(STEPS) for event in draw.sample(known, draw.randint(0, 2))},
+        )
+
+    def batch_at(self, step):
+        shape = self.shape
+        for drift, first_step in self.drifts.items():
+            if step >= first_step:
+                shape = data.DRIFTS[drift](shape)
+        return data.batch_of(shape, self.kinds, torch.Generator().manual_seed(STEPS * self.seed + step), self.dtype)
+
+
+class Training:
+    """One side of the comparison."""
+
+    def __init__(self, program):
+        torch.manual_seed(program.seed)
+        self.program = program
+        self.model = Network(random.Random(-program.seed), program.kinds).to(program.dtype)
+        self.loss = losses.Loss(self.model, program.objective, losses.SILENT in program.events)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.5)
+
+    def begin_events(self, step):
+        for event, first_step in self.program.events.items():
+            if step == first_step:
+                self.loss.begin(event, self.model)
+
+    def update_if_due(self, step):
+        if (step + 1) % self.program.accumulate == 0:
+            if max_norm := self.program.options.get("clip_grad_norm"):
+                torch.nn.utils.clip_grad_norm_(self.model.parameters(), max_norm)
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+
+    def state(self):
+        """All weights, buffers and gradients as one vector."""
+        gradients = (0 * each if each.grad is None else each.grad for each in self.model.parameters())
+        tensors = (*self.model.state_dict().values(), *self.loss.teacher.state_dict().values(), *gradients)
+        return torch.cat([tensor.detach().flatten().double() for tensor in tensors])
+
+
+def compare(seed):
+    """Assert that all steps and the final state are the plain loop's, and return how the program ran.
+
+    That is "fast" if any step took a fast path, "refused" if the budget was too small, and otherwise "plain".
+    """
+    program = Program.of(seed)
+    plain, ours = Training(program), Training(program)
+    tolerance = TOLERANCES[program.dtype]
+    outcome = "plain"
+    with warnings.catch_warnings(), wavelet.Wavelet(ours.model, ours.optimizer, ours.loss, **program.options) as engine:
+        warnings.simplefilter("ignore", wavelet.ScheduleWarning)  # that a feature is withdrawn; the values must hold
+        for step in range(STEPS):
+            for side in (plain, ours):
+                side.begin_events(step)
+            plain_before, ours_before = plain.state(), ours.state()
+            wanted = plain.loss(plain.model, program.batch_at(step))
+            wanted = wanted if isinstance(wanted, dict) else {"loss": wanted}
+            wanted["loss"].backward()
+            plain.update_if_due(step)
+            try:
+                if program.accumulate == 1:
+                    found = engine.step(program.batch_at(step))
+                else:
+                    found = engine.backward(program.batch_at(step))
+                    ours.update_if_due(step)
+            except wavelet.BudgetError:
+                assert torch.equal(ours.state(), ours_before), program
+                return "refused"
+
+            where = f"step {step} of {program}: {engine.schedule}"
+            change = plain.state() - plain_before
+            rounding = torch.finfo(program.dtype).eps * plain_before.norm()
+            assert (ours.state() - ours_before - change).norm() <= tolerance * change.norm() + rounding, where
+            assert abs(found.loss - wanted["loss"].item()) <= tolerance * max(1, wanted["loss"].item()), where
+            if "logits" in wanted:
+                assert (found.outputs["logits"] - wanted["logits"]).norm() <= tolerance * wanted["logits"].norm(), where
+            schedule = engine.schedule
+            if schedule.microbatches > 1 or schedule.computed < 1 or schedule.rewritten or schedule.waves > 1:
+                outcome = "fast"
+    assert (ours.state() - plain.state()).norm() <= tolerance * plain.state().norm(), program
+    return outcome
