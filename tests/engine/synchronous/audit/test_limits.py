@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import torch
 from torch import nn
+from torch.nn import functional as F
 
 import wavelet
 from tests.engine.synchronous.test_budget import MIB, peak  # noqa: F401
@@ -84,6 +85,14 @@ def test_the_plain_loop_takes_less_memory_than_the_batch_in_microbatches(peak, m
     assert train("auto") <= 1.1 * without_audit
     monkeypatch.setattr(spilling, "MIN_SPILLED_BYTES", 2**30)
     assert train("auto") > 2 * without_audit
+
+
+def test_the_backward_of_a_cross_entropy_holds_two_tensors_of_the_logits_size(peak):  # noqa: F811
+    model, batch = nn.Linear(2, 4096), (torch.randn(256, 2), torch.randint(4096, (256,)))
+    with wavelet.Wavelet(model, None, lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])) as engine:
+        engine.backward(batch)
+    assert engine.schedule.audit.error < 5e-5
+    assert peak() < 2.5 * 256 * 4096 * 4
 
 
 def test_under_a_budget_it_takes_the_samples_that_fit(peak):  # noqa: F811

@@ -188,12 +188,12 @@ class BatchAudit:
         context = self._context
         if record.program.has_grown:
             record.note_new_program()
+        if record.awaits_update:
+            record.note_weights(novelty.fingerprint_of_weights(context.model))
         if not self._traits_of(choice) <= record.traits:
             return True
         if self._passed is not None or self._obstacle:
             return False
-        if record.awaits_update:
-            record.note_weights(novelty.fingerprint_of_weights(context.model))
         if record.timing.is_due or self._suspect is not None:
             return True
         is_evaluated_again = record.last is not None and record.last.batch == context.number  # as by L-BFGS
@@ -235,8 +235,8 @@ class BatchAudit:
         setting = self._context.tuning.audit
         period = setting if isinstance(setting, int) else None
         if self._passed is not None:
-            if record.last is None and period is None:
-                record.note_weights(novelty.fingerprint_of_weights(self._context.model))
+            if record.timing.num_batches == 0 and period is None:
+                record.note_first_weights(novelty.fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
         elif self._obstacle:
             logger.info("Batch %d is not audited, because %s.", self._context.number, self._obstacle)

@@ -42,11 +42,13 @@ class AuditRecord:
         """Return the refusals that hold for the next batch."""
         return [refusal for refusal in self.refusals if refusal.scope is Scope.FOREVER or not self.timing.is_due]
 
+    def note_first_weights(self, fingerprint: float) -> None:
+        """Remember the weights of the first audit."""
+        self.first_weights = fingerprint
+
     def note_weights(self, fingerprint: float) -> None:
         """Make an audit due once the weights have moved, since adapters that start at zero only then take part."""
-        if self.first_weights is None:
-            self.first_weights = fingerprint
-        elif fingerprint != self.first_weights:
+        if fingerprint != self.first_weights:
             self.first_weights = None
             self.timing.check_next_batch()
 

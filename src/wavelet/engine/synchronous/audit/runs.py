@@ -19,6 +19,7 @@ from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
 from wavelet.devices import Device, move
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.audit.logits import reusing_gradients
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choice import BatchChoice
@@ -80,7 +81,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any) -> Reference:
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
         graph = graph.with_leaves(lambda leaf: not sandbox.has_made(leaf))
         trained = _trained_in(graph, model)
-        with without_autocast(model.device):
+        with without_autocast(model.device), reusing_gradients(graph):
             if model.sharded_modules():  # FSDP moves each gradient to its shard
                 stack.enter_context(_without_gradients(trained))
                 delegate(loss.backward)

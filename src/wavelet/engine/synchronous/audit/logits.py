@@ -1,0 +1,51 @@
+"""Saving one tensor of the logits' size in the plain loop's backward, which is where a language model has its peak.
+
+The backward of a cross-entropy holds the log-probabilities, their gradient and the logits' gradient. Here torch's own
+kernel writes the third over the second. For (1464, 50257) logits that takes 562 MiB instead of 843.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+
+from wavelet._utils._torch.tensors import EagerDispatchMode
+from wavelet._utils.blame import delegate
+from wavelet.waves.graph import Graph
+
+_BACKWARD = torch.ops.aten._log_softmax_backward_data
+
+
+def reusing_gradients(graph: Graph) -> AbstractContextManager[Any]:
+    """Surround the backward of a graph."""
+    losses = (node for node in graph.nodes if type(node).__name__ == "NllLossBackward0")
+    inputs = (node.next_functions[0][0] for node in losses)
+    # No other node may hold the gradient that is overwritten.
+    nodes = [node for node in inputs if type(node).__name__ == "LogSoftmaxBackward0" and graph.uses[node] == 1]
+    if not nodes:
+        return nullcontext()
+    mode = _Overwriting()
+    for node in nodes:
+        node.register_prehook(mode.allow_once)
+    return mode
+
+
+class _Overwriting(EagerDispatchMode):
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._is_allowed = False
+
+    def allow_once(self, _gradients: Any) -> None:
+        self._is_allowed = True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(hasattr(kind, "to_local") for kind in types):  # a DTensor comes back with its local tensors
+            return NotImplemented
+        if func is _BACKWARD.default and self._is_allowed:
+            self._is_allowed = False
+            gradient, _, dim, dtype = args
+            if gradient.is_cpu and gradient.is_contiguous() and gradient.dtype == dtype and dim in (-1, 1):
+                return _BACKWARD.out(*args, out=gradient)
+        return delegate(func, *args, **(kwargs or {}))
