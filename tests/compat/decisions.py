@@ -43,12 +43,15 @@ PROGRAMS = {
 
 
 @contextmanager
-def engine_of(name):
+def engine_of(name, **more):
     loss, options = PROGRAMS[name]
     model = Text(depth=8 if "budget" in options else 1)
     if name == "sharded":
         fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
-    with as_large_model(), wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), 0.01), loss, **options) as engine:
+    with (
+        as_large_model(),
+        wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), 0.01), loss, **options, **more) as engine,
+    ):
         yield engine
 
 
@@ -62,7 +65,7 @@ def train(engine, seeds):
 
 
 def resume(name, state):
-    with engine_of(name) as engine:
+    with engine_of(name, audit=None) as engine:  # which the release did not have
         engine.load_state_dict(state)
         return train(engine, range(SAVED_AT, SAVED_AT + MORE_BATCHES))
 

@@ -199,3 +199,23 @@ def test_torchs_own_encoder_still_returns_zeros_at_the_padding(options):
 
     with wavelet.Wavelet(model, None, loss, **options) as engine:
         assert_plain(engine, model, loss, texts(), path="split" if "trim" in options else "whole")
+
+
+def test_a_write_to_a_parameter_outside_the_model_is_undone_before_its_module_is_called():
+    class Distillation:
+        def __init__(self):
+            self.teacher, self.has_begun = Text(depth=1).requires_grad_(False), False
+
+        def __call__(self, model, batch):
+            if self.has_begun:
+                self.teacher.unused.weight.data.mul_(0.5)
+            return classify(model, batch)
+
+    model, loss = Text(depth=1), Distillation()
+    before = loss.teacher.unused.weight.clone()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        engine.backward(texts())
+        assert engine.schedule.microbatches > 1
+        loss.has_begun = True
+        engine.backward(texts())
+    assert torch.equal(loss.teacher.unused.weight, 0.5 * before)

@@ -207,7 +207,8 @@ def test_a_failed_allocation_loses_nothing(where, microbatch):
     model, engines, batch = Text(width=64, depth=1), [], texts(longest=40)
     with pytest.raises(RuntimeError) as real:
         torch.empty(2**60, dtype=torch.uint8)
-    with wavelet.Wavelet(model, None, failing(engines, where, 4 + microbatch, real.value), budget="1GiB") as engine:
+    loss = failing(engines, where, 4 + microbatch, real.value)  # an audit would repeat the batch that adds its hook
+    with wavelet.Wavelet(model, None, loss, budget="1GiB", audit=None) as engine:
         engines.append(engine)
         engine.backward(batch)
         assert engine.schedule.microbatches == 4

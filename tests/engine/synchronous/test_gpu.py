@@ -270,7 +270,8 @@ def test_a_16_bit_model_is_checked_once_and_each_microbatch_waits_once():
             batch = move(batch_of("llama", seed), CUDA)
             found, wanted = counted(engine.backward, batch), counted(plain_backward, plain, batch)
             assert_close(gradients(model), gradients(plain), 3e-2)
-    assert (engine.runtime.num_checks, engine.schedule.microbatches, engine.schedule.trimmed) == (1, 4, True)
+    assert engine.runtime.chooser.splitter.num_checks == 1
+    assert (engine.schedule.microbatches, engine.schedule.trimmed) == (4, True)
     # The model's own operators reach torch through `delegate`, which is in blame.py.
     ours = [count for place, count in found.waits.items() if "site-packages" not in place and "blame.py" not in place]
     assert sum(ours) <= 3 + 4, found.waits

@@ -64,7 +64,7 @@ EXEMPTIONS = [
         "raise Refused(*_FAILED_ELSEWHERE)",
         "It keeps the collectives of a check in step. The ranks vote again before any of them skips.",
     ),
-    Exemption(SHARDED, "BatchChoice.plain(self._context.batch, _SKIPS)", REPORTS),
+    Exemption("engine/synchronous/audit/runs.py", "results.require_complete()", "Reading an output raises it too."),
     Exemption(SHARDED, "BatchChoice.plain(self._context.batch, refusal)", REPORTS),
     Exemption(RELEASED, "if not context.is_last or", AS_RELEASED),
     Exemption(RELEASED, "if count < 2:", AS_RELEASED),

@@ -77,20 +77,6 @@ MUTANTS = [
         f"{SKIPPING_GUARDS}::test_the_check_does_not_use_up_a_graph_from_before_the_call",
     ),
     Mutant(
-        "skipper-regular-recheck",
-        SKIPPER,
-        "if verdict.checks.is_due:",
-        "if not verdict.checks.num_batches:",
-        f"{SKIPPING_GUARDS}::test_a_later_check_withdraws_the_pass_and_warns",
-    ),
-    Mutant(
-        "skipper-recheck-of-larger-batch",
-        SKIPPER,
-        "if verdict.largest and",
-        "if False and",
-        f"{SKIPPING_GUARDS}::test_a_much_larger_batch_is_checked_at_once",
-    ),
-    Mutant(
         "skipper-final-difference",
         SKIPPER,
         "text, TOKENS, Scope.FOREVER)",

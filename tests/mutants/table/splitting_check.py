@@ -252,20 +252,6 @@ MUTANTS = [
         f"{RECHECK_GUARDS}::test_the_check_is_repeated_for_a_new_batch_size",
     ),
     Mutant(
-        "splitter-recheck-of-wider-batch",
-        SPLITTER,
-        "if growth > _WIDER:\n        return True",
-        "if growth > _WIDER:\n        return False",
-        f"{SAMPLED_CHECK_TESTS}::test_a_clearly_wider_batch_is_checked",
-    ),
-    Mutant(
-        "splitter-recheck-of-trimmed-width",
-        SPLITTER,
-        "if width and side.lengths",
-        "if False and side.lengths",
-        f"{SAMPLED_CHECK_TESTS}::test_a_width_that_no_microbatch_keeps_is_checked",
-    ),
-    Mutant(
         "splitter-final-coupling",
         CHECK,
         "text, scope=Scope.FOREVER)",

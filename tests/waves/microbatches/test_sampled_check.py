@@ -34,26 +34,6 @@ def test_checks_come_early_and_then_rarely():
     assert checked_batches(classify, [texts()] * 70) == [0, 8, 64]
 
 
-def test_a_clearly_wider_batch_is_checked():
-    batches = [texts(padding="none", longest=width) for width in (10, 12, 30, 40, 20)]
-    assert checked_batches(classify, batches) == [0, 2]
-
-
-def test_a_width_that_no_microbatch_keeps_is_checked():
-    """A model may depend on the padded width, as dynamic rotary embeddings do."""
-
-    def loss(model, batch):
-        return classify(model, batch) * (2 if batch["ids"].size(1) > narrow["ids"].size(1) else 1)
-
-    model, narrow = Text(), texts(padding="fixed")
-    wide = {key: torch.cat([each, each[:, -1:]], 1) if each.dim() > 1 else each for key, each in narrow.items()}
-    with wavelet.Wavelet(model, None, loss) as engine:
-        assert_plain(engine, model, loss, narrow, path="split skipping")
-        assert engine.schedule.trimmed
-        with pytest.warns(wavelet.ScheduleWarning, match="keep padding"):
-            assert_plain(engine, model, loss, wide, path="split skipping")
-
-
 def test_an_undecided_check_backs_off():
     assert checked_batches(lambda model, batch: 0 * classify(model, batch), [texts()] * 30) == [0, 1, 5, 8]
 

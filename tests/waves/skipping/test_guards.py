@@ -113,21 +113,23 @@ def test_a_check_without_a_gradient_allows_nothing():
         assert_plain(engine, model, loss, switched(True), path="whole")
 
 
-def test_a_later_check_withdraws_the_pass_and_warns():
+@pytest.mark.parametrize(("num_before", "longest"), [(RECHECK, 14), (1, 50)], ids=["regular", "wider"])
+def test_a_later_audit_withdraws_the_pass_and_warns(num_before, longest):
     model = Text(depth=1)
-    with wavelet.Wavelet(model, None, reading_padding_when_on, **WHOLE) as engine:
-        for _ in range(RECHECK):
+    with wavelet.Wavelet(model, None, reading_padding_when_on, audit="auto", **WHOLE) as engine:
+        for _ in range(num_before):
             assert_plain(engine, model, reading_padding_when_on, switched(False), path="whole skipping")
-        with pytest.warns(wavelet.ScheduleWarning, match=f"passed its check at batch 0 but fails at batch {RECHECK}"):
-            assert_plain(engine, model, reading_padding_when_on, switched(True), path="whole")
+        with pytest.warns(wavelet.ScheduleWarning, match=f"at batch {num_before}, .* without the feature 'tokens'"):
+            assert_plain(engine, model, reading_padding_when_on, switched(True, longest=longest), path="whole")
 
 
-def test_a_much_larger_batch_is_checked_at_once():
-    model = Text(depth=1)
+def test_a_later_check_withdraws_the_pass_and_warns():
+    model, with_prefix = Text(depth=1), switched(True)
+    with_prefix["ids"][:, :3] = 1  # which causes that check
     with wavelet.Wavelet(model, None, reading_padding_when_on, **WHOLE) as engine:
         assert_plain(engine, model, reading_padding_when_on, switched(False), path="whole skipping")
-        with pytest.warns(wavelet.ScheduleWarning, match="fails at batch 1"):
-            assert_plain(engine, model, reading_padding_when_on, switched(True, longest=50), path="whole")
+        with pytest.warns(wavelet.ScheduleWarning, match="passed its check at batch 0 but fails at batch 1"):
+            assert_plain(engine, model, reading_padding_when_on, with_prefix, path="whole")
 
 
 def test_a_loss_that_has_differed_is_not_trusted_when_it_matches_later():

@@ -108,3 +108,7 @@ def has_hooks(node: Any) -> bool:
 @cache
 def _saved_names(kind: type) -> tuple[str, ...]:
     return tuple(name for name in dir(kind) if name.startswith("_raw_saved_"))
+
+
+LOG_SOFTMAX_BACKWARD = torch.ops.aten._log_softmax_backward_data
+"""Its arguments are the gradient, the log-probabilities, the dimension and the input's dtype."""

@@ -15,6 +15,7 @@ from tests.engine.synchronous.test_inside import negatives
 from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
 from tests.torch_versions import IS_OLDEST
 from tests.waves.skipping.test_skipping_together import Head, answers
+from wavelet.engine.synchronous.audit.comparison import BatchComparison, Inconclusive
 from wavelet.engine.synchronous.budget import meter
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.shares import Shares
@@ -223,6 +224,21 @@ def test_what_it_has_given_up_stays_off_after_resuming():
         engine.load_state_dict(state)
         assert_plain(engine, model, loss, texts(), path="whole skipping")
     assert "an audit has found the" in engine.schedule.reason
+
+
+def test_after_a_mismatch_only_a_pass_lets_a_feature_stay():
+    def compare(comparison, candidate):
+        if now["weight"] and now.setdefault("first", candidate) is not candidate:
+            raise Inconclusive("the disk has filled up")
+        return original(comparison, candidate)
+
+    model, now, original = Text(), {"weight": 0.0}, BatchComparison.compare
+    loss = late_mixup(now)
+    with mock.patch.object(BatchComparison, "compare", compare), wavelet.Wavelet(model, None, loss, audit=1) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+        now["weight"] = 0.5
+        with pytest.warns(wavelet.ScheduleWarning, match="an audit has found"):
+            assert_plain(engine, model, loss, texts(), path="whole")
 
 
 def test_outputs_are_compared_at_real_tokens():

@@ -51,7 +51,7 @@ def test_whole_audits_take_the_place_of_the_repeated_checks():
 
 
 NEW_DATA = {
-    "much wider": lambda: texts(longest=40),
+    "much wider": lambda: texts(longest=40, padding="none"),
     "a width that no microbatch keeps": lambda: texts(padding="fixed"),
     "one sample": lambda: texts(size=1),
     "padding on the other side": lambda: texts(padding="left"),

@@ -33,6 +33,8 @@ from wavelet.waves.schedules import Audit, Schedule
 from wavelet.waves.skipping.kernels import KERNELS
 
 logger = logging.getLogger("wavelet")
+_EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
+"""A schedule's reason says already why one of these is off."""
 
 
 class AuditFailed(Refused):
@@ -166,11 +168,8 @@ class BatchAudit:
         if self._suspect is not None:
             _report_failure(self._suspect, self._context.number, earlier)
 
-        notes = [
-            f"{refusal.feature} is off because {refusal.text}"
-            for refusal in record.refusals
-            if refusal.text not in schedule.reason
-        ]
+        unexplained = (refusal for refusal in record.refusals if refusal.feature not in _EXPLAINED_BY_CHOOSER)
+        notes = [f"{refusal.feature} is off because {refusal.text}" for refusal in unexplained]
         return replace(schedule, reason="; ".join([schedule.reason, *notes]), audit=record.last)
 
     def _is_audited(self, choice: BatchChoice) -> bool:
@@ -192,9 +191,11 @@ class BatchAudit:
             record.note_weights(novelty.fingerprint_of_weights(context.model))
         if not self._traits_of(choice) <= record.traits:
             return True
+        if self._suspect is not None and self._passed is None:
+            return True
         if self._passed is not None or self._obstacle:
             return False
-        if record.timing.is_due or self._suspect is not None:
+        if record.timing.is_due:
             return True
         is_evaluated_again = record.last is not None and record.last.batch == context.number  # as by L-BFGS
         if choice.was_checked_at(context.number) and not is_evaluated_again:

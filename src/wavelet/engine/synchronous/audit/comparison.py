@@ -117,7 +117,7 @@ class BatchComparison:
         self._reference = None
         self._rounding = []
 
-    def _run_largest_part(self, choice: BatchChoice) -> parts.Part | None:
+    def _run_largest_part(self, choice: BatchChoice) -> parts.AuditedPart | None:
         """Run the plain loop on as many samples as it can take, and return them; None if those are all."""
         rows = self._context.rows
         if not isinstance(rows, Rows):

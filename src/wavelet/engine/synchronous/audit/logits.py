@@ -9,13 +9,10 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-import torch
-
+from wavelet._utils._torch.autograd import LOG_SOFTMAX_BACKWARD
 from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet._utils.blame import delegate
 from wavelet.waves.graph import Graph
-
-_BACKWARD = torch.ops.aten._log_softmax_backward_data
 
 
 def reusing_gradients(graph: Graph) -> AbstractContextManager[Any]:
@@ -43,9 +40,9 @@ class _Overwriting(EagerDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(hasattr(kind, "to_local") for kind in types):  # a DTensor comes back with its local tensors
             return NotImplemented
-        if func is _BACKWARD.default and self._is_allowed:
+        if func is LOG_SOFTMAX_BACKWARD.default and self._is_allowed:
             self._is_allowed = False
             gradient, _, dim, dtype = args
             if gradient.is_cpu and gradient.is_contiguous() and gradient.dtype == dtype and dim in (-1, 1):
-                return _BACKWARD.out(*args, out=gradient)
+                return LOG_SOFTMAX_BACKWARD.out(*args, out=gradient)
         return delegate(func, *args, **(kwargs or {}))

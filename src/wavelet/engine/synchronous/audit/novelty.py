@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import torch
 
+from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.batches import parts_of
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
@@ -59,8 +60,10 @@ def is_wider(widths: Mapping[str, float], audited: Mapping[str, float], choice: 
 
 @torch.no_grad()
 def fingerprint_of_weights(model: Model) -> float:
-    """Return a number that changes with the first update whose learning rate is not zero."""
+    """Return a number that changes with the first update whose learning rate is not zero; on a GPU, with any."""
+    if model.device.type != "cpu":  # reading the weights would make the host wait
+        return float(sum(map(version_of, model.parameters)))
     trained = (part for parameter in model.parameters if parameter.requires_grad for part in parts_of(parameter))
     beginnings = (torch.atleast_1d(part)[:1].flatten()[:_SAMPLED_WEIGHTS] for part in trained)
-    sums = [beginning.abs().double().sum().to(model.device) for beginning in beginnings]
+    sums = [beginning.abs().double().sum().cpu() for beginning in beginnings]
     return float(torch.stack(sums).sum().nan_to_num()) if sums else 0.0

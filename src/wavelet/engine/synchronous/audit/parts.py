@@ -26,19 +26,19 @@ _SAFETY = 1.2
 """Memory may grow somewhat faster than the samples, as the scores of a contrastive loss do."""
 
 
-class Part(NamedTuple):
+class AuditedPart(NamedTuple):
     """Some samples of a batch, as a batch of their own, and the positions in that of each microbatch's samples."""
 
     rows: Rows
     groups: list[list[int]]
 
 
-def part_of(rows: Rows, choice: BatchChoice, size: int) -> Part:
+def part_of(rows: Rows, choice: BatchChoice, size: int) -> AuditedPart:
     """Return a part with at most ``size`` samples, in the order that they have in the batch."""
     groups = _first_groups(choice, rows.size, size)
     samples = sorted(sample for group in groups for sample in group)
     position_of = {sample: position for position, sample in enumerate(samples)}
-    return Part(rows.subset(samples), [[position_of[sample] for sample in group] for group in groups])
+    return AuditedPart(rows.subset(samples), [[position_of[sample] for sample in group] for group in groups])
 
 
 def fewest_samples(choice: BatchChoice) -> int:
@@ -47,7 +47,7 @@ def fewest_samples(choice: BatchChoice) -> int:
     return 2 if verdict is None else verdict.evidence.min_rows
 
 
-def choice_for(part: Part, choice: BatchChoice, context: BatchContext) -> BatchChoice | None:
+def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) -> BatchChoice | None:
     """Return the chosen way for a part of its batch; None if it is not known how to weigh its microbatches."""
     split = choice.split
     if split.verdict is None:

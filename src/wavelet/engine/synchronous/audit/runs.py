@@ -73,7 +73,6 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any) -> Reference:
         sandbox.end_forward()
         outputs = kept_outputs(outputs, results)
         buffers = kept(_buffers_of(model), results)
-        activations.require_complete()
         results.require_complete()
 
         graph = Graph(loss)
