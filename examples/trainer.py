@@ -6,7 +6,7 @@ python examples/trainer.py --steps 100
 import argparse
 
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
+from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
 
 from wavelet.integrations.transformers import WaveletTrainer as Trainer
 
@@ -21,13 +21,6 @@ def texts(count):
     ]
 
 
-class ShowSchedule(TrainerCallback):
-    """Optional: print how batches ran, and why. A model as small as this one is not split."""
-
-    def on_train_end(self, *_, **__):
-        print(trainer.engine.schedule)
-
-
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=100)
@@ -40,6 +33,6 @@ if __name__ == "__main__":
         given.output, max_steps=given.steps, per_device_train_batch_size=16, learning_rate=3e-3, logging_steps=20,
         report_to=[], save_strategy="no",
     )  # fmt: skip
-    trainer = Trainer(model, arguments, train_dataset=texts(2000), eval_dataset=texts(64), callbacks=[ShowSchedule()])
-    trainer.train()
+    trainer = Trainer(model, arguments, train_dataset=texts(2000), eval_dataset=texts(64))
+    trainer.train()  # prints a line that says how the batches run; a model as small as this one is not split
     print("loss:", round(trainer.evaluate()["eval_loss"], 3))

@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Any
 
 import torch
-from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
@@ -19,13 +18,20 @@ from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction
 from wavelet.engine.synchronous import update
 from wavelet.engine.synchronous.model import ddp_modules, is_covered_by_ddp
-from wavelet.integrations.asynchronous.accelerate import AsynchronousLoop
 from wavelet.integrations.ddp import averages_as_ddp, keeping, stands_for_ddp, with_timeout
+from wavelet.integrations.extras import needing
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
+from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
 from wavelet.waves.microbatches.cost import is_tiny
 from wavelet.waves.microbatches.microbatch import elements_of
+from wavelet.waves.schedules import Schedule
+
+with needing(__name__, "wavelet-train[accelerate]"):
+    from accelerate import Accelerator
+
+    from wavelet.integrations.asynchronous.accelerate import AsynchronousLoop
 
 _OF_THE_FORWARD = ("budget", "plan", "blocks", "autocast", "compile")
 """Options that need the engine to run the forward."""
@@ -67,10 +73,16 @@ class Waves:
         self._run: Run | None = None
         self._replaced: Any = None  # the DDP module in whose place the engine synchronizes the ranks
         self._is_in_batch = self._has_given_way = False
+        self._schedule_log = ScheduleLog()
         if obstacle := obstacle_of(accelerator):
             stand_aside(options, obstacle)
         else:
             self._run = Run(optimizer.optimizer, self._checked(options), self._start)
+
+    @property
+    def last_schedule(self) -> Schedule | None:
+        """How the last batch ran, also after the block. It is None if Wavelet has not run a batch."""
+        return self._schedule_log.last
 
     def __enter__(self) -> Waves:
         return self
@@ -137,6 +149,13 @@ class Waves:
 
     def _start_asynchronous(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         engine = AsynchronousLoop(self._accelerator, self._model, self._optimizer, options, stack).engine
+        hand_to_waves = self._accelerator.backward
+
+        def backward(*args: Any, **kwargs: Any) -> None:
+            hand_to_waves(*args, **kwargs)
+            self._schedule_log.note(engine.schedule)
+
+        stack.enter_context(replaced(self._accelerator, "backward", backward))
         if (wrapper := self._replaced) is None:
             return engine
         forward = self._model.forward
@@ -208,7 +227,9 @@ class Waves:
 
     def _compute(self, batch: Any, compute: Any) -> Any:
         scale = scale_of(self._plain_backward, self._accelerator.device)
-        return self._gradient.backward(batch, compute, scale=scale, sync=self._accelerator.sync_gradients).result
+        computed = self._gradient.backward(batch, compute, scale=scale, sync=self._accelerator.sync_gradients)
+        self._schedule_log.note(self._gradient.engine.schedule)
+        return computed.result
 
     def _backward(self, loss: Tensor, **kwargs: Any) -> None:
         inputs, self._inputs = self._inputs, None  # their size decides the schedule

@@ -1,9 +1,12 @@
 """The integration with ``lightning.pytorch``: ``Trainer(strategy=WaveletStrategy())``."""
 
-from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
-from lightning.pytorch.utilities.model_helpers import is_overridden
+from wavelet.integrations.extras import needing
 
-from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
+with needing(__name__, "wavelet-train[lightning]"):
+    from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
+    from lightning.pytorch.utilities.model_helpers import is_overridden
+
+    from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
 
 
 class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):

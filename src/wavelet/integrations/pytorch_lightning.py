@@ -1,9 +1,12 @@
 """The integration with ``pytorch_lightning``: ``Trainer(strategy=WaveletStrategy())``."""
 
-from pytorch_lightning.strategies import DDPStrategy, SingleDeviceStrategy
-from pytorch_lightning.utilities.model_helpers import is_overridden
+from wavelet.integrations.extras import needing
 
-from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
+with needing(__name__, "pytorch-lightning>=2.5.3"):
+    from pytorch_lightning.strategies import DDPStrategy, SingleDeviceStrategy
+    from pytorch_lightning.utilities.model_helpers import is_overridden
+
+    from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
 
 
 class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):

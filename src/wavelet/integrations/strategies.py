@@ -20,7 +20,9 @@ from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSte
 from wavelet.integrations.ddp import DDP_DEFAULTS, Buffers, keeping, obstacle_in, with_timeout
 from wavelet.integrations.lightning_steps import LightningSteps
 from wavelet.integrations.run import NAME, Run
+from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, replaced, rule_of, stand_aside
+from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
     from lightning.pytorch.strategies import Strategy
@@ -52,10 +54,17 @@ class _Mixin(Strategy):
         self._options = check_options(options, _TOLD)
         self._run: Run | None = None
         self._steps: LightningSteps | AsynchronousLightningSteps | None = None
+        self._schedule_log = ScheduleLog()
+
+    @property
+    def last_schedule(self) -> Schedule | None:
+        """How the last batch ran, also after ``fit()``. It is None if Wavelet has not run a batch."""
+        return self._schedule_log.last
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Also start the engine."""
         self._end()
+        self._schedule_log = ScheduleLog()
         super().setup_optimizers(trainer)
         if obstacle := self._obstacle():
             stand_aside(self._options, obstacle)
@@ -72,8 +81,11 @@ class _Mixin(Strategy):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's ``training_step`` through the engine."""
-        step = super().training_step if self._steps is None else self._steps.training_step
-        return step(*args, **kwargs)
+        if self._steps is None:
+            return super().training_step(*args, **kwargs)
+        output = self._steps.training_step(*args, **kwargs)
+        self._schedule_log.note(self._steps.engine.schedule)
+        return output
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         """Run the backward, unless the waves of an asynchronous rule do."""

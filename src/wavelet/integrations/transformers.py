@@ -8,17 +8,23 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import Optimizer
-from transformers import Trainer
 
 from wavelet.engine import Wavelet
-from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
 from wavelet.integrations.ddp import Buffers, keeping, obstacle_in, with_timeout
+from wavelet.integrations.extras import needing
 from wavelet.integrations.run import Run
+from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, num_labels, obstacle_of, replaced, rule_of, stand_aside
-from wavelet.integrations.trainer_steps import TrainerSteps
+from wavelet.waves.schedules import Schedule
+
+with needing(__name__, "wavelet-train[transformers]"):
+    from accelerate.optimizer import AcceleratedOptimizer
+    from transformers import Trainer
+
+    from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
+    from wavelet.integrations.trainer_steps import TrainerSteps
 
 _TOLD = {
     "accumulate": "set gradient_accumulation_steps in TrainingArguments",
@@ -58,10 +64,17 @@ class WaveletMixin:
         self._wavelet_run: Run | None = None
         self._asynchronous: AsynchronousTrainerSteps | None = None
         self._has_loss_weight = type(self).loss_weight is not WaveletMixin.loss_weight
+        self._schedule_log = ScheduleLog()
         super().__init__(*args, **kwargs)
+
+    @property
+    def last_schedule(self) -> Schedule | None:
+        """How the last batch ran, also after ``train()``. It is None if Wavelet has not run a batch."""
+        return self._schedule_log.last
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train as the Trainer does. The engine starts as soon as there is an optimizer."""
+        self._schedule_log = ScheduleLog()
         if obstacle := _obstacle(self):
             stand_aside(self._wavelet_options, obstacle)
             return super().train(*args, **kwargs)  # type: ignore[misc]
@@ -96,8 +109,12 @@ class WaveletMixin:
     def training_step(self, model: nn.Module, inputs: dict[str, Any], num_items_in_batch: Any = None) -> Any:
         """Compute a batch's gradient, and return what the batch adds to the logged loss."""
         if self._asynchronous is None:
-            return self._plain_training_step(model, inputs, num_items_in_batch)
-        return self._asynchronous.training_step(inputs, num_items_in_batch)
+            loss = self._plain_training_step(model, inputs, num_items_in_batch)
+        else:
+            loss = self._asynchronous.training_step(inputs, num_items_in_batch)
+        if self.engine is not None:
+            self._schedule_log.note(self.engine.schedule)
+        return loss
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log as the Trainer does. Under an asynchronous rule the gradient norm comes from the waves."""

@@ -1,0 +1,71 @@
+"""Tells the user of a framework how Wavelet runs the batches, without repeating itself."""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from collections.abc import Hashable
+
+import torch.distributed as dist
+
+from wavelet.waves.schedules import Schedule
+
+logger = logging.getLogger("wavelet")
+
+NUM_BATCHES_TO_REPEAT = 20
+"""How long an earlier schedule must be back before it is logged again, so that alternating ones fill no log."""
+
+_NUMBER = re.compile(r"\d[\d.,]*(e[+-]?\d+)?")
+
+
+class ScheduleLog:
+    """Logs a line when the schedule is chosen or changes.
+
+    Attributes:
+        last: the schedule of the last batch, or None before the first.
+    """
+
+    def __init__(self) -> None:
+        self.last: Schedule | None = None
+        self._seen: set[Hashable] = set()
+        self._logged: Hashable = None
+        self._num_batches_alike = 0
+
+    def note(self, schedule: Schedule) -> None:
+        """Take note of the schedule that a batch has just run."""
+        if schedule.name == "undecided":
+            return
+        kind = _kind(schedule)
+        if self.last is None or kind != _kind(self.last):
+            self._num_batches_alike = 0
+        self._num_batches_alike += 1
+        self.last = schedule
+
+        is_new = kind not in self._seen
+        has_returned = kind != self._logged and self._num_batches_alike >= NUM_BATCHES_TO_REPEAT
+        if is_new or has_returned:
+            self._seen.add(kind)
+            self._logged = kind
+            _log(schedule)
+
+
+def _kind(schedule: Schedule) -> Hashable:
+    """What makes a schedule a different one. Shares, measured errors and audits vary from batch to batch."""
+    return schedule.name, schedule.microbatches, schedule.waves, schedule.trimmed, _NUMBER.sub("", schedule.reason)
+
+
+def _log(schedule: Schedule) -> None:
+    is_first_rank = not (dist.is_available() and dist.is_initialized()) or dist.get_rank() == 0
+    is_silenced = logger.level > logging.INFO
+    if is_silenced or not is_first_rank:
+        return
+    if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
+        if schedule.name == "asynchronous":  # the synchronous engine has logged its schedule there itself
+            logger.info("%s", schedule)
+        return
+    line = f"Wavelet: {schedule}"
+    if tqdm := sys.modules.get("tqdm"):
+        tqdm.tqdm.write(line, file=sys.stderr)  # above the framework's progress bar, and not into it
+    else:
+        print(line, file=sys.stderr)
