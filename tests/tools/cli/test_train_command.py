@@ -198,7 +198,7 @@ def test_ctrl_c_during_training(tiny, tmp_path):
     with started((command_line, "train", path, "--steps", "100000000")) as (process,):
         until(trains.exists, process)
         process.send_signal(signal.SIGINT)
-        assert process.communicate()[0] == b"wavelet: interrupted\n"
+        assert process.communicate()[0].splitlines()[-1] == b"wavelet: interrupted"
         assert process.returncode == 130
 
 

@@ -19,6 +19,7 @@ from wavelet.tools.cli.app import run as run_command
 
 from .conftest import command_line
 
+HOW_TO_RESUME = "To continue, repeat the command with --resume auto"
 JOB = """
 import torch
 from torch.nn.functional import mse_loss
@@ -300,7 +301,9 @@ def test_interrupted_at_a_random_moment(seed, path, tmp_path, monkeypatch):
         time.sleep(random.Random(seed).random() * 0.1)
         process.send_signal(signal.SIGINT)
         printed, _ = process.communicate()
-        assert (process.returncode, printed) == (130, b"wavelet: interrupted\n")
+        assert process.returncode == 130
+    reached = library.Checkpoints(tmp_path / "run").latest()
+    assert printed.decode().endswith(f"wavelet: interrupted: step {reached} is saved in run. {HOW_TO_RESUME}\n")
     left = names(tmp_path / "run")
     assert left
     assert all(name.startswith("step-") for name in left)
@@ -320,8 +323,10 @@ def test_terminated_and_resumed(path, here, tmp_path, monkeypatch):
         os.killpg(process.pid, signal.SIGTERM)
         printed, _ = process.communicate()
     reached = library.Checkpoints(tmp_path / "run").latest()
-    sentence = f"wavelet: ended by SIGTERM: step {reached} is saved in run\n"
-    assert (process.returncode, printed.decode()) == (143, sentence)
+    sentence = f"wavelet: ended by SIGTERM: step {reached} is saved in run. {HOW_TO_RESUME}"
+    *progress, last = printed.decode().splitlines()
+    assert (process.returncode, last) == (143, sentence)
+    assert all(line.startswith("Step ") for line in progress)
     epochs = ("--epochs", reached // 5 + 1)
     assert here(*epochs, "--save", "run", "--resume", "auto", "--json", "resumed.json") == (0, "")
     assert here(*epochs, "--json", "whole.json") == (0, "")
@@ -344,7 +349,7 @@ def test_terminated_ranks(path, tmp_path, monkeypatch):
         processes[1].send_signal(signal.SIGTERM)
         printed = "".join(process.communicate()[0].decode() for process in processes)
     reached = library.Checkpoints(tmp_path / "run").latest()
-    assert f"wavelet: ended by SIGTERM: step {reached} is saved in run\n" in printed
+    assert f"wavelet: ended by SIGTERM: step {reached} is saved in run. {HOW_TO_RESUME}\n" in printed
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals")

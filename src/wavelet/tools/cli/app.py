@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import signal
 import sys
 import traceback
 import warnings
@@ -62,7 +61,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
     Returns:
         0 when it is done, 1 when the run failed, 2 when what was asked makes no sense, 130 after Ctrl-C,
-        143 after a SIGTERM under ``--save``.
+        143 after a SIGTERM under ``--save`` or ``--model``.
     """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -71,13 +70,13 @@ def run(arguments: Sequence[str] | None = None) -> int:
         with meet(), _own_warnings_as_sentences():
             code = recorded(app)(args=arguments, prog_name="wavelet", standalone_mode=False) or 0
     except UsageError as error:
-        return _complain(2, error.format_message())  # type: ignore[attr-defined]
+        return _complain(2, _with_hint(error.format_message(), arguments), is_common=True)  # type: ignore[attr-defined]
     except CommandError as refusal:
-        return _complain(2, str(refusal))
+        return _complain(2, str(refusal), is_common=True)
     except (KeyboardInterrupt, typer.Abort):  # Abort is what older versions of typer make of it
         code = 130
     except Terminated as end:
-        return _complain(128 + signal.SIGTERM, str(end))
+        return _complain(end.exit_code, str(end), is_common=True)
     except RunFailed as failure:
         print(failure.details, file=sys.stderr)
         return _complain(1, f"the run failed: {failure.reason}")
@@ -112,8 +111,17 @@ def _from_the_command_on(trace: TracebackType | None) -> TracebackType | None:
     return trace
 
 
-def _complain(code: int, sentence: str) -> int:
-    if code in (2, 128 + signal.SIGTERM):  # which all ranks come to
+def _with_hint(usage_error: str, arguments: Sequence[str] | None) -> str:
+    """Explain the extra arguments that a shell makes of ``--data *.jsonl``."""
+    typed = sys.argv if arguments is None else arguments
+    if "extra argument" in usage_error and "--data" in typed:
+        return f"{usage_error}. For several data files, put a pattern in quotes, or repeat --data"
+    return usage_error
+
+
+def _complain(code: int, sentence: str, *, is_common: bool = False) -> int:
+    """Print why the command ends. A sentence that `is_common` to all ranks is printed by only one of them."""
+    if is_common:
         say_once(f"wavelet: {sentence}")
     else:
         print(f"{speaker()}: {sentence}", file=sys.stderr)

@@ -1,20 +1,19 @@
-"""The options with which a command takes a Hugging Face model as its job, and the folder that the model is saved to."""
+"""The options with which a command takes a Hugging Face model as its job, and the summary of its data."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-import tempfile
 from collections.abc import Callable
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from wavelet.jobs import FineTuning, Job
 from wavelet.jobs.pretrained import PretrainedJob
-from wavelet.tools.cli.options import FINE_TUNING, CommandError, is_pretrained, refusing
+from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.cli.ranks import is_first
+from wavelet.tools.report.progress import tell
 
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
 _OPTIONS = {
@@ -65,34 +64,7 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
     return extended
 
 
-def model_folder(job: str, path: Path | None, force: bool) -> Path | None:
-    """The folder for ``--model``, checked before training; None if the job saves a ``state_dict`` file or nothing.
-
-    Raises:
-        CommandError: it cannot be written, or it has files and `force` is false.
-    """
-    if path is None or not is_pretrained(job):
-        return None
-    try:
-        if path.exists() and any(path.iterdir()) and not force:
-            raise CommandError(f"{path} is not empty; add --force to overwrite the model in it")
-        tempfile.TemporaryFile(dir=path if path.exists() else path.parent).close()
-    except OSError as error:
-        raise CommandError(f"--model {path} must be a folder that can be written ({error.strerror})") from error
-    return path
-
-
 def show_data(job: Job) -> None:
     """Print what a pretrained model is about to train on."""
     if isinstance(job, PretrainedJob) and job.summary and is_first():
-        print("\n".join(job.summary), flush=True)
-
-
-def save_model(job: Job, folder: Path) -> None:
-    """Save what ``from_pretrained`` loads. Files in `folder` are replaced only once all new ones are complete."""
-    assert isinstance(job, PretrainedJob)
-    folder.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
-        job.save_pretrained(Path(staging))
-        for file in list(Path(staging).iterdir()):
-            file.replace(folder / file.name)
+        tell("\n".join(job.summary))

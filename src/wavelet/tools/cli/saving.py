@@ -27,6 +27,8 @@ Every = Annotated[int | None, typer.Option(min=1, help="Batches between checkpoi
 Resume = Annotated[str, typer.Option(help="Checkpoint to resume: auto (the newest, if any), never, or a step.")]
 Keep = Annotated[int, typer.Option(min=1, help="Number of checkpoints to keep.")]
 
+_HOW_TO_RESUME = "To continue, repeat the command with --resume auto"
+
 
 def check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str:
     """What to resume from: ``auto``, ``never`` or a step.
@@ -55,6 +57,7 @@ def make_saver(
     loop: WavesLoop,
     options: dict[str, Any],
     *,
+    stop: StopSignal,
     epochs: int | None,
     every: int | None,
     keep: int,
@@ -66,6 +69,7 @@ def make_saver(
         job: what is trained.
         loop: trains it.
         options: what was asked of the loop.
+        stop: ends the run early.
         epochs: passes over the data; None for no end.
         every: batches between checkpoints; None for one at the end alone.
         keep: checkpoints that stay.
@@ -88,7 +92,7 @@ def make_saver(
             pass
     except OSError as error:
         raise CommandError(f"--save {folder}: the folder cannot be written ({error.strerror})") from error
-    return Saver(checkpoints, folder, loop, LoaderPosition(job.loader, epochs), run, every)
+    return Saver(checkpoints, folder, loop, LoaderPosition(job.loader, epochs), run, every, stop)
 
 
 class Saver:
@@ -101,6 +105,7 @@ class Saver:
         position: the batches.
         run: what must be the same in a run that goes on.
         every: batches between checkpoints; None for one at the end alone.
+        stop: ends the run early.
     """
 
     def __init__(
@@ -111,6 +116,7 @@ class Saver:
         position: LoaderPosition[Any],
         run: dict[str, Any],
         every: int | None,
+        stop: StopSignal,
     ) -> None:
         self.num_batches = 0
         """The batches yielded since the run began, in this process or an earlier one."""
@@ -118,7 +124,7 @@ class Saver:
         self._run, self._every = run, every
         self._saved: int | None = None
         self._end: int | None = None  # where ranks end behind other batches: the last of all
-        self._stop = StopSignal()
+        self._stop = stop
 
     def begin(self, resume: int | str, *, force: bool) -> None:
         """Go on from a checkpoint, or start afresh.
@@ -164,7 +170,7 @@ class Saver:
             except StopIteration:
                 return
             except RuntimeError:
-                if self._stop.asked and len(lefts) == 1:  # schedulers end the loader's workers too
+                if self._stop.may_have_ended_workers():
                     return
                 raise
             self.num_batches += 1
@@ -176,7 +182,7 @@ class Saver:
         """Save behind the last batch, and wait until that is written.
 
         Raises:
-            Terminated: a SIGTERM has come meanwhile, to this rank or to another.
+            Terminated: a signal has come meanwhile, to this rank or to another.
         """
         if self._end is not None:
             self._loop.flush()  # in which a rank that has run out helps the others
@@ -184,26 +190,23 @@ class Saver:
         if self.num_batches != self._saved:
             self._save()
         self._checkpoints.wait()
-        self._stop.leave()
-        if any(self._checkpoints._ranks.gather(self._stop.asked)):
-            raise Terminated(f"ended by SIGTERM: step {self.num_batches} is saved in {self._folder}")
+        if number := max(self._checkpoints._ranks.gather(self._stop.number)):
+            raise Terminated(number, f"step {self.num_batches} is saved in {self._folder}. {_HOW_TO_RESUME}")
 
     def __enter__(self) -> Saver:
-        self._stop.watch()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._stop.leave()
         self._checkpoints.__exit__(kind, error, trace)
-        if isinstance(error, Exception) and not isinstance(error, Terminated):
+        if isinstance(error, Exception | KeyboardInterrupt) and not isinstance(error, Terminated):
             saved = "nothing" if self._saved is None else f"step {self._saved}"
             lost = self.num_batches - (self._saved or 0)
             print(f"{speaker()}: {saved} is saved in {self._folder}, and {lost} batches are lost", file=sys.stderr)
 
     def _ends_here(self, last: int | None) -> bool:
-        """Whether SIGTERM ends the run behind this batch. Behind ``last`` some ranks have no more, and it goes on."""
+        """Whether a signal ends the run behind this batch. Behind ``last`` some ranks have no more, and it goes on."""
         check = self._loop.engine.runtime.check
         ends = (last is None or self.num_batches <= last) and self._stop.is_behind(self.num_batches, check)
         if ends:

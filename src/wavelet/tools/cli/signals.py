@@ -1,4 +1,4 @@
-"""Handles SIGTERM in `wavelet train`, so that all ranks stop after the same batch and can save there."""
+"""Defers Ctrl-C and SIGTERM in `wavelet train`, so that all ranks stop after the same batch and can save there."""
 
 from __future__ import annotations
 
@@ -6,53 +6,104 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import FrameType
 from typing import Any
 
 from wavelet._utils._torch.distributed import default_store
-from wavelet.tools.cli.ranks import num_ranks
+from wavelet.tools.cli.ranks import is_first, num_ranks
 
 POLL_SECONDS = 0.5
 PATIENCE = 20.0
 """Seconds: torchrun kills what has not ended after 30."""
+ECHO_SECONDS = 0.2
+"""A second SIGINT this soon is the same Ctrl-C, which a wrapper such as ``timeout`` or ``uv run`` has passed on."""
+
+_ACKNOWLEDGEMENT = b"\nwavelet: saving before it stops; press Ctrl-C again to stop at once\n"
 
 
 class Terminated(Exception):
-    """SIGTERM has ended the run, and all of it is saved; the message says where."""
+    """A signal has ended the run, and its work is saved.
+
+    Args:
+        number: the signal.
+        saved: says what is saved, and where.
+    """
+
+    def __init__(self, number: int, saved: str) -> None:
+        super().__init__(f"{'interrupted' if number == signal.SIGINT else 'ended by SIGTERM'}: {saved}")
+        self.exit_code = 128 + number
 
 
 class StopSignal:
-    """From `watch` to `leave` a SIGTERM does not end the process; it sets `asked`.
+    """From `watch` to `leave`, SIGTERM and the first Ctrl-C do not end the process; they set `asked`.
 
     Ranks are told at different moments and have come to different batches. None can wait for the others there: one
     that is ahead may be in the middle of a batch that needs a later one of theirs. So a thread of each rank says which
     batch that rank has begun, and all go on to the last of these.
+
+    Attributes:
+        asked: whether this process has received a signal.
+        number: the signal that this rank or another has received; 0 until this one knows of it.
     """
 
     def __init__(self) -> None:
         self.asked = False
+        self.number = 0
+        self._has_cut_short = False
         self._process = os.getpid()
-        self._before: Any = None
+        self._before: dict[int, Any] = {}
+        self._interrupted_at: float | None = None
         self._lock = threading.Lock()
         self._begun = 0
         self._is_said = False
         self._left = threading.Event()
 
     def watch(self) -> None:
-        """Install the handler."""
+        """Install the handlers."""
         if threading.current_thread() is threading.main_thread():
-            self._before = signal.signal(signal.SIGTERM, self._ask)
+            self._before[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._ask)
+            if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # as a shell sets it for a job in the background
+                self._before[signal.SIGINT] = signal.signal(signal.SIGINT, self._ask)
         if num_ranks() > 1:
             threading.Thread(target=self._say, name="stop", daemon=True).start()
 
     def leave(self) -> None:
-        """Restore the previous handler of SIGTERM. Leaving twice is allowed."""
+        """Restore the previous handlers. Leaving twice is allowed."""
         self._left.set()
-        if self._before is not None:
-            signal.signal(signal.SIGTERM, self._before)
-            self._before = None
+        while self._before:
+            number, handler = self._before.popitem()
+            if handler is not None:  # Python cannot restore one that it has not installed
+                signal.signal(number, handler)
+
+    def __enter__(self) -> StopSignal:
+        self.watch()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.leave()
+
+    def until_stopped(self, batches: Iterator[Any], check: Callable[[], None]) -> Iterator[Any]:
+        """Yield the batches until a signal ends the run. ``check`` is as for `is_behind`."""
+        try:
+            for num_done, batch in enumerate(batches):
+                if self.is_behind(num_done, check):
+                    self._cut_short()
+                    return
+                yield batch
+        except RuntimeError:
+            if not self.may_have_ended_workers():
+                raise
+            self._cut_short()
+
+    def has_cut_short(self) -> bool:
+        """Whether `until_stopped` has left out batches on any rank. Ask once all ranks have finished training."""
+        return self._has_cut_short or (num_ranks() > 1 and default_store().check(["cut short"]))
+
+    def may_have_ended_workers(self) -> bool:
+        """Whether the run can end where its loader raises: a signal to the process group ends its workers too."""
+        return self.asked and num_ranks() == 1
 
     def is_behind(self, num_batches: int, check: Callable[[], None] = lambda: None) -> bool:
         """Whether the run ends behind so many batches; if not, the next one begins.
@@ -72,26 +123,47 @@ class StopSignal:
         while missing := [name for name in names if not store.check([name])]:
             check()
             if time.monotonic() > deadline:
-                raise RuntimeError(f"rank {missing[0].split()[-1]} does not answer, {PATIENCE:g} s after a SIGTERM.")
+                raise RuntimeError(f"rank {missing[0].split()[-1]} does not answer, {PATIENCE:g} s after a signal.")
             time.sleep(0.01)
         return num_batches >= max(int(store.get(name)) for name in names)
 
+    def _cut_short(self) -> None:
+        self._has_cut_short = True
+        if num_ranks() > 1:  # a rank with a shorter loader may have reached its end
+            default_store().set("cut short", "")
+
     def _ask(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() == self._process:
-            self.asked = True
-            if hasattr(signal, "SIGCHLD"):  # torch's handler would raise in the middle of a batch if workers end too
-                with suppress(RuntimeError):  # as it does here for one that has ended already
-                    signal.signal(signal.SIGCHLD, _pass_over)
+        if os.getpid() != self._process:  # a fork, such as a loader's worker, which SIGTERM must still end
+            if number == signal.SIGTERM:
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)
+            return
+        self.number = self.number or int(number)
+        self.asked = True
+        if hasattr(signal, "SIGCHLD"):  # torch's handler would raise in the middle of a batch if workers end too
+            with suppress(RuntimeError):  # as it does here for one that has ended already
                 signal.signal(signal.SIGCHLD, _pass_over)
-        else:  # a process that was forked, as a loader's workers are, is ended in this way
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
+            signal.signal(signal.SIGCHLD, _pass_over)
+        if number == signal.SIGINT:
+            self._count_interrupt()
+
+    def _count_interrupt(self) -> None:
+        """Acknowledge the first Ctrl-C, and let the second one through."""
+        if self._interrupted_at is None:
+            self._interrupted_at = time.monotonic()
+            if is_first():
+                with suppress(OSError):
+                    os.write(2, _ACKNOWLEDGEMENT)  # the signal may have come in the middle of a print
+        elif time.monotonic() - self._interrupted_at >= ECHO_SECONDS:
+            raise KeyboardInterrupt
 
     def _say(self) -> None:
         store = default_store()
         while not self._left.wait(POLL_SECONDS):
-            if self.asked or store.check(["stop"]):
-                store.set("stop", "")
+            if self.asked:
+                store.set("stop", str(self.number))
+            if store.check(["stop"]):
+                self.number = int(store.get("stop"))
                 with self._lock:
                     self._is_said = True
                 store.set(f"begun by {os.environ['RANK']}", str(self._begun))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import json as json_format
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -15,7 +14,8 @@ from wavelet._utils.text.warnings import WaveletWarning, warn
 from wavelet.engine.common.validation import MAX_WAVES
 from wavelet.exchange.parsing import complete_choice_of
 from wavelet.jobs.loops import Loop, PlainLoop, WavesLoop
-from wavelet.tools.cli.fine_tuning import model_folder, save_model, show_data
+from wavelet.tools.cli.fine_tuning import show_data
+from wavelet.tools.cli.model_output import ModelOutput
 from wavelet.tools.cli.options import (
     Accumulate,
     BatchSize,
@@ -39,8 +39,10 @@ from wavelet.tools.cli.options import (
 )
 from wavelet.tools.cli.ranks import is_first, num_ranks, seed_rank
 from wavelet.tools.cli.saving import Every, Keep, Resume, Save, Saver, check_saving, make_saver
-from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay, run
+from wavelet.tools.cli.signals import StopSignal, Terminated
+from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay, run, validate
 from wavelet.tools.report.outputfile import OutputFile
+from wavelet.tools.report.progress import tell
 from wavelet.waves.memory.plan import BudgetError
 
 if TYPE_CHECKING:
@@ -101,12 +103,13 @@ def train(
     force: Force = False,
 ) -> None:
     """Train a job, and report its speed, loss and peak memory. Use torchrun for several ranks."""
+    keeps_weights = model is not None or save is not None
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
     target = json_file(json, force)
-    folder = model_folder(job, model, force)
-    page, traced, weights = (output_file(path, force) for path in (report, trace, None if folder else model))
-    files = [file.path.resolve() for file in (target, page, traced, weights) if file]
+    output = None if model is None else ModelOutput(job, model, force=force)
+    page, traced = output_file(report, force), output_file(trace, force)
+    files = [file.path.resolve() for file in (target, page, traced, output) if file]
     if len(set(files)) < len(files):
         raise CommandError("--json, --report, --trace and --model need a file each")
     if update is None and given(context, "resync"):
@@ -142,19 +145,27 @@ def train(
         options |= {"waves": 1, "update": "plain", "resync": None, "trim": False}
     agreement = str(choice or "AllReduce()") if num_ranks() > 1 else None
     loop = _loop(loaded, options, compile, choice)
+    stop = StopSignal()
     saver: Saver | None = None
     if save is not None:
         assert isinstance(loop, WavesLoop)  # --plain does not know --save
         settings = {"compile": compile, **options}
-        saver = make_saver(save, loaded, loop, settings, epochs=None if steps else epochs or 1, every=every, keep=keep)
+        num_epochs = None if steps else epochs or 1
+        saver = make_saver(save, loaded, loop, settings, stop=stop, epochs=num_epochs, every=every, keep=keep)
         saver.begin(at, force=force)
     waves_of_warmup = 2 if options["waves"] == "auto" else options["waves"]
-    with refusing(BudgetError), saver or contextlib.nullcontext():
-        outcome = run(loaded, loop, waves_of_warmup, steps, epochs, record=bool(page or traced), saver=saver)
+    if not keeps_weights:
+        remedy = "--model PATH" if plain else "--model PATH, or --save FOLDER for checkpoints"
+        tell(f"The trained weights will be discarded. To keep them, give {remedy}.")
+    with stop if keeps_weights else contextlib.nullcontext():
+        with refusing(BudgetError), saver or contextlib.nullcontext():
+            record = bool(page or traced)
+            outcome = run(loaded, loop, waves_of_warmup, steps, epochs, record=record, stop=stop, saver=saver)
+        if output is not None:
+            _write_model(loaded, output, outcome.fields["steps"], stop)
+    outcome = validate(loaded, outcome, stop)
     plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
     options |= _decided(loop, outcome)
-    if destination := folder or weights:
-        _write_model(loaded, destination)
     if target:  # all files before anything is printed, which can fail
         result = {"command": "train", **about(loaded, seed), "compile": compile, **options}
         result |= {"exchange": agreement, **outcome.fields}
@@ -176,15 +187,22 @@ def _decided(loop: Loop, outcome: TrainingResult) -> dict[str, Any]:
     return {"waves": (engine.plan or engine).waves, "update": engine.update, "schedule": schedule}
 
 
-def _write_model(job: Job, file: OutputFile | Path) -> None:
-    import torch
+def _write_model(job: Job, output: ModelOutput, num_steps: int, stop: StopSignal) -> None:
+    """Write the model as it is now.
 
-    if isinstance(file, Path):
-        save_model(job, file)
+    Raises:
+        Terminated: a signal has cut the run short, and there are no checkpoints.
+    """
+    if not stop.has_cut_short():
+        output.write(job)
+        tell(f"The model is written to {output.path}.")
         return
-    data = io.BytesIO()
-    torch.save(job.model.state_dict(), data)  # its own errors do not say that the disk is full
-    file.write_with(lambda path: path.write_bytes(data.getbuffer()))
+    if num_steps == 0:
+        raise Terminated(stop.number, "no batch was trained")
+    path = output.write_unfinished(job, num_steps)
+    raise Terminated(
+        stop.number, f"the model after step {num_steps} is written to {path}. Only a run with --save can be resumed"
+    )
 
 
 def _draw(

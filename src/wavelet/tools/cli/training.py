@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import time
 from collections import Counter
@@ -16,8 +17,9 @@ from wavelet.exchange import Alone
 from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
+from wavelet.tools.cli.signals import StopSignal, Terminated
 from wavelet.tools.report.machine import peak_resident_bytes
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import Bar, LossLog, tell
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job
@@ -44,14 +46,14 @@ class TrainingResult:
     Args:
         fields: of the JSON.
         spans: of the batches that were recorded.
-        failure: what the validation raised, which must not lose the rest.
         schedule: the one that most batches ran, since a short last batch may run another; None without an engine.
+        failure: what ended the validation, which must not lose the rest.
     """
 
     fields: dict[str, Any]
     spans: list[TimelineSpan]
-    failure: Exception | None
-    schedule: Schedule | None = None
+    schedule: Schedule | None
+    failure: Exception | None = None
 
 
 def run(
@@ -62,10 +64,15 @@ def run(
     epochs: int | None,
     *,
     record: bool,
+    stop: StopSignal,
     saver: Saver | None = None,
 ) -> TrainingResult:
-    """Train and evaluate. The clock runs from the end of the warm-up, and of the batches that are recorded."""
-    source = noted(saver.batches() if saver else LoaderPosition(job.loader, None if steps else epochs or 1))
+    """Train until the end or until `stop`. The clock runs from the end of the warm-up, and of the batches that are recorded."""
+    if saver:
+        source = noted(saver.batches())
+    else:
+        check_ranks = loop.engine.runtime.check if isinstance(loop, WavesLoop) else lambda: None
+        source = noted(stop.until_stopped(LoaderPosition(job.loader, None if steps else epochs or 1), check_ranks))
     schedules: Counter[Schedule] = Counter()
     if isinstance(loop, WavesLoop):
         source = _counting(source, loop, schedules)
@@ -73,12 +80,13 @@ def run(
     left = max(0, steps - before) if steps else None
     total = steps or ((epochs or 1) * len(job.loader) if isinstance(job.loader, Sized) else None)
     losses: list[float] = []
-    start = time.perf_counter()
+    log, start = LossLog(total), time.perf_counter()
 
     def on_loss(_: int, loss: float) -> None:
         losses.append(loss)
         rate = len(losses) * job.samples_per_batch / (time.perf_counter() - start)
         bar.update(before + len(losses), f"loss {significant(loss)}  {significant(rate)} samples/s")
+        log.add(before + len(losses), loss, rate * num_ranks())
 
     with Bar(job.name, total) as bar, loop:
         warmup = warmup_batches(waves)
@@ -91,18 +99,13 @@ def run(
             done += recorded
         rest = None if left is None else left - done
         timed, timed_seconds = drive(loop, source, rest, behind=2 * waves, on_loss=on_loss)
+        log.flush()
         if saver:
             saver.finish()  # before the flush: a longer run goes on in the open round
         loop.flush()
     if not timed:
         timed, timed_seconds = done, seconds
     peak = peak_resident_bytes()
-    validation, failure = None, None
-    if job.validation is not None and is_first():
-        try:
-            validation = job.evaluate()
-        except Exception as error:
-            failure = error
     final = losses[-NUM_FINAL_LOSSES:]
     samples_per_step = job.samples_per_batch * num_ranks()
     fields = {
@@ -113,15 +116,34 @@ def run(
         "timed_seconds": timed_seconds,
         "samples_per_second": timed * samples_per_step / timed_seconds,
         "training_loss": sum(final) / len(final) if final else None,
-        "validation_loss": validation.loss if validation else None,
-        "validation_accuracy": validation.accuracy if validation else None,
+        "validation_loss": None,
+        "validation_accuracy": None,
         "peak_resident_bytes": peak,
         "losses": losses,
         "resumed_from": before or None,
     }
     if losses and isinstance(loop, WavesLoop) and len(losses) > schedules.total():
         schedules[loop.engine.schedule] += 1
-    return TrainingResult(fields, spans, failure, max(reversed(schedules), key=schedules.__getitem__, default=None))
+    return TrainingResult(fields, spans, max(reversed(schedules), key=schedules.__getitem__, default=None))
+
+
+def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
+    """Add the validation's results on rank 0. If it fails, or a signal cancels it, the result holds that instead."""
+    if job.validation is None or not is_first():
+        return trained
+    cancelled = "the training is complete, and only the validation is left out"
+    if stop.number:
+        return replace(trained, failure=Terminated(stop.number, cancelled))
+    try:
+        tell("Validating the model.")
+        with Bar("validating", None):
+            validation = job.evaluate()
+    except KeyboardInterrupt:
+        return replace(trained, failure=Terminated(signal.SIGINT, cancelled))
+    except Exception as error:
+        return replace(trained, failure=error)
+    results = {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
+    return replace(trained, fields=trained.fields | results)
 
 
 def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedule]) -> Iterator[Any]:

@@ -1,18 +1,64 @@
-"""Progress bars on standard error, silent where that is not a terminal."""
+"""Shows progress: as a bar on a terminal, and as lines in a log file."""
 
 from __future__ import annotations
 
 import contextlib
+import sys
+import time
 from collections.abc import Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
+
+from wavelet._utils.text.tables import significant
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+SECONDS_BETWEEN_LINES = 30.0
+"""Often enough to see that a run is alive, and a day of training still logs fewer than 3,000 lines."""
+
+
+def tell(line: str, file: TextIO | None = None) -> None:
+    """Print a line at once, by default on standard output. A closed pipe or a full disk must not end the training."""
+    with contextlib.suppress(OSError):
+        print(line, file=file, flush=True)
+
+
+class LossLog:
+    """Writes the step and the mean loss since the previous line to output that is not a terminal.
+
+    The lines go to standard output, or to standard error if only that is redirected.
+
+    Args:
+        total: the last step of the run; None if that is not known.
+    """
+
+    def __init__(self, total: int | None) -> None:
+        self._total = total
+        self._file = next((file for file in (sys.stdout, sys.stderr) if not file.isatty()), None)
+        self._losses: list[float] = []
+        self._step, self._rate = 0, 0.0
+        self._written_at: float | None = None
+
+    def add(self, step: int, loss: float, samples_per_second: float) -> None:
+        """Take note of a step, and write a line if it is the first or one is due."""
+        self._losses.append(loss)
+        self._step, self._rate = step, samples_per_second
+        if self._written_at is None or time.monotonic() - self._written_at >= SECONDS_BETWEEN_LINES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write a line for the steps that have none yet."""
+        if self._losses and self._file is not None:
+            step = f"{self._step}/{self._total}" if self._total else str(self._step)
+            loss = significant(sum(self._losses) / len(self._losses))
+            tell(f"Step {step}: loss {loss}, {significant(self._rate)} samples/s", self._file)
+        self._losses.clear()
+        self._written_at = time.monotonic()
+
 
 class Bar:
-    """One bar with the time left and a note behind it.
+    """One bar on standard error, with the time left and a note behind it. It is silent where that is no terminal.
 
     Args:
         total: how many steps make it full; None if that is not known.
