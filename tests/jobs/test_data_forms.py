@@ -3,55 +3,17 @@
 import gzip
 import json
 import re
-import shlex
 
-import pyarrow
 import pytest
-from pyarrow import parquet
 
-from wavelet.jobs import FineTuning
 from wavelet.jobs.data import decoding
+
+from .data_files import ASKED, MESSAGES, as_parquet, lines
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*only (line|row)")
 
 ROWS = [{"text": "The kettle leaks.", "label": 0}, {"text": "A fine kettle.", "label": 1}]
 CLASSIFIED = (["The kettle leaks.", "A fine kettle."], ["0", "1"])
-ASKED = [("user", "Name a tree.", False), ("assistant", "An oak.", True)]
-MESSAGES = [{"role": role, "content": content} for role, content, _ in ASKED]
-
-
-def lines(*rows):
-    return "\n".join(map(json.dumps, rows))
-
-
-@pytest.fixture
-def read(tmp_path):
-    def read(content, suffix="jsonl", flags="", like=None):
-        path = tmp_path / f"data.{suffix}"
-        path.write_bytes(content.encode() if isinstance(content, str) else content)
-        words = shlex.split(flags)
-        options = {flag[2:].replace("-", "_"): value for flag, value in zip(words[::2], words[1::2], strict=True)}
-        return FineTuning(**options).read(path, like)
-
-    return read
-
-
-@pytest.fixture
-def remedies(read):
-    """Read a file that is refused, then again with each of the quoted remedies."""
-
-    def follow(content, message, suffix="jsonl", flags=""):
-        with pytest.raises(ValueError, match=message) as refusal:
-            read(content, suffix, flags)
-        return [read(content, suffix, each) for each in re.findall("`(.*?)`", str(refusal.value))]
-
-    return follow
-
-
-def as_parquet(rows):
-    sink = pyarrow.BufferOutputStream()
-    parquet.write_table(pyarrow.Table.from_pylist(rows), sink)
-    return sink.getvalue().to_pybytes()
 
 
 @pytest.mark.parametrize(
@@ -169,10 +131,10 @@ def test_validation_data_has_the_form_of_the_training_data(read):
     [
         (json.dumps(ROWS)[:-1], "json", "not closed"),
         (json.dumps(ROWS) + "\n" + json.dumps(ROWS), "json", "line 2 continues after the end"),
-        (json.dumps([*ROWS, {"text": "x"}], indent=1), "json", r"line 10 \(item 3\) has no value for 'label'"),
+        (json.dumps([*ROWS, {"text": ["x"], "label": 0}], indent=1), "json", r"line 10 \(item 3\) has several"),
         (gzip.compress(lines(*ROWS).encode())[:-9], "jsonl.gz", "not a complete gzip file"),
         ("text,label", "parquet", "cannot be read as Parquet"),
-        (lines({"messages": MESSAGES}, {"messages": MESSAGES[:1]}), "jsonl", "line 2 has no answer"),
+        (lines({"messages": MESSAGES[:1]}), "jsonl", "line 1 has no answer .* no row is complete"),
         (lines({"messages": [{"role": "assistant", "tool_calls": [{}]}]}), "jsonl", "calls a tool"),
         (lines({"messages": [*MESSAGES, {"role": "asistant", "content": "Yes."}]}), "jsonl", "the role 'asistant'"),
         ('text,score\nfine,"1,234"\n', "csv", "line 2 .* ambiguous"),

@@ -60,7 +60,7 @@ def test_choosing_columns(read):
     ("content", "suffix", "message"),
     [
         (CLEAN + "one, two,a\n", "csv", "line 4 has 3 fields"),
-        (CLEAN + '"two\nlines",a\nalone\n', "csv", "line 6 has no value for 'label'"),
+        ("text,label\nalone,\n", "csv", "line 2 has no value for 'label'"),
         (CLEAN + '"open,a\nmore,b\n', "csv", "line 4 has a misplaced quote"),
         (CLEAN + "x,A\n", "csv", "line 4 .* one spelling"),
         (CLEAN + "x,c\n", "csv", "line 4 .* not in the training data"),

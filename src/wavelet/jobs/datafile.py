@@ -1,23 +1,23 @@
-"""Reads the examples of a data file: texts or pairs with labels, plain texts, or prompts and chats with answers."""
+"""Reads the examples of data files: texts or pairs with labels, plain texts, or prompts and chats with answers."""
 
 from __future__ import annotations
 
 import gc
-import math
-import re
-import unicodedata
-from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
-from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data.chats import Chat, Message, check_chat, read_messages
+from wavelet.jobs.data import labels as label_checks
+from wavelet.jobs.data import unused
+from wavelet.jobs.data.chats import Chat, has_answer
 from wavelet.jobs.data.columns import choose_columns
-from wavelet.jobs.data.names import ANSWER_COLUMNS, CHAT_COLUMNS, SCORE_COLUMNS, Columns, normalize
-from wavelet.jobs.data.records import Record, read_records
+from wavelet.jobs.data.conversations import find_companions, read_conversations
+from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, normalize
+from wavelet.jobs.data.records import Contents, read_files
+from wavelet.jobs.data.rows import Rows
+from wavelet.jobs.data.sources import find_files
+from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, strings_in
 
 _NO_COLUMNS = Columns()
 
@@ -33,7 +33,11 @@ class Examples:
         scores: the number to predict for each text, for regression.
         chats: conversations, or prompts with their answers. They are trained on in place of `texts`.
         columns: the columns that were read.
-        ignored: the file's other columns.
+        companions: the columns or message fields that gave the system prompt, earlier turns, choices or reasoning.
+        ignored: the other columns and message fields.
+        class_names: the names that the files give to the class numbers, in the order of those.
+        left_out: the number of rows that are not among the examples, by the reason in words.
+        files: the files that were read.
     """
 
     texts: list[str]
@@ -43,10 +47,22 @@ class Examples:
     scores: list[float] | None = None
     chats: list[Chat] | None = None
     columns: Columns = _NO_COLUMNS
+    companions: Mapping[str, str] = field(default_factory=dict)
     ignored: tuple[str, ...] = ()
+    class_names: tuple[str, ...] = ()
+    left_out: Mapping[str, int] = field(default_factory=dict)
+    files: tuple[Path, ...] = ()
 
     def __iter__(self) -> Iterator[list[str] | None]:
         return iter((self.texts, self.labels))
+
+    @property
+    def classes(self) -> list[str]:
+        """The classes that occur, in the order of their numbers if they have any, and otherwise alphabetically."""
+        found = set(self.labels or ())
+        if self.class_names:
+            return [name for name in self.class_names if name in found]
+        return sorted(found, key=lambda label: (len(label) if label.isdecimal() else 0, label))
 
     @property
     def task(self) -> str:
@@ -73,9 +89,24 @@ def _without_collections() -> Iterator[None]:
             gc.enable()
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Request:
+    """The arguments of `read_examples`, with normalized names. `source` is what messages call the data."""
+
+    source: str
+    task: str | None
+    asked: Columns
+    reasoning: str | None
+    ignored: Sequence[str]
+    conditions: Sequence[str]
+    classes: Collection[str] | None
+    like: Examples | None
+    held_out: Sequence[Path]
+
+
 @_without_collections()
 def read_examples(
-    path: Path,
+    path: Path | Sequence[Path],
     *,
     task: str | None = None,
     labelled: bool | None = None,
@@ -83,158 +114,170 @@ def read_examples(
     pair_column: str | None = None,
     label_column: str | None = None,
     answer_column: str | None = None,
+    reasoning_column: str | None = None,
+    ignore_columns: Sequence[str] = (),
+    drop_rows: Sequence[str] = (),
+    held_out: Sequence[Path] = (),
     classes: Collection[str] | None = None,
     like: Examples | None = None,
 ) -> Examples:
-    """Read a data file, whose suffix gives its format. Columns that are not named are recognized by their names.
+    """Read data files, whose suffixes give their formats. Columns that are not named are recognized by their names.
 
     Args:
+        path: one or several files, folders or patterns.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; None decides by the columns.
         labelled: without a `task`, True for classification and False for language modelling.
+        reasoning_column: the column or message field to train on before each answer.
+        ignore_columns: columns and message fields to treat as if they were not there.
+        drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
+        held_out: the validation data, which is not read as part of a folder or a pattern.
         classes: the labels that are allowed; None allows any.
-        like: the training examples, whose task and classes this file must have.
+        like: the training examples, whose task and classes these must have.
 
     Raises:
-        ValueError: the file is unreadable, malformed or ambiguous. The message names the file and the line.
+        ValueError: the data is unreadable, malformed or ambiguous. The message names the file and the line.
     """
-    named = (text_column, pair_column, label_column, answer_column)
-    asked = Columns(*(normalize(name) if name else None for name in named))
+    sources = [path] if isinstance(path, Path) else list(path)
     if like:
         task, classes = like.task, set(like.labels) if like.labels else None
     elif task is None and labelled is not None:
         task = "classification" if labelled else "lm"
+    named = (text_column, pair_column, label_column, answer_column)
+    request = _Request(
+        source=", ".join(map(str, sources)),
+        task=task,
+        asked=Columns(*(normalize(name) if name else None for name in named)),
+        reasoning=normalize(reasoning_column) if reasoning_column else None,
+        ignored=[normalize(name) for name in ignore_columns],
+        conditions=drop_rows,
+        classes=classes,
+        like=like,
+        held_out=held_out,
+    )
     try:
-        records = read_records(path, asked, whole_lines=task == "lm")
-        if not records:
-            raise ValueError("it has no examples")
-        present = list(dict.fromkeys(name for _, values in records for name in values))
-        if like and like.columns.text and set(like.columns.names()) <= set(present):
-            asked = like.columns
-        columns = choose_columns(records, present, asked, task)
-        if task is None and not asked.label and columns.label in SCORE_COLUMNS:
-            task = "regression"
-        examples = _examples(records, columns, task)
-        if like and examples.form != like.form:
-            raise ValueError(f"it is for {examples.form}, and the training data for {like.form}: give the same columns")
-        if examples.labels:
-            _check_labels(path, records, examples.labels, classes)
-        has_system = columns.answer and not isinstance(records[0][1].get(columns.text or ""), list)
-        used = [*columns, "system"] if has_system else columns
-        return replace(examples, columns=columns, ignored=tuple(name for name in present if name not in used))
+        validation_files = find_files(held_out, option="--validation")
+        files = find_files(sources, option="--validation" if like else "--data", without=validation_files)
+        return _read(files, request)
     except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}.") from error
+        raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
-        raise ValueError(f"{path}: {error}.") from error
+        raise ValueError(printable(str(error))) from error
 
 
-def _examples(records: Sequence[Record], columns: Columns, task: str | None) -> Examples:
+def _read(files: Sequence[Path], request: _Request) -> Examples:
+    try:
+        contents = read_files(files, request.asked, whole_lines=request.task == "lm")
+        return replace(_examples(contents, request), files=tuple(files))
+    except ValueError as error:
+        raise ValueError(f"{request.source}: {error}.") from error
+
+
+def _examples(contents: Contents, request: _Request) -> Examples:
+    if not contents.records:
+        raise ValueError("it has no examples")
+    rows = Rows(contents.records, request.source)
+    for condition in request.conditions:
+        is_all_data = not (request.held_out or request.like)  # or it may be meant for the other part
+        rows.drop(condition, must_match=is_all_data)
+    all_columns = columns_of(contents.records)
+    present = [name for name in all_columns if name not in request.ignored]
+    columns = _choose(rows.records, present, request)
+    _leave_out_incomplete(rows, columns, contents)
+
+    first_text = rows.records[0][1][columns.text or ""]
+    is_chat = is_messages(first_text) or (isinstance(first_text, list) and columns.text in CHAT_COLUMNS)
+    generates = bool(columns.answer) or (is_chat and not columns.label)
+    if request.reasoning and not generates:
+        raise ValueError("--reasoning-column needs prompts with answers, or chats: leave it out")
+    if generates:
+        examples = _conversations(rows, present, columns, contents, request)
+    else:
+        examples = _texts(rows.records, columns, contents, request)
+    if request.like and examples.form != request.like.form:
+        raise ValueError(
+            f"it is for {examples.form}, and the training data for {request.like.form}: give the same columns"
+        )
+
+    used = {*columns.names(), *examples.companions.values()}
+    undecided = [name for name in present if name not in used | rows.filtered]
+    is_named = bool(request.asked.text or request.like)
+    unused.check_columns(rows.records, undecided, columns, generates=generates, is_named=is_named)
+    ignored = (*(name for name in all_columns if name not in used), *examples.ignored)
+    if not request.like and (unknown := [name for name in request.ignored if name not in ignored]):
+        raise ValueError(f"its columns are {', '.join(all_columns)}: correct --ignore-column {unknown[0]}")
+    return replace(examples, columns=columns, ignored=tuple(dict.fromkeys(ignored)), left_out=dict(rows.left_out))
+
+
+def _choose(records: Sequence[Record], present: Sequence[str], request: _Request) -> Columns:
+    asked, like = request.asked, request.like
+    if both := [name for name in (*asked, request.reasoning) if name in request.ignored]:
+        raise ValueError(f"the column {both[0]} is both used and ignored: leave out one of its options")
+    if like and like.columns.text and set(like.columns.names()) <= set(present):
+        asked = like.columns
+    return choose_columns(records, present, asked, request.task)
+
+
+def _leave_out_incomplete(rows: Rows, columns: Columns, contents: Contents) -> None:
+    needed = columns._replace(pair=None) if columns.answer else columns  # a prompt's context is optional
+    for column in needed.names():
+        for file, present in contents.columns_by_file.items():
+            if column not in present:
+                raise ValueError(f"{file} has no column {column!r}, unlike the other files: give files of one form")
+        rows.leave_out_blank(column)
+    target = columns.label or columns.answer
+    if target is not None and target in contents.class_names:  # among named classes, -1 means "no label"
+        rows.leave_out(lambda record: record[1][target] == -1, f"no value for {target!r}")
+
+
+def _conversations(
+    rows: Rows, present: Sequence[str], columns: Columns, contents: Contents, request: _Request
+) -> Examples:
+    companions = find_companions(rows.records, present, columns, request.reasoning)
+    chats = read_conversations(rows.records, columns, companions, class_names=contents.class_names)
+
+    holders = [name for name in (columns.text, columns.answer, companions.history) if name]
+    fields = unused.message_fields(rows.records, holders)
+    if request.reasoning and not request.like and request.reasoning not in (*present, *fields):
+        raise ValueError(f"no column or message field is named {request.reasoning}: correct --reasoning-column")
+    fields.pop(request.reasoning or "", None)
+    unused.check_fields({name: values for name, values in fields.items() if name not in request.ignored})
+
+    unanswered = {id(record) for record, chat in zip(rows.records, chats, strict=True) if not has_answer(chat)}
+    rows.leave_out(lambda record: id(record) in unanswered, "no answer from the assistant")
+    chats = [chat for chat in chats if has_answer(chat)]
+    prompts = [next(chat[i].content for i in range(len(chat)) if chat[i + 1].is_answer) for chat in chats]
+    found = {role: name for role, name in companions._asdict().items() if name}
+    return Examples(prompts, None, chats=chats, companions=found, ignored=tuple(fields))
+
+
+def _texts(records: Sequence[Record], columns: Columns, contents: Contents, request: _Request) -> Examples:
     assert columns.text is not None
-    first = records[0][1].get(columns.text)
-    has_messages = isinstance(first, list) and (columns.text in CHAT_COLUMNS or any(isinstance(m, dict) for m in first))
-    if columns.answer or (has_messages and not columns.label):
-        chats = [_chat(record, columns) for record in records]
-        prompts = [next(chat[i].content for i in range(len(chat)) if chat[i + 1].is_answer) for chat in chats]
-        return Examples(prompts, None, chats=chats)
-    texts = _values(records, columns.text)
+    texts = strings_in(records, columns.text)
     if columns.label is None:
         return Examples(texts, None)
-    pairs = _values(records, columns.pair) if columns.pair else None
-    labels = _values(records, columns.label)
-    if task == "regression":
-        scores = [_score(place, label) for (place, _), label in zip(records, labels, strict=True)]
-        return Examples(texts, None, pairs=pairs, scores=scores)
-    if task is None:
-        _check_classes_are_meant(records, labels, columns)
-    return Examples(texts, labels, pairs=pairs)
-
-
-def _chat(record: Record, columns: Columns) -> Chat:
-    place, values = record
-    assert columns.text is not None
-    if columns.answer is None or isinstance(values.get(columns.text), list):
-        if columns.pair:
-            raise ValueError(f"{place} has messages, to which {columns.pair!r} cannot be added: put it into a message")
-        chat = read_messages(values.get(columns.text), place, answers=columns.answer is None)
-    else:
-        prompt = _value(record, columns.text)
-        if columns.pair and not _is_missing(values.get(columns.pair)):
-            prompt += "\n\n" + _value(record, columns.pair)
-        has_system = "system" not in columns and not _is_missing(values.get("system"))
-        chat = [Message("system", _value(record, "system"))] if has_system else []
-        chat.append(Message("user", prompt))
-    if columns.answer and isinstance(values.get(columns.answer), list) and isinstance(values[columns.text], list):
-        chat += read_messages(values[columns.answer], place)
-    elif columns.answer:
-        chat.append(Message("assistant", _value(record, columns.answer), is_answer=True))
-    check_chat(chat, place)
-    return chat
-
-
-def _is_missing(value: Any) -> bool:
-    return value is None or not str(value).strip() or (isinstance(value, float) and math.isnan(value))
-
-
-def _value(record: Record, column: str) -> str:
-    """One value with its outer whitespace, which matters in an answer such as indented code."""
-    place, value = record[0], record[1].get(column)
-    if isinstance(value, list | dict):
-        raise ValueError(f"{place} has several values for {column!r}: give one string or number")
-    if isinstance(value, bytes):
-        raise ValueError(f"{place} has binary data for {column!r}: store the column as strings")
-    if _is_missing(value):
-        raise ValueError(f"{place} has no value for {column!r}: fill it in, or delete the example")
-    return unicodedata.normalize("NFC", str(value))
-
-
-def _values(records: Sequence[Record], column: str) -> list[str]:
-    return [_value(record, column).strip() for record in records]
-
-
-def _number(label: str) -> float | None:
-    try:
-        number = float(unicodedata.normalize("NFKC", label).replace(",", ".").replace("\u2212", "-"))
-    except ValueError:
-        return None
-    return number if math.isfinite(number) else None
-
-
-def _score(place: str, label: str) -> float:
-    if re.fullmatch(r"[+-]?[1-9]\d{0,2},\d{3}", label):
-        raise ValueError(f"{place} has the score {label!r}, whose comma is ambiguous: use a decimal point, or no comma")
-    if (number := _number(label)) is None:
-        raise ValueError(f"{place} has the score {label!r}: write a number, or give --task classification for classes")
-    return number
-
-
-def _check_classes_are_meant(records: Sequence[Record], labels: Sequence[str], columns: Columns) -> None:
-    numbers = {label: number for label in dict.fromkeys(labels) if (number := _number(label)) is not None}
-    fractions = [label for label, number in numbers.items() if not number.is_integer()]
-    if fractions and sum(label in numbers for label in labels) > len(labels) / 2:
-        raise ValueError(
-            f"{records[labels.index(fractions[0])][0]} has the label {fractions[0]}, which is a fraction. Give "
-            "`--task regression` to predict the number, or `--task classification` to make each value a class"
-        )
-    if columns.label in ANSWER_COLUMNS and len(set(labels)) > max(2, len(labels) / 2):
-        raise ValueError(
-            f"most values of {columns.label} occur only once. Give "
-            f"`{columns._replace(label=None, answer=columns.label).flags()}` to generate them, "
-            f"or `{columns.flags()} --task classification` to make each a class"
+    pairs = strings_in(records, columns.pair) if columns.pair else None
+    has_scores = request.task is None and not request.asked.label and columns.label in SCORE_COLUMNS
+    if request.task == "regression" or has_scores:
+        return Examples(
+            texts, None, pairs=pairs, scores=label_checks.read_scores(records, columns.label, request.source)
         )
 
+    labels = strings_in(records, columns.label)
+    class_names = _class_names(labels, contents.class_names.get(columns.label, ()), request.like)
+    if class_names:
+        labels = label_checks.name_classes(records, labels, class_names)
+    elif not request.like:
+        label_checks.check_classes_are_meant(records, labels, columns, request.source, is_asked_for=bool(request.task))
+    label_checks.check_spellings(records, labels, columns.label, request.source, request.classes)
+    return Examples(texts, labels, pairs=pairs, class_names=tuple(class_names))
 
-def _check_labels(
-    path: Path, records: Sequence[Record], labels: Sequence[str], classes: Collection[str] | None
-) -> None:
-    counts = Counter(labels)
-    spellings: dict[str, str] = {}
-    for label in counts:
-        key = " ".join(unicodedata.normalize("NFKC", label).casefold().split())
-        first = spellings.setdefault(re.sub(r"\.0*$", "", key), label)
-        if first != label or (classes is not None and label not in classes):
-            problem = "which is not in the training data"
-            if first != label:
-                problem = f"and an earlier one {first!r}: use one spelling"
-            raise ValueError(f"{records[labels.index(label)][0]} has the label {label!r}, {problem}")
-    if classes is None and (rare := [label for label, count in counts.items() if count == 1]):
-        place, more = records[labels.index(rare[0])][0], f" ({len(rare)} labels occur once)" * (len(rare) > 1)
-        warn(f"{path}: only {place} has the label {rare[0]!r}{more}.", DataWarning)
+
+def _class_names(labels: Sequence[str], stored: Sequence[str], like: Examples | None) -> Sequence[str]:
+    """The names for these labels, if they are class numbers. Validation data follows the training data in that."""
+    if len(set(stored)) < len(stored):  # two classes of one name must stay apart
+        return ()
+    if like is None or (stored and like.class_names):
+        return stored
+    if set(labels) <= set(like.classes):
+        return ()
+    return stored or (like.class_names if all(label.isdecimal() for label in labels) else ())

@@ -79,6 +79,8 @@ def load(
         raise ValueError(f"batch_size={batch_size!r} is not possible: give a whole number from 1.")
     set_seeds(seed)
     if spec in JOBS and not (fine_tuning and Path(spec).is_dir() and Path(fine_tuning.data or "").is_file()):
+        if fine_tuning and fine_tuning.more_data:
+            raise ValueError(f"The job {spec} takes one --data folder. If it is your model's folder, write ./{spec}.")
         return _on(device, named_job(spec, fine_tuning, seed=seed, batch_size=batch_size))
     if fine_tuning is not None:
         if spec in names() or spec.endswith(".py") or ".py:" in spec:

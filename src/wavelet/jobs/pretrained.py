@@ -20,9 +20,11 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.batches import num_ranks, own_rank
+from wavelet.jobs.data.rows import parse_condition
 from wavelet.jobs.datafile import Examples, read_examples
 from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
-from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
+from wavelet.jobs.summary import summarize
+from wavelet.jobs.tokens import IGNORED, collate, describe, tokenize
 
 _MAX_LENGTH = 512
 _MAX_HELD_OUT = 1000
@@ -34,17 +36,22 @@ class ModelUnavailable(ValueError):
 
 @dataclass(frozen=True)
 class FineTuning:
-    """The data and settings of a fine-tuning job. Each field is a command-line option of the same name.
+    """The data and settings of a fine-tuning job. Most fields are command-line options of the same name.
 
     Args:
-        data: the training file; for a benchmark job, the folder that holds it.
-        validation: a file like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
+        data: the training data, as a file, a folder or a pattern; for a benchmark job, the folder that holds it.
+        validation: data like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
         lora: the rank of LoRA adapters; by default all weights train.
         learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA.
         max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
         pair_column: the second text of a pair, or a text that is appended to the prompt.
         answer_column: the text to generate, which is all that the loss covers.
+        reasoning_column: the column or message field to train on before each answer, between ``<think>`` tags.
+        ignore_column: the columns and message fields to treat as if they were not there.
+        drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
+        more_data: further sources after `data`, as a repeated ``--data`` gives them.
+        more_validation: further sources after `validation`.
     """
 
     data: str | None = None
@@ -57,6 +64,11 @@ class FineTuning:
     max_length: int | None = None
     pair_column: str | None = None
     answer_column: str | None = None
+    reasoning_column: str | None = None
+    ignore_column: Sequence[str] | None = None
+    drop_rows: Sequence[str] | None = None
+    more_data: Sequence[str] | None = None
+    more_validation: Sequence[str] | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
@@ -68,18 +80,32 @@ class FineTuning:
             raise ValueError(f"--answer-column trains a language model, and {other} does not: leave out one of them.")
         if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
             raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
+        for name in ("ignore_column", "drop_rows", "more_data", "more_validation"):
+            if isinstance(value := getattr(self, name), str):
+                raise ValueError(f"{name} takes a list: give [{value!r}].")
+        for condition in self.drop_rows or ():
+            parse_condition(condition)
 
     def read(self, path: str | Path, like: Examples | None = None) -> Examples:
-        """Read a data file; with `like`, one for the same task and classes."""
+        """Read the training data at `path` and in `more_data`; with `like`, validation data for its task instead."""
+        more = self.more_validation if like else self.more_data
         return read_examples(
-            Path(path).expanduser(),
+            _paths(path, more),
             task=self.task,
             text_column=self.text_column,
             pair_column=self.pair_column,
             label_column=self.label_column,
             answer_column=self.answer_column,
+            reasoning_column=self.reasoning_column,
+            ignore_columns=self.ignore_column or (),
+            drop_rows=self.drop_rows or (),
+            held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
             like=like,
         )
+
+
+def _paths(first: str | Path, more: Sequence[str] | None) -> list[Path]:
+    return [Path(path).expanduser() for path in (first, *(more or ()))]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -121,7 +147,7 @@ def text_job(
         ValueError: the model cannot be loaded, or does not suit the examples.
         ImportError: transformers or PEFT is not installed.
     """
-    classes = sorted(set(examples.labels or ()), key=lambda label: (len(label) if label.isdecimal() else 0, label))
+    classes = examples.classes
     if len(classes) == 1:
         raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
     held_out = settings.read(settings.validation, like=examples) if settings.validation else None
@@ -161,24 +187,11 @@ def text_job(
         seed=seed,
         name=Path(source).name or source,
         tokenizer=tokenizer,
-        summary=_summary(examples, samples, validation, num_cut, describe(first, tokenizer, config.id2label)),
+        summary=summarize(
+            examples, len(samples), len(validation), num_cut, describe(first, tokenizer, config.id2label)
+        ),
         has_answers=bool(examples.chats),
     )
-
-
-def _summary(
-    examples: Examples,
-    training: Sequence[Sample],
-    validation: Sequence[Sample],
-    num_cut: int,
-    first: Sequence[tuple[str, str]],
-) -> list[str]:
-    lines = [f"Task: {examples.form}" + (f", {len(set(examples.labels))} classes" if examples.labels else "")]
-    if used := ", ".join(f"{name} (--{role}-column)" for role, name in examples.columns._asdict().items() if name):
-        lines += [f"Columns used: {used}", f"Columns ignored: {', '.join(examples.ignored) or 'none'}"]
-    counts = f"Examples: {len(training):,} for training, {len(validation):,} for validation"
-    lines.append(counts + f"; {num_cut:,} reach the length limit" * bool(num_cut))
-    return [*lines, "The first example, as the model sees it:", *(f"  {role}: {text}" for role, text in first)]
 
 
 def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:

@@ -111,6 +111,8 @@ def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample]:
         )
     tokenizer.truncation_side = "right"  # the answers are located from the start of the text
     has_template = bool(tokenizer.chat_template)
+    if has_template and (with_system := next((chat for chat in chats if chat[0].role == "system"), None)):
+        _check_system_is_written(with_system, tokenizer)
     for start in range(0, len(chats), _CHUNK):
         rendered = [
             (_templated if has_template else _joined)(chat, tokenizer) for chat in chats[start : start + _CHUNK]
@@ -128,6 +130,15 @@ def _chat_samples(chats: Sequence[Chat], tokenizer: Any) -> Iterator[Sample]:
             ]
             if any(label != IGNORED for label in labels[1:]):
                 yield Sample(tokens, labels)
+
+
+def _check_system_is_written(chat: Chat, tokenizer: Any) -> None:
+    other = [chat[0]._replace(content=f"Another {chat[0].content}"), *chat[1:]]
+    if _templated(chat, tokenizer)[0] == _templated(other, tokenizer)[0]:
+        raise ValueError(
+            f"The chat template of {tokenizer.name_or_path} leaves out system prompts: use another model, or remove "
+            "them from the data. If they are in a column, --ignore-column does that."
+        )
 
 
 def _joined(chat: Chat, tokenizer: Any) -> tuple[str, _Spans]:

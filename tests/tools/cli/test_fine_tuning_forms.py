@@ -1,6 +1,7 @@
 """Training on answers, pairs and scores, checked against plain transformers on the saved model."""
 
 import json
+import math
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,8 @@ import torch
 import transformers as hf
 from torch.nn.functional import cross_entropy, mse_loss
 
-from wavelet.jobs import FineTuning, load
+from tests.jobs.data_files import as_parquet
+from wavelet.jobs import FineTuning, JobFileError, load
 from wavelet.tools.cli.app import run
 
 from .conftest import tokenizer_of
@@ -100,3 +102,72 @@ def test_pairs_with_a_class_or_a_score(column):
     logits = hf.AutoModelForSequenceClassification.from_pretrained("out")(**batch).logits
     loss = (cross_entropy if column == "label" else mse_loss)(logits.squeeze(1), torch.tensor(targets))
     assert printed == pytest.approx(loss.item(), abs=1e-5)
+
+
+def test_repeated_options_all_count_and_class_names_are_saved(capsys):
+    for name in "ab":
+        rows = [{"text": answer, "label": n % 2, "tone": question} for n, (question, answer) in enumerate(TURNS)]
+        Path(f"{name}.parquet").write_bytes(as_parquet(rows, label=["poor", "fine"]))
+    sources = "--data a.parquet --data b.parquet --validation a.parquet --validation b.parquet"
+    assert run(f"train encoder {sources} --ignore-column tone --drop-rows text=yes --steps 1 --model out".split()) == 0
+    assert hf.AutoConfig.from_pretrained("out").id2label == {0: "poor", 1: "fine"}
+    shown = capsys.readouterr().out
+    for words in ("poor (10), fine (10)", "left out: 2 with text=yes", "20 for training, 20 for validation"):
+        assert words in shown
+    assert run(["train", "encoder", "--data", "a.parquet", "b.parquet"]) == 2
+    assert "put a pattern in quotes" in capsys.readouterr().err
+
+
+def test_a_template_that_drops_system_prompts_is_refused():
+    write([{**chat("why", "yes"), "system": "so"}])
+    assert answers_in("chat") == ["- - - - - - - yes [SEP]"]
+    Path("chat/chat_template.jinja").write_text(TEMPLATE.replace("messages", "messages if m.role != 'system'"))
+    with pytest.raises(ValueError, match="leaves out system prompts"):
+        answers_in("chat")
+    assert answers_in("chat", ignore_column=["system"]) == ["- - - - yes [SEP]"]
+
+
+@pytest.fixture
+def example(monkeypatch):
+    """Trains an example job file for a step, and gives its loss and a batch."""
+
+    def train(name, model, rows):
+        write(rows)
+        monkeypatch.setenv("DATA", "a.jsonl")
+        monkeypatch.setenv("MODEL", model)
+        path = str(Path(__file__).parents[3] / "examples" / f"{name}.py")
+        (batch,) = load(path).loader
+        assert run(["train", path, "--json", "run.json"]) == 0
+        return json.loads(Path("run.json").read_text())["training_loss"], batch
+
+    return train
+
+
+def test_the_example_of_token_classification(example):
+    _, batch = example("token_classification", "encoder", [{"words": ["yes so", "no"], "ner": ["O", "B"]}])
+    assert batch["labels"].tolist() == [[-100, 1, -100, 0, -100]]
+
+
+def test_the_example_of_several_labels(example):
+    _, batch = example(
+        "multi_label", "encoder", [{"text": "yes", "labels": ["b", "a"]}, {"text": "no", "labels": ["b"]}]
+    )
+    assert sorted(batch["labels"].tolist()) == [[0, 1], [1, 1]]
+
+
+def test_the_example_of_preferences_starts_as_its_own_reference(example):
+    rows = [{"prompt": question, "chosen": answer, "rejected": "so"} for question, answer in TURNS[:3]]
+    loss, batch = example("preferences", "chat", rows)
+    assert loss == pytest.approx(math.log(2), abs=1e-5)
+    assert all(row[row >= 0].tolist() == [WORDS.index("so"), 3] for row in batch["rejected"]["labels"])
+
+
+def test_the_example_of_tool_calls(example):
+    rows = [chat("why", None, "so", "yes")]
+    rows[0]["messages"][1]["tool_calls"] = [{"function": {"name": "no"}}]
+    with pytest.raises(JobFileError, match="leaves out tool calls"):
+        example("tool_calls", "chat", rows)
+    calls = "{% for call in m.tool_calls or [] %}{{ call.function.name }}{% endfor %} [SEP]"
+    Path("chat/chat_template.jinja").write_text(TEMPLATE.replace("[SEP]", calls))
+    _, batch = example("tool_calls", "chat", rows)
+    assert [WORDS[label] for label in batch["labels"][0] if label >= 0] == ["no", "[SEP]", "yes", "[SEP]"]

@@ -115,7 +115,10 @@ def test_a_second_ctrl_c_stops_at_once_but_an_echo_does_not(train, monkeypatch):
     assert "step 5 is saved" in train("--save echo", "forward:5 forward:5")[2]
     monkeypatch.setattr(signals, "ECHO_SECONDS", 0)
     code, _, errors = train("--save run --every 3", "forward:5 forward:5")
-    assert (code, errors.strip()) == (130, "wavelet: step 3 is saved in run, and 2 batches are lost\nwavelet: interrupted")
+    assert (code, errors.strip()) == (
+        130,
+        "wavelet: step 3 is saved in run, and 2 batches are lost\nwavelet: interrupted",
+    )
 
 
 @pytest.mark.parametrize(("name", "exit_code", "flag"), [("SIGINT", 130, ""), ("SIGTERM", 143, "--plain")])

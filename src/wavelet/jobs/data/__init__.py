@@ -1,1 +1,1 @@
-"""The stages of reading a data file: bytes to text, text to records, and records to the columns that train."""
+"""The stages of reading data: sources to files, bytes to text, text to records, and records to what is trained on."""

@@ -1,34 +1,60 @@
-"""Decides which columns to train on, and stops where that would leave out a longer text."""
+"""Decides which columns to train on."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
-from wavelet.jobs.data import names
+from wavelet.jobs.data import forms, names
+from wavelet.jobs.data.guessing import guess_columns
 from wavelet.jobs.data.names import Columns
-from wavelet.jobs.data.records import Record
+from wavelet.jobs.data.values import Record
 
 _TARGETS = "--label-column for a class or score, or --answer-column for a text to generate"
+
+
+class _Undecided(ValueError):
+    """The names of the columns do not say which of them has some role."""
 
 
 def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> Columns:
     """Fill in the roles that `asked` leaves open. A text column that is asked for is never paired with another.
 
     Raises:
-        ValueError: the columns are missing or ambiguous. The message names the options that decide.
+        ValueError: the columns are missing or ambiguous, or the data needs a job file. The message names the remedy.
     """
-    for role, name in asked._asdict().items():
-        if name and name not in present:
-            raise _undecided(present, f"none is named {name}", f"choose one with --{role}-column")
-    chosen = _generating(present, asked, task) or _reading(present, asked, task)
+    forms.check_preferences(records, present, asked)
+    try:
+        for role, name in asked._asdict().items():
+            if name and name not in present:
+                raise _undecided(present, f"none is named {name}", f"choose one with --{role}-column")
+        chosen = _generating(present, asked, task) or _reading(present, asked, task)
+    except _Undecided as error:
+        forms.check_unrecognized(records, present, asked)
+        raise ValueError(f"{error}{_suggestion(records, present, asked, task)}") from None
     if len(set(chosen.names())) < len(chosen.names()):
         raise ValueError(f"one column has two roles in {chosen.flags()}: give each option its own column")
     if chosen.pair and not (chosen.label or chosen.answer):
         raise ValueError(f"a pair of texts needs something to predict: give {_TARGETS}")
-    if not asked.text:
-        _check_ignored(records, present, chosen)
+    forms.check_lists(records, chosen)
     return chosen
+
+
+def _suggestion(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> str:
+    """The sentences that follow a refusal, with the options that the columns' values suggest."""
+    guess = guess_columns(records)
+    if guess is None or not set(guess.names()) <= set(present):
+        return ""
+    if task == "lm" and not guess.answer:
+        guess = Columns(guess.text, answer=guess.pair)
+    suits_options = not (guess.answer and (asked.label or task not in (None, "lm"))) and not (
+        guess.label and asked.answer
+    )
+    has_target = guess.label or guess.answer or task in (None, "lm")
+    suggestion = f". By their values, `{guess.flags()}` may be right" if suits_options and has_target else ""
+    indicators = forms.indicator_columns(records, present)
+    if len(indicators) > 1 and task != "lm":
+        return f"{suggestion}. The columns {', '.join(indicators)} look like one label each. {forms.MULTI_LABEL}"
+    return suggestion
 
 
 def _generating(present: Sequence[str], asked: Columns, task: str | None) -> Columns | None:
@@ -49,7 +75,7 @@ def _generating(present: Sequence[str], asked: Columns, task: str | None) -> Col
     if asked.text:
         return asked
     others = [name for name in present if name not in (answer, asked.pair)]
-    prompts = _among(others, names.PROMPT_COLUMNS)
+    prompts = _among(others, names.PROMPT_COLUMNS) or _among(others, names.CHAT_COLUMNS)
     text = prompts[0] if prompts else _one(others, names.TEXT_COLUMNS, "choose the prompt with --text-column")
     contexts = [name for name in _among(others, names.CONTEXT_COLUMNS) if name != text]
     return Columns(text, asked.pair or next(iter(contexts), None), None, answer)
@@ -87,39 +113,4 @@ def _one(present: Sequence[str], known: Sequence[str], remedy: str) -> str:
 
 
 def _undecided(present: Sequence[str], problem: str, remedy: str) -> ValueError:
-    return ValueError(f"its columns are {', '.join(present)}, and {problem}: {remedy}")
-
-
-def _check_ignored(records: Sequence[Record], present: Sequence[str], chosen: Columns) -> None:
-    ignored = [name for name in present if name not in chosen]
-    if not ignored:
-        return
-    inputs = [name for name in (chosen.text, chosen.pair) if name]
-    used = sum(len(_text(values.get(name))) for _, values in records for name in inputs)
-    lengths = dict.fromkeys(ignored, 0)
-    for _, values in records:
-        parts = [_text(values.get(name)) for name in (chosen.text, chosen.answer) if name]
-        for name in ignored:
-            text = _text(values.get(name))
-            is_prose = " " in text or not text.isascii()  # unlike identifiers and addresses
-            is_copy = chosen.answer and all(part in text for part in parts)  # as Alpaca's ready-made "text" is
-            lengths[name] += len(text) if is_prose and not is_copy else 0
-    longest = max(ignored, key=lengths.__getitem__)
-    if lengths[longest] <= used:
-        return
-    if chosen.label or chosen.answer:
-        task, both = "", None if chosen.pair else chosen._replace(pair=longest)
-    else:
-        task, both = " --task lm", None if chosen.text in names.CHAT_COLUMNS else chosen._replace(answer=longest)
-    raise ValueError(
-        f"the column {longest} would be ignored, but it holds longer text than {' and '.join(inputs)}. Give "
-        + (f"`{both.flags()}` to train on both, " if both else "")
-        + f"`{chosen._replace(text=longest).flags()}{task}` to use it in place of {chosen.text}, "
-        f"or `{chosen.flags()}{task}` to ignore it"
-    )
-
-
-def _text(value: Any) -> str:
-    if isinstance(value, list | dict):
-        return " ".join(filter(None, map(_text, value.values() if isinstance(value, dict) else value)))
-    return value.strip() if isinstance(value, str) else ""
+    return _Undecided(f"its columns are {', '.join(present)}, and {problem}: {remedy}")

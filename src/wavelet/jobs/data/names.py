@@ -27,7 +27,11 @@ PAIRS = (
 )
 PROMPT_COLUMNS = ("instruction", "prompt", "question", "input")
 CONTEXT_COLUMNS = ("input", "context")
-ANSWER_COLUMNS = ("completion", "answer", "output", "response")
+ANSWER_COLUMNS = ("completion", "answer", "output", "response", "answerkey")
+SYSTEM_COLUMNS = ("system", "system_prompt", "system_message")
+HISTORY_COLUMNS = ("history", "chat_history")
+CHOICE_COLUMNS = ("choices", "options", "endings")
+REASONING_COLUMNS = ("thinking", "reasoning", "reasoning_content", "rationale", "cot", "complex_cot")
 
 _MAX_NAME_LENGTH = 1000
 

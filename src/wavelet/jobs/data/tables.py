@@ -5,18 +5,20 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any
 
+from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names
+from wavelet.jobs.data.guessing import begins_with_header, guess_columns
 from wavelet.jobs.data.names import Columns, column_names, normalize
+from wavelet.jobs.data.values import Record, printable
 
 _DELIMITERS = "\t,;|"
 _HEADER_SEARCH_LINES = 20
 _MAX_HEADER_LENGTH = 2**18
-_Row = tuple[str, dict[str, Any]]
+_MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text than a column's name
 
 
-def table_records(lines: Sequence[str], suffix: str, asked: Columns, *, whole_lines: bool) -> Iterator[_Row]:
+def table_records(lines: Sequence[str], suffix: str, asked: Columns, *, whole_lines: bool) -> Iterator[Record]:
     """Return each row's place and values. Without a header, the columns are named 1, 2 and so on.
 
     Args:
@@ -34,12 +36,19 @@ def table_records(lines: Sequence[str], suffix: str, asked: Columns, *, whole_li
         name = asked.text or "text"
         return ((f"line {number}", {name: line}) for number, line in enumerate(lines, 1) if line.strip())
     delimiter = "\t" if has_tabs else _delimiter(filled[:_HEADER_SEARCH_LINES])
-    start, first = lines.index(filled[0]), [cell.strip() for cell in _cells(filled[0], delimiter)]
+    start = lines.index(filled[0])
+    rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in filled[:_HEADER_SEARCH_LINES]]
     if is_numbered:
-        numbers = [cell for cell in first if cell]  # pandas writes 0, 1 and so on for columns without names
+        numbers = [cell for cell in rows[0] if cell]  # pandas writes 0, 1 and so on for columns without names
         counts = len(numbers) > 1 and any(numbers == [str(n + base) for n in range(len(numbers))] for base in (0, 1))
-        return _records(lines, start, delimiter, has_header=counts)
-    raise ValueError(_no_header(filled, delimiter, asked, is_table))
+        records = _records(lines, start, delimiter, has_header=counts)
+        if begins_with_header(rows):
+            next(records)
+            warn(printable(f"The line {filled[0].strip()[:80]!r} is taken for a header, and left out."), DataWarning)
+        return records
+    if begins_with_header(rows):
+        return _records(lines, start, delimiter, has_header=True)
+    raise ValueError(_no_header(filled[0], rows, asked, is_table))
 
 
 def _headers(asked: Columns, *, alone: bool) -> Iterator[Sequence[Sequence[str]]]:
@@ -55,6 +64,7 @@ def _headers(asked: Columns, *, alone: bool) -> Iterator[Sequence[Sequence[str]]
         yield [names.PROMPT_COLUMNS, (asked.answer,) if asked.answer else names.ANSWER_COLUMNS]
         yield from ([(first,), (second,)] for first, second in names.PAIRS)
         yield [texts, names.SCORE_COLUMNS]
+        yield [("chosen",), ("rejected",)]
     if alone:
         yield [texts]
 
@@ -86,22 +96,24 @@ def _delimiter(lines: Sequence[str]) -> str:
     return max("\t;|,", key=agreement)  # in a tie, commas are the likeliest to be part of the text
 
 
-def _no_header(lines: Sequence[str], delimiter: str, asked: Columns, is_table: bool) -> str:
-    rows = [_cells(line, delimiter) for line in lines[:_HEADER_SEARCH_LINES]]
-    width = len(rows[0])
-    lengths = [sum(len(row[index]) for row in rows if len(row) == width) for index in range(min(width, 100))]
-    text, label = (str(lengths.index(pick(lengths)) + 1) for pick in (max, min))
-    numbered = Columns(text, label=label if label != text else None)
+def _no_header(first_line: str, rows: Sequence[Sequence[str]], asked: Columns, is_table: bool) -> str:
     problem = f"no header names a column {asked.text or ' or '.join(names.TEXT_COLUMNS)}"
+    if not is_table:
+        problem = f"its lines have tabs, but {problem}"
+    width = len(rows[0])
+    sample = [("", {str(number): cell for number, cell in enumerate(row[:width], 1)}) for row in rows]
+    numbered = guess_columns(sample) or Columns("1")
+    named = Columns(*(number and normalize(rows[0][int(number) - 1]) for number in numbered))
+    could_be_header = all(0 < len(name) <= _MAX_NAME_LENGTH for name in named if name is not None)
+    naming = f", as in `{named.flags()}`" if could_be_header and len(rows) > 1 else ""
     return (
-        f"{problem if is_table else f'its lines have tabs, but {problem}'}, and it begins {lines[0].strip()[:80]!r}. "
-        "If that is the header, name the columns with --text-column and --label-column or --answer-column. "
-        f"Otherwise add a header, or give their numbers, such as {numbered.flags()}"
-        + ("" if is_table else ". To train on the whole lines, give --task lm")
+        f"{problem}, and it begins {first_line.strip()[:80]!r}. If that is the header, name the columns{naming}. "
+        f"Otherwise add a header, or give their numbers, such as `{numbered.flags()}`"
+        + ("" if is_table else ". To train on the whole lines, give `--task lm`")
     )
 
 
-def _records(lines: Sequence[str], start: int, delimiter: str, *, has_header: bool) -> Iterator[_Row]:
+def _records(lines: Sequence[str], start: int, delimiter: str, *, has_header: bool) -> Iterator[Record]:
     rows = _rows(lines, start, delimiter)
     if has_header:
         header = column_names(next(rows)[1], f"line {start + 1}")

@@ -18,9 +18,14 @@ from wavelet.tools.report.progress import tell
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
 _OPTIONS = {
     "data": Annotated[
-        str | None, _option(metavar="FILE", help="CSV, TSV, JSON, Parquet or text; a folder for the benchmark jobs.")
+        list[str] | None,
+        _option(
+            metavar="PATH", help="A CSV, TSV, JSON, Parquet or text file, a folder, or a pattern. May be repeated."
+        ),
     ],
-    "validation": Annotated[str | None, _option(metavar="FILE", help="Data to evaluate on.", show_default="held out")],
+    "validation": Annotated[
+        list[str] | None, _option(metavar="PATH", help="Data to evaluate on, as for --data.", show_default="held out")
+    ],
     "task": Annotated[str | None, _option(help="classification, regression or lm.", show_default="by the columns")],
     "text_column": Annotated[
         str | None, _option(help="The name or number of the column of texts, prompts or chats.", show_default="text")
@@ -29,6 +34,15 @@ _OPTIONS = {
     "label_column": Annotated[str | None, _option(help="The column of the classes or scores.", show_default="label")],
     "answer_column": Annotated[
         str | None, _option(help="The column of the texts to generate.", show_default="by its name")
+    ],
+    "reasoning_column": Annotated[
+        str | None, _option(help="A column or message field to train on before each answer, between think tags.")
+    ],
+    "ignore_column": Annotated[
+        list[str] | None, _option(metavar="NAME", help="A column or message field to ignore. May be repeated.")
+    ],
+    "drop_rows": Annotated[
+        list[str] | None, _option(metavar="COLUMN=VALUE", help="Leave out the rows with this value. May be repeated.")
     ],
     "lora": Annotated[int | None, _option(min=1, max=4096, metavar="RANK", help="Train LoRA adapters of this rank.")],
     "learning_rate": Annotated[
@@ -46,12 +60,12 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def extended(**arguments: Any) -> None:
-        given = {name: value for name in _OPTIONS if (value := arguments.pop(name)) is not None}
+        given = {name: value for name in _OPTIONS if (value := arguments.pop(name)) not in (None, [])}
         job = arguments.get("job") or arguments.get("jobs")
         if given and (not job or str(job).endswith(".json")):
             raise CommandError(f"--{next(iter(given)).replace('_', '-')} needs a Hugging Face model as JOB")
         with refusing(ValueError):
-            token = FINE_TUNING.set(FineTuning(**given) if given else None)
+            token = FINE_TUNING.set(_settings(given) if given else None)
         try:
             command(**arguments)
         finally:
@@ -62,6 +76,14 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
     extended.__signature__ = inspect.Signature(list(parameters.values()))  # type: ignore[attr-defined]
     extended.__annotations__ = {name: parameter.annotation for name, parameter in parameters.items()}
     return extended
+
+
+def _settings(given: dict[str, Any]) -> FineTuning:
+    sources: dict[str, Any] = {}
+    for name in given.keys() & {"data", "validation"}:
+        first, *more = given[name]
+        sources |= {name: first, f"more_{name}": more or None}
+    return FineTuning(**(given | sources))
 
 
 def show_data(job: Job) -> None:

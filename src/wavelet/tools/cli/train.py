@@ -109,9 +109,7 @@ def train(
     target = json_file(json, force)
     output = None if model is None else ModelOutput(job, model, force=force)
     page, traced = output_file(report, force), output_file(trace, force)
-    files = [file.path.resolve() for file in (target, page, traced, output) if file]
-    if len(set(files)) < len(files):
-        raise CommandError("--json, --report, --trace and --model need a file each")
+    _check_distinct(target, page, traced, output)
     if update is None and given(context, "resync"):
         update = RuleOption.neighbour  # the only rule that has it
     options: dict[str, Any] = {
@@ -149,33 +147,42 @@ def train(
     saver: Saver | None = None
     if save is not None:
         assert isinstance(loop, WavesLoop)  # --plain does not know --save
-        settings = {"compile": compile, **options}
-        num_epochs = None if steps else epochs or 1
+        settings, num_epochs = {"compile": compile, **options}, None if steps else epochs or 1
         saver = make_saver(save, loaded, loop, settings, stop=stop, epochs=num_epochs, every=every, keep=keep)
         saver.begin(at, force=force)
     waves_of_warmup = 2 if options["waves"] == "auto" else options["waves"]
     if not keeps_weights:
-        remedy = "--model PATH" if plain else "--model PATH, or --save FOLDER for checkpoints"
-        tell(f"The trained weights will be discarded. To keep them, give {remedy}.")
+        tell("The trained weights will be discarded. To keep them, give --model PATH.")
     with stop if keeps_weights else contextlib.nullcontext():
         with refusing(BudgetError), saver or contextlib.nullcontext():
-            record = bool(page or traced)
-            outcome = run(loaded, loop, waves_of_warmup, steps, epochs, record=record, stop=stop, saver=saver)
+            outcome = run(
+                loaded, loop, waves_of_warmup, steps, epochs, record=bool(page or traced), stop=stop, saver=saver
+            )
         if output is not None:
             _write_model(loaded, output, outcome.fields["steps"], stop)
     outcome = validate(loaded, outcome, stop)
-    plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
     options |= _decided(loop, outcome)
     if target:  # all files before anything is printed, which can fail
-        result = {"command": "train", **about(loaded, seed), "compile": compile, **options}
-        result |= {"exchange": agreement, **outcome.fields}
-        target.write({**result, "plan": plan.to_json() if plan else None})
+        target.write(_document(loaded, seed, loop, {"compile": compile, **options, "exchange": agreement}, outcome))
     if page or traced:
         assert isinstance(loop, WavesLoop)  # --plain knows neither
         _draw(loaded, loop.engine, outcome, page, traced)
     _show(loaded, loop, options, outcome, agreement)
     if outcome.failure:
         raise outcome.failure
+
+
+def _check_distinct(*outputs: OutputFile | ModelOutput | None) -> None:
+    paths = [output.path.resolve() for output in outputs if output]
+    if len(set(paths)) < len(paths):
+        raise CommandError("--json, --report, --trace and --model need a file each")
+
+
+def _document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:
+    """Return what ``--json`` writes."""
+    plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
+    results = {**outcome.fields, "plan": plan.to_json() if plan else None}
+    return {"command": "train", **about(job, seed), **settings, **results}
 
 
 def _decided(loop: Loop, outcome: TrainingResult) -> dict[str, Any]:

@@ -67,7 +67,7 @@ def run(
     stop: StopSignal,
     saver: Saver | None = None,
 ) -> TrainingResult:
-    """Train until the end or until `stop`. The clock runs from the end of the warm-up, and of the batches that are recorded."""
+    """Train until the end or until `stop`. The clock starts after the warm-up and the batches that are recorded."""
     if saver:
         source = noted(saver.batches())
     else:

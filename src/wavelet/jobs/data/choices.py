@@ -1,0 +1,97 @@
+"""Writes the choices of a multiple-choice question into its prompt, and finds the one that its answer means."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from string import ascii_uppercase
+from typing import Any, NamedTuple
+
+from wavelet.jobs.data.values import Record, as_number, is_blank, spelling, string_at
+
+
+class Question(NamedTuple):
+    """The lines that list the choices, and the answer to train on."""
+
+    choices: str
+    answer: str
+
+
+class _Choices(NamedTuple):
+    keys: list[str]
+    texts: list[str]
+
+    def line(self, index: int) -> str:
+        return f"{self.keys[index]}. {self.texts[index]}"
+
+
+def has_choices(value: Any) -> bool:
+    """Whether a value lists choices: as a list, as an object from letters to texts, or as ARC's two lists."""
+    return _parse(value) is not None
+
+
+def read_questions(records: Sequence[Record], column: str, answer: str, *, counts_from_zero: bool) -> list[Question]:
+    """Return each record's question. An answer that names a choice becomes that choice's line, such as ``B. oak``.
+
+    Args:
+        counts_from_zero: whether the file itself says that the answers are indexes.
+
+    Raises:
+        ValueError: the choices are malformed, or it is not clear which ones the answers mean.
+    """
+    answers = [string_at(record, answer) for record in records]
+    offered: dict[int, _Choices] = {}
+    for number, (place, values) in enumerate(records):
+        if choices := _parse(values.get(column)):
+            offered[number] = choices
+        elif not is_blank(values.get(column)):
+            raise ValueError(f"{place} has no list of at most 26 texts in {column!r}: correct it")
+    picked = _pick(list(offered.values()), [answers[number] for number in offered], answer, counts_from_zero)
+
+    questions = [Question("", text) for text in answers]
+    for position, (number, choices) in enumerate(offered.items()):
+        lines = "\n".join(map(choices.line, range(len(choices.texts))))
+        questions[number] = Question(lines, choices.line(picked[position]) if picked else answers[number])
+    return questions
+
+
+def _parse(value: Any) -> _Choices | None:
+    if isinstance(value, dict) and value.keys() == {"label", "text"}:
+        keys, texts = value["label"], value["text"]
+    elif isinstance(value, dict) and all(len(key) == 1 for key in value):
+        given = {key: text for key, text in value.items() if text is not None}  # Parquet gives every row every key
+        keys, texts = list(given), list(given.values())
+    elif isinstance(value, list):
+        keys, texts = list(ascii_uppercase[: len(value)]), value
+    else:
+        return None
+    if not (isinstance(keys, list) and isinstance(texts, list) and 0 < len(keys) == len(texts)):
+        return None
+    if not all(isinstance(text, str | int | float) for text in texts):
+        return None
+    return _Choices([str(key) for key in keys], [str(text).strip() for text in texts])
+
+
+def _pick(offered: Sequence[_Choices], answers: Sequence[str], column: str, counts_from_zero: bool) -> Sequence[int]:
+    """The index of each answer's choice, in the one reading that fits all rows; empty if answers are free text."""
+    readings: list[Callable[[_Choices], list[str]]] = [lambda choices: [str(n) for n in range(len(choices.texts))]]
+    if not counts_from_zero:
+        readings += [
+            lambda choices: [str(n + 1) for n in range(len(choices.texts))],
+            lambda choices: [spelling(key) for key in choices.keys],
+            lambda choices: [spelling(text) for text in choices.texts],
+        ]
+    fitting = set()
+    for names_of in readings:
+        try:
+            rows = zip(offered, answers, strict=True)
+            fitting.add(tuple(names_of(choices).index(spelling(answer)) for choices, answer in rows))
+        except ValueError:  # an answer names no choice in this reading
+            continue
+    if len(fitting) == 1:
+        return fitting.pop()
+    if any(as_number(answer) is None for answer in answers):
+        return ()
+    raise ValueError(
+        f"it is not clear which choices the numbers in {column!r} mean, for example whether they count from 0 or "
+        "from 1: write each answer as its choice's letter"
+    )

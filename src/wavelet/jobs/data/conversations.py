@@ -1,0 +1,123 @@
+"""Builds each record's conversation from its system prompt, earlier turns, prompt, choices, reasoning and answer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from wavelet.jobs.data import names
+from wavelet.jobs.data.chats import Chat, Message, read_messages, with_reasoning
+from wavelet.jobs.data.choices import Question, has_choices, read_questions
+from wavelet.jobs.data.labels import name_classes
+from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.values import Record, filled, is_blank, is_messages, string_at, strings_in
+
+
+class Companions(NamedTuple):
+    """The columns that a conversation uses beside its prompt and its answer. `reasoning` may be a message's field."""
+
+    system: str | None = None
+    history: str | None = None
+    choices: str | None = None
+    reasoning: str | None = None
+
+
+def find_companions(
+    records: Sequence[Record], present: Sequence[str], columns: Columns, reasoning: str | None
+) -> Companions:
+    """Recognize the companions among the columns that have no other role."""
+
+    def first_of(known: Sequence[str]) -> str | None:
+        return next((name for name in known if name in present and name not in columns and name != reasoning), None)
+
+    choices = None
+    if columns.answer and not any(map(is_messages, filled(records, columns.text or ""))):
+        candidates = [name for name in (columns.pair, first_of(names.CHOICE_COLUMNS)) if name]
+        choices = next((name for name in candidates if any(map(has_choices, filled(records, name)))), None)
+    return Companions(first_of(names.SYSTEM_COLUMNS), first_of(names.HISTORY_COLUMNS), choices, reasoning)
+
+
+def read_conversations(
+    records: Sequence[Record], columns: Columns, companions: Companions, *, class_names: Mapping[str, Sequence[str]]
+) -> list[Chat]:
+    """Return a conversation for each record. `class_names` has the names for each column of class numbers.
+
+    Raises:
+        ValueError: a part is malformed.
+    """
+    questions: Sequence[Question | None] = [None] * len(records)
+    if companions.choices and columns.answer:
+        is_index = columns.answer in class_names
+        questions = read_questions(records, companions.choices, columns.answer, counts_from_zero=is_index)
+    elif columns.answer and columns.answer in class_names:
+        answers = name_classes(records, strings_in(records, columns.answer), class_names[columns.answer])
+        questions = [Question("", answer) for answer in answers]
+    chats = []
+    for record, question in zip(records, questions, strict=True):
+        chat = _prompt(record, columns, companions, question)
+        chat += _answer(record, columns.answer, companions.reasoning, question)
+        if companions.reasoning and chat[-1].is_answer and chat[-1].content.strip():
+            content = with_reasoning(chat[-1].content, record[1].get(companions.reasoning))
+            chat[-1] = chat[-1]._replace(content=content)
+        chats.append(_with_beginning(chat, record, companions))
+    return chats
+
+
+def _prompt(record: Record, columns: Columns, companions: Companions, question: Question | None) -> Chat:
+    place, values = record
+    assert columns.text is not None
+    if columns.answer is None or isinstance(values[columns.text], list):
+        if columns.pair:
+            raise ValueError(f"{place} has messages, to which {columns.pair!r} cannot be added: put it into a message")
+        return read_messages(values[columns.text], place, answers=not columns.answer, reasoning=companions.reasoning)
+    parts = [string_at(record, columns.text)]
+    if columns.pair and columns.pair != companions.choices and not is_blank(values.get(columns.pair)):
+        parts.append(string_at(record, columns.pair))
+    if question and question.choices:
+        parts.append(question.choices)
+    return [Message("user", "\n\n".join(parts))]
+
+
+def _answer(record: Record, column: str | None, reasoning: str | None, question: Question | None) -> Chat:
+    if column is None:
+        return []
+    place, value = record[0], record[1][column]
+    is_one_message = isinstance(value, dict) and ("role" in value or "from" in value)
+    if is_one_message or is_messages(value):
+        return read_messages(value, place, reasoning=reasoning)
+    return [Message("assistant", question.answer if question else string_at(record, column), is_answer=True)]
+
+
+def _with_beginning(chat: Chat, record: Record, companions: Companions) -> Chat:
+    """Put the system prompt and the earlier turns before a chat's own turns."""
+    place, values = record
+    own_system = chat[:1] if chat[0].role == "system" else []
+    system, earlier = own_system, []
+    if companions.history and not is_blank(values.get(companions.history)):
+        earlier = _earlier_turns(values[companions.history], place, companions)
+    if companions.system and not is_blank(values.get(companions.system)):
+        system = [Message("system", string_at(record, companions.system))]
+        if own_system and own_system[0].content.strip() != system[0].content.strip():
+            raise ValueError(
+                f"{place} has a system message, and another in {companions.system!r}. "
+                f"Give `--ignore-column {companions.system}` to use the message"
+            )
+    return [*(own_system or system), *earlier, *chat[len(own_system) :]]
+
+
+def _earlier_turns(history: Any, place: str, companions: Companions) -> Chat:
+    """Read messages, or LLaMA-Factory's pairs of a prompt and its answer. The loss does not cover them."""
+    if history == "[]":  # as a table writes an empty list
+        return []
+    if is_messages(history):
+        return read_messages(history, place, answers=False, reasoning=companions.reasoning)
+    if isinstance(history, list) and all(map(_is_pair_of_texts, history)):
+        return [Message(role, text) for pair in history for role, text in zip(("user", "assistant"), pair, strict=True)]
+    raise ValueError(
+        f"{place} has neither messages nor pairs of a prompt and an answer in {companions.history!r}. "
+        f"Write them as such in a JSON file, or give `--ignore-column {companions.history}` to train without them"
+    )
+
+
+def _is_pair_of_texts(turn: Any) -> bool:
+    return isinstance(turn, list) and len(turn) == 2 and all(isinstance(text, str) for text in turn)

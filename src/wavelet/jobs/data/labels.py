@@ -1,0 +1,153 @@
+"""Reads classes and scores, and stops at labels that seem to mean something else."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data import forms
+from wavelet.jobs.data.names import ANSWER_COLUMNS, SCORE_COLUMNS, Columns
+from wavelet.jobs.data.values import Record, as_number, printable, strings_in
+
+_SEPARATOR = re.compile(r"\s*[,;|]\s*")
+_PYTHON_LIST = re.compile(r"\[.*,.*\]")  # as a table writes a list
+_MARKER = -1  # for "no label" in SNLI, and in the test files of GLUE
+
+
+def read_scores(records: Sequence[Record], column: str, source: str) -> list[float]:
+    """Return the numbers in a column, which may have decimal commas.
+
+    Raises:
+        ValueError: one is no number, or is ambiguous.
+    """
+    labels = strings_in(records, column)
+    scores = [_score(place, label) for (place, _), label in zip(records, labels, strict=True)]
+    if column not in SCORE_COLUMNS and (label := _list_of_classes(labels)):
+        place = _place_of(label, records, labels)
+        _warn(f"{source}: {place} has {label!r}, which is read as {as_number(label)} and not as two classes.")
+    return scores
+
+
+def name_classes(records: Sequence[Record], labels: Sequence[str], names: Sequence[str]) -> list[str]:
+    """Replace class numbers by their `names`.
+
+    Raises:
+        ValueError: a number has no name.
+    """
+    named = {str(number): name for number, name in enumerate(names)}
+    for label in dict.fromkeys(labels):
+        if label not in named:
+            place = _place_of(label, records, labels)
+            raise ValueError(f"{place} has the class {label}, but only {len(names)} classes have names: correct it")
+    return [named[label] for label in labels]
+
+
+def check_classes_are_meant(
+    records: Sequence[Record], labels: Sequence[str], columns: Columns, source: str, *, is_asked_for: bool
+) -> None:
+    """Stop at labels that look like lists, fractions, answers or markers. With `is_asked_for`, at most warn."""
+    _check_lists(records, labels, source, is_asked_for)
+    _check_marker(records, labels, columns, source, is_asked_for)
+    if is_asked_for:
+        return
+    numbers = {label: number for label in dict.fromkeys(labels) if (number := as_number(label)) is not None}
+    fractions = [label for label, number in numbers.items() if not number.is_integer()]
+    if fractions and sum(label in numbers for label in labels) > len(labels) / 2:
+        raise ValueError(
+            f"{_place_of(fractions[0], records, labels)} has the label {fractions[0]}, which is a fraction. Give "
+            "`--task regression` to predict the number, or `--task classification` to make each value a class"
+        )
+    if columns.label in ANSWER_COLUMNS and len(set(labels)) > max(2, len(labels) / 2):
+        raise ValueError(
+            f"most values of {columns.label} occur only once. Give "
+            f"`{columns._replace(label=None, answer=columns.label).flags()}` to generate them, "
+            f"or `{columns.flags()} --task classification` to make each a class"
+        )
+
+
+def check_spellings(
+    records: Sequence[Record], labels: Sequence[str], column: str, source: str, classes: Collection[str] | None
+) -> None:
+    """Stop at a class in two spellings or outside `classes`. Without `classes`, warn of those that occur once."""
+    counts = Counter(labels)
+    spellings: dict[str, str] = {}
+    for label in counts:
+        key = " ".join(unicodedata.normalize("NFKC", label).casefold().split())
+        first = spellings.setdefault(re.sub(r"\.0*$", "", key), label)
+        if first != label:
+            problem = f"and an earlier one {first!r}: use one spelling"
+        elif classes is not None and label not in classes:
+            problem = f"which is not in the training data. Correct it, or give `{_dropping(column, label)}`"
+        else:
+            continue
+        raise ValueError(f"{_place_of(label, records, labels)} has the label {label!r}, {problem}")
+    if classes is None and (rare := [label for label, count in counts.items() if count == 1]):
+        more = f" ({len(rare)} labels occur once)" if len(rare) > 1 else ""
+        _warn(f"{source}: only {_place_of(rare[0], records, labels)} has the label {rare[0]!r}{more}.")
+
+
+def _score(place: str, label: str) -> float:
+    if re.fullmatch(r"[+-]?[1-9]\d{0,2},\d{3}", label):
+        raise ValueError(f"{place} has the score {label!r}, whose comma is ambiguous: use a decimal point, or no comma")
+    if (number := as_number(label)) is None:
+        raise ValueError(f"{place} has the score {label!r}: write a number, or give --task classification for classes")
+    return number
+
+
+def _list_of_classes(labels: Sequence[str]) -> str | None:
+    """The first label that seems to list several classes. A class such as "Food, drink" has parts that are none."""
+    parts = {label: _SEPARATOR.split(label) for label in dict.fromkeys(labels)}
+    are_numbers = all(part.isdecimal() for items in parts.values() for part in items)
+    for label, items in parts.items():
+        is_list = len(items) > 1 and (are_numbers or all(item in parts for item in items))
+        if is_list or _PYTHON_LIST.fullmatch(label):
+            return label
+    return None
+
+
+def _check_lists(records: Sequence[Record], labels: Sequence[str], source: str, is_asked_for: bool) -> None:
+    if (label := _list_of_classes(labels)) is None:
+        return
+    finding = f"{_place_of(label, records, labels)} has the label {label!r}, which seems to list several classes"
+    if is_asked_for:
+        _warn(f"{source}: {finding}. Each combination is trained as a class of its own.")
+        return
+    remedies = "Give `--task classification` to make each combination a class"
+    if all(as_number(label) is not None for label in set(labels)):
+        remedies += ", or `--task regression` if these are numbers with a decimal comma"
+    raise ValueError(f"{finding}. {forms.MULTI_LABEL}. {remedies}")
+
+
+def _check_marker(
+    records: Sequence[Record], labels: Sequence[str], columns: Columns, source: str, is_asked_for: bool
+) -> None:
+    spellings = {as_number(label): label for label in dict.fromkeys(labels)}
+    numbers = [number for number in spellings if number is not None]
+    is_only_negative = [number for number in numbers if number < 0] == [_MARKER]
+    are_signs = set(spellings) == {_MARKER, 1}
+    if not is_only_negative or are_signs or not all(number.is_integer() for number in numbers):
+        return
+    place = _place_of(spellings[_MARKER], records, labels)
+    finding = f"{place} has the label {_MARKER}, which often means that an example has no label"
+    dropping = _dropping(columns.label or "", str(_MARKER))
+    could_be_sentiments = set(spellings) == {_MARKER, 0, 1}
+    if is_asked_for or could_be_sentiments:
+        _warn(f"{source}: {finding}. It is trained as a class; `{dropping}` leaves such rows out.")
+        return
+    raise ValueError(f"{finding}. Give `{dropping}` to leave such rows out, or `--task classification` to keep them")
+
+
+def _dropping(column: str, label: str) -> str:
+    return f"--drop-rows {shlex.quote(f'{column}={label}')}"
+
+
+def _place_of(label: str, records: Sequence[Record], labels: Sequence[str]) -> str:
+    return records[labels.index(label)][0]
+
+
+def _warn(message: str) -> None:
+    warn(printable(message), DataWarning)

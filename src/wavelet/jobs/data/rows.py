@@ -1,0 +1,86 @@
+"""Leaves out the rows that are blank, or that ``--drop-rows`` names, and counts them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.names import normalize
+from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, printable, spelling
+
+_NUM_VALUES_SHOWN = 10
+
+
+def parse_condition(condition: str) -> tuple[str, str]:
+    """Split ``COLUMN=VALUE``.
+
+    Raises:
+        ValueError: it has another form.
+    """
+    column, _, value = condition.partition("=")
+    if not (column.strip() and value.strip()):
+        raise ValueError(f"--drop-rows {condition} makes no sense: give COLUMN=VALUE, such as label=-1.")
+    return normalize(column), spelling(value)
+
+
+class Rows:
+    """The records that are still to be trained on.
+
+    Attributes:
+        left_out: how many were left out, by the reason in words.
+        filtered: the columns by whose values `drop` has left out rows.
+    """
+
+    def __init__(self, records: list[Record], source: str) -> None:
+        self.records = records
+        self.left_out: Counter[str] = Counter()
+        self.filtered: set[str] = set()
+        self._source = source
+
+    def drop(self, condition: str, *, must_match: bool) -> None:
+        """Leave out the rows that meet a condition of ``--drop-rows``.
+
+        Raises:
+            ValueError: no row is left, or none matches although one must.
+        """
+        column, value = parse_condition(condition)
+        dropped = self._remove(lambda record: spelling(record[1].get(column)) == value, f"with {column}={value}")
+        if not self.records:
+            raise ValueError(f"--drop-rows {condition} leaves no example: leave it out")
+        if dropped:
+            self.filtered.add(column)
+        if dropped or not must_match:
+            return
+        values = list(dict.fromkeys(map(spelling, filled(self.records, column))))[:_NUM_VALUES_SHOWN]
+        known = (
+            f"values such as {', '.join(values)}" if values else f"the columns {', '.join(columns_of(self.records))}"
+        )
+        raise ValueError(f"--drop-rows {condition} matches no row, and the data has {known}: correct the option")
+
+    def leave_out_blank(self, column: str) -> None:
+        """Leave out the rows without a value in `column`, as `leave_out` does."""
+        self.leave_out(lambda record: is_blank(record[1].get(column)), f"no value for {column!r}")
+
+    def leave_out(self, is_lacking: Callable[[Record], bool], lack: str) -> None:
+        """Leave out incomplete rows with a warning. `lack` says what they have, such as ``no answer``.
+
+        Raises:
+            ValueError: every row is incomplete.
+        """
+        total = len(self.records)
+        removed = self._remove(is_lacking, f"with {lack}")
+        if not self.records:
+            raise ValueError(f"{removed[0][0]} has {lack}, and no row is complete: fill it in, or name another column")
+        if removed:
+            count = f"{len(removed):,} of {total:,} rows"
+            warn(printable(f"{self._source}: left out {count} with {lack}, first {removed[0][0]}."), DataWarning)
+
+    def _remove(self, is_unwanted: Callable[[Record], bool], reason: str) -> Sequence[Record]:
+        kept, removed = list[Record](), list[Record]()
+        for record in self.records:
+            (removed if is_unwanted(record) else kept).append(record)
+        self.records = kept
+        if removed:
+            self.left_out[reason] += len(removed)
+        return removed

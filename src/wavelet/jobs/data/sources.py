@@ -1,0 +1,145 @@
+"""Finds the files that ``--data`` or ``--validation`` means: files, folders, patterns and saved datasets."""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import re
+import shlex
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.values import printable
+
+SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".parquet", ".arrow", ".txt", ".md")
+
+_HELD_OUT = re.compile(r"(?<![a-z])(test|testing|validation|valid|val|dev|eval)(?![a-z])")
+_NOT_DATA = re.compile(r"[._].*|(readme|licen[cs]e)(\.\w+)?|dataset_(infos?|dict)\.json", re.IGNORECASE)
+"""Hidden files, markers such as Spark's ``_SUCCESS``, and descriptions of the data."""
+
+
+def suffix_of(path: Path) -> str:
+    """Return the suffix that gives a file's format, behind any ``.gz``."""
+    return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+def find_files(sources: Sequence[Path], *, option: str = "--data", without: Collection[Path] = ()) -> list[Path]:
+    """Return the files of all `sources`, those of one folder or pattern in the order of their names.
+
+    Args:
+        option: the one that named the sources, for remedies.
+        without: the validation files, which a folder or a pattern must not bring into the training data.
+
+    Raises:
+        ValueError: a folder or pattern has no data files, or it is not clear which of them are meant.
+    """
+    held_out = {file.resolve() for file in without}
+    files = []
+    for source in sources:
+        found = _in_source(source, option, held_out) or _in_source(source, option, ())  # both may name the same
+        if not found:
+            raise ValueError(f"{source}: it has no data files: name files that end in {', '.join(SUFFIXES)}.")
+        files += found
+    return files
+
+
+def _in_source(source: Path, option: str, held_out: Collection[Path]) -> list[Path]:
+    if source.is_dir():
+        return _in_folder(source, option, held_out)
+    if not source.exists() and re.search(r"[*?[]", str(source)):
+        return _of_known_formats(source, _matching(source, option, held_out))
+    return [source]
+
+
+def _matching(pattern: Path, option: str, held_out: Collection[Path]) -> list[Path]:
+    files = []
+    for path in sorted(map(Path, glob.glob(str(pattern), recursive=True))):  # noqa: PTH207  # it may be absolute
+        if path.is_dir() and "**" not in pattern.parts:  # which reaches the folder's files itself
+            files += _in_folder(path, option, held_out)
+        elif path.is_file() and not _NOT_DATA.fullmatch(path.name) and path.resolve() not in held_out:
+            files.append(path)
+    return files
+
+
+def _in_folder(folder: Path, option: str, held_out: Collection[Path]) -> list[Path]:
+    if splits := _listed(folder / "dataset_dict.json", "splits"):
+        return _in_folder(_only_split(folder, splits, option), option, held_out)
+    if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
+        return [folder / shard["filename"] for shard in shards]
+
+    files = _of_known_formats(folder, [file for file in _walk(folder) if file.resolve() not in held_out])
+    _check_one_split(folder, files, option)
+    _check_one_format(folder, files, option)
+    return files
+
+
+def _of_known_formats(source: Path, files: Sequence[Path]) -> list[Path]:
+    known = [file for file in files if suffix_of(file) in SUFFIXES]
+    unknown = [file for file in files if suffix_of(file) not in SUFFIXES]
+    if known and unknown:
+        count = f"{len(unknown)} of {len(files)} files"
+        warn(printable(f"{source}: left out {count} for their unknown format, first {unknown[0].name}."), DataWarning)
+    return known
+
+
+def _walk(folder: Path) -> list[Path]:
+    files = []
+    for path in sorted(folder.iterdir()):
+        if not _NOT_DATA.fullmatch(path.name):
+            files += _walk(path) if path.is_dir() else [path]
+    return files
+
+
+def _listed(file: Path, key: str) -> list[Any]:
+    """The list under `key` in a file that ``save_to_disk`` writes; empty if this is no such file."""
+    try:
+        return list(json.loads(file.read_bytes())[key])
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return []
+
+
+def _only_split(folder: Path, splits: Sequence[str], option: str) -> Path:
+    if len(splits) == 1:
+        return folder / splits[0]
+    suited = (split for split in splits if bool(_HELD_OUT.search(split)) == (option == "--validation"))
+    remedy = _flags(option, [folder / next(suited, splits[0])])
+    raise ValueError(f"{folder}: it has the splits {', '.join(splits)}. Name one in its place, as in `{remedy}`.")
+
+
+def _check_one_split(folder: Path, files: Sequence[Path], option: str) -> None:
+    training, held_out = list[Path](), list[Path]()
+    for file in files:
+        (held_out if _HELD_OUT.search(str(file.relative_to(folder)).lower()) else training).append(file)
+    if training and held_out:
+        remedy = _selecting(held_out if option == "--validation" else training, option)
+        raise ValueError(
+            f"{folder}: it has both training data and files such as {held_out[0].relative_to(folder)}, which seem to "
+            f"be for evaluation. In place of the folder, give `{remedy}` for one kind, or "
+            f"`{_flags(option, [Path(glob.escape(str(folder)), '**', '*')])}` for all files."
+        )
+
+
+def _check_one_format(folder: Path, files: Sequence[Path], option: str) -> None:
+    """Several formats are usually copies of the same examples, or notes beside them."""
+    suffixes = sorted({suffix_of(file) for file in files})
+    if len(suffixes) > 1:
+        groups = ([file for file in files if suffix_of(file) == suffix] for suffix in suffixes)
+        remedies = " or ".join(f"`{_selecting(group, option)}`" for group in groups)
+        raise ValueError(f"{folder}: it has files of several formats. In place of the folder, give {remedies}.")
+
+
+def _selecting(files: Sequence[Path], option: str) -> str:
+    """The options that name exactly these files: one pattern if there is such, and otherwise each file."""
+    names = [str(file) for file in files]
+    start, end = os.path.commonprefix(names), files[0].suffix  # noqa: RUF071  # a part of a name is wanted
+    pattern = f"{glob.escape(start)}*{glob.escape(end)}"
+    if len(files) > 1 and sorted(glob.glob(pattern)) == sorted(names):  # noqa: PTH207
+        return _flags(option, [pattern])
+    return _flags(option, names)
+
+
+def _flags(option: str, paths: Sequence[Path | str]) -> str:
+    return " ".join(f"{option} {shlex.quote(str(path))}" for path in paths)

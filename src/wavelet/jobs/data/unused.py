@@ -1,0 +1,211 @@
+"""Stops at a column or message field that is not trained on, if it could change what an example means.
+
+A column stops the command unless it is known to be harmless. Once the user has named the text column, the others are
+ignored on purpose, and only those that are known to matter stop it.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from wavelet.jobs.data import forms, names
+from wavelet.jobs.data.chats import other_fields
+from wavelet.jobs.data.choices import has_choices
+from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, text_in
+
+_BOOKKEEPING = re.compile(
+    r"(.*_)?(id|idx|uid|uuid|guid|index|hash|url|link|date|time|timestamp)|(created|updated)(_at)?|source|lang(uage)?"
+    r"|unnamed:_\d+|_index_level_\d+_|dataset|license|author|user(_?name)?|annotator|model|genre|meta(data)?"
+)
+"""Names of columns that say where an example comes from."""
+_GROUPS = ("category", "subject", "topic", "domain", "task", "type", "level", "difficulty")
+"""These sort prompts. Beside a class they may say what the class is about, as the topic of a stance does."""
+_ASPECTS = ("aspect", "target", "term", "entity", "span")
+"""These quote the part of a text that its class is about."""
+_VERDICTS = ("label", "correct", "is_correct", "weight")
+"""Columns in which 0 marks an answer that must not be learnt."""
+_MAX_NOTE_LENGTH = 40  # characters: enough for a date or a name, and little for a sentence
+
+
+def check_columns(
+    records: Sequence[Record], unused: Sequence[str], chosen: Columns, *, generates: bool, is_named: bool
+) -> None:
+    """Raise a ValueError, with the options that decide, if one of the `unused` columns could matter.
+
+    Args:
+        generates: whether the model learns to write answers.
+        is_named: whether the user has named the text column.
+    """
+    doubtful = []
+    for name in unused:
+        values = [value for value in filled(records, name) if value not in ("[]", "{}")]
+        if not values:
+            continue
+        if _is_known_to_matter(name, values, generates):
+            is_doubtful = not _is_copy(records, name, chosen)
+        else:
+            is_doubtful = not is_named and not _is_harmless(records, name, values, chosen, generates)
+        if is_doubtful:
+            doubtful.append(name)
+    if doubtful:
+        raise ValueError(_explain(records, doubtful, chosen, generates))
+
+
+def message_fields(records: Sequence[Record], columns: Collection[str]) -> dict[str, list[Any]]:
+    """Return the values of each field that the messages in `columns` have beside their role and content."""
+    fields = defaultdict(list)
+    for _, values in records:
+        for column in columns:
+            for name, value in other_fields(values.get(column)):
+                fields[name].append(value)
+    return dict(fields)
+
+
+def check_fields(fields: dict[str, list[Any]]) -> None:
+    """Raise a ValueError, with the options that decide, if one of these unused message fields could matter."""
+    doubtful = []
+    for name, values in fields.items():
+        given = [value for value in values if not is_blank(value)]
+        if given and not (_BOOKKEEPING.fullmatch(name) and all(map(_is_note, given))):
+            doubtful.append(name)
+    if not doubtful:
+        return
+    remedies = [
+        f"`--reasoning-column {name}{_ignoring(doubtful, but=name)}` to train on the reasoning before each answer"
+        for name in doubtful
+        if name in names.REASONING_COLUMNS
+    ]
+    raise ValueError(_refusal("the message field", doubtful, remedies))
+
+
+def _is_known_to_matter(name: str, values: Sequence[Any], generates: bool) -> bool:
+    if name in names.CHOICE_COLUMNS:
+        return generates or any(map(has_choices, values))
+    if not generates:
+        return False
+    return name in ("chosen", "tools", "functions") or _rejecting_value(name, values) is not None
+
+
+def _rejecting_value(name: str, values: Sequence[Any]) -> str | None:
+    """The value with which this column marks some answers as bad, if it is such a column."""
+    if name not in _VERDICTS:
+        return None
+    spellings = set(map(spelling, values))
+    return next((bad for bad, good in (("false", "true"), ("0", "1")) if {bad} <= spellings <= {bad, good}), None)
+
+
+def _is_harmless(records: Sequence[Record], name: str, values: Sequence[Any], chosen: Columns, generates: bool) -> bool:
+    is_bookkeeping = _BOOKKEEPING.fullmatch(name) or (generates and name in _GROUPS)
+    if is_bookkeeping and all(map(_is_note, values)):
+        return True
+    is_constant = len(records) == len(values) > 1 and all(value == values[0] for value in values)
+    if generates:
+        approves_all = name in _VERDICTS and spelling(values[0]) in ("true", "1")
+        if is_constant and (approves_all or name == "split"):
+            return True
+        if name == "rejected" and chosen.answer == "chosen":
+            return True
+    else:
+        # The model reads only text, and the chosen label says what to predict.
+        is_other_label = name in names.LABEL_COLUMNS or name.startswith(f"{chosen.label}_")
+        is_measurement = "weight" not in name and all(as_number(value) is not None for value in values)
+        if is_constant or is_measurement or (is_other_label and all(map(_is_note, values))):
+            return True
+    return _are_identifiers(values) or _is_copy(records, name, chosen)
+
+
+def _is_note(value: Any) -> bool:
+    """Whether a value is too short to be prose, or is a single word such as an address."""
+    text = text_in(value)
+    return len(text) <= _MAX_NOTE_LENGTH or (text.isascii() and " " not in text)
+
+
+def _are_identifiers(values: Sequence[Any]) -> bool:
+    """Whether each value is a code of its own, such as ``a0f3``. A plain number could be a rating."""
+    is_code = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII).fullmatch
+    return all(isinstance(value, str) and is_code(value) for value in values) and len(set(values)) == len(values)
+
+
+def _is_copy(records: Sequence[Record], name: str, chosen: Columns) -> bool:
+    """Whether a column only repeats the used ones: as an excerpt, or all at once as Alpaca's ``text`` does."""
+    if name in _VERDICTS or (name in _ASPECTS and chosen.label):
+        return False
+    excerpts: dict[str, str] = {}
+    for _, values in records:
+        if is_blank(values.get(name)):
+            continue
+        text = _words(values[name])
+        parts = [_words(values.get(column)) for column in (chosen.text, chosen.pair, chosen.answer) if column]
+        is_excerpt = bool(text) and as_number(text) is None and text in " ".join(parts)
+        is_ready_made = chosen.answer is not None and all(part in text for part in parts)
+        if not (is_excerpt or is_ready_made):
+            return False
+        if chosen.label and excerpts.setdefault(" ".join(parts), text) != text:  # it tells two examples apart
+            return False
+    return True
+
+
+def _words(value: Any) -> str:
+    return " ".join(text_in(value).split())
+
+
+def _explain(records: Sequence[Record], doubtful: Sequence[str], chosen: Columns, generates: bool) -> str:
+    for name in doubtful:
+        if generates and (bad := _rejecting_value(name, filled(records, name))):
+            rest = _ignoring(doubtful, but=name)
+            return (
+                f"the column {name} is {bad} for some answers, which seems to mark them as bad. Give "
+                f"`--drop-rows {name}={bad}{rest}` to train on the others, or `{_ignoring(doubtful).strip()}` to "
+                "train on all"
+            )
+    name = max(doubtful, key=lambda name: sum(len(text_in(value)) for value in filled(records, name)))
+    refusal = _refusal("the column", doubtful, _uses(records, name, doubtful, chosen, generates))
+    if generates and name in ("tools", "functions"):
+        return f"{refusal}. {forms.TOOL_CALLS}"
+    return refusal
+
+
+def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen: Columns, generates: bool) -> list[str]:
+    """The ways to train with the column `name`, each with its options."""
+    values, rest = filled(records, name), _ignoring(doubtful, but=name)
+    is_chat = any(map(is_messages, filled(records, chosen.text or "")))
+    if generates and name in names.REASONING_COLUMNS:
+        return [f"`--reasoning-column {name}{rest}` to train on the reasoning before each answer"]
+    if name == "split":
+        splits = dict.fromkeys(map(spelling, values))
+        dropping = " ".join(f"--drop-rows {shlex.quote(f'split={split}')}" for split in splits if split != "train")
+        return [f"`{dropping}{rest}` to train on the training split"] if "train" in splits and dropping else []
+    if is_chat:
+        could_be_answer = name in ("chosen", *names.ANSWER_COLUMNS) and not chosen.answer
+        answering = chosen._replace(answer=name).flags()
+        return [f"`{answering}{rest}` to train on it as the answer"] if could_be_answer else []
+    if chosen.label and name in names.CHOICE_COLUMNS and all(map(has_choices, values)):
+        answering = chosen._replace(label=None, answer=chosen.label).flags()
+        return [f"`{answering}{rest}` to let a language model pick the choice"]
+    if not all(isinstance(value, str) and as_number(value) is None for value in values):
+        return []
+
+    uses, has_target = [], chosen.label or chosen.answer
+    task = "" if has_target else " --task lm"
+    if not chosen.pair:
+        both = chosen._replace(pair=name) if has_target else chosen._replace(answer=name)
+        uses.append(f"`{both.flags()}{rest}` to train on both")
+    return [*uses, f"`{chosen._replace(text=name).flags()}{task}{rest}` to use it in place of {chosen.text}"]
+
+
+def _refusal(kind: str, doubtful: Sequence[str], uses: Sequence[str]) -> str:
+    plural = len(doubtful) > 1
+    ignoring = f"`{_ignoring(doubtful).strip()}` to ignore {'them' if plural else 'it'}"
+    return (
+        f"{kind}{'s' if plural else ''} {', '.join(doubtful)} would be ignored, but could change what an example "
+        f"means. Give {', '.join(uses)}{', or ' if uses else ''}{ignoring}"
+    )
+
+
+def _ignoring(doubtful: Sequence[str], *, but: str | None = None) -> str:
+    return "".join(f" --ignore-column {shlex.quote(name)}" for name in doubtful if name != but)

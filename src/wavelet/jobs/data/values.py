@@ -1,0 +1,83 @@
+"""Records, and the ways to read one of their values."""
+
+from __future__ import annotations
+
+import math
+import unicodedata
+from collections.abc import Sequence
+from typing import Any
+
+Record = tuple[str, dict[str, Any]]
+"""A place such as ``line 3``, and the values there by normalized column name."""
+
+
+def columns_of(records: Sequence[Record]) -> list[str]:
+    """Return the names of the columns that any record has, in their order."""
+    return list(dict.fromkeys(name for _, values in records for name in values))
+
+
+def filled(records: Sequence[Record], column: str) -> list[Any]:
+    """Return the values of a column that are not blank."""
+    return [value for _, values in records if not is_blank(value := values.get(column))]
+
+
+def is_blank(value: Any) -> bool:
+    """Whether a value holds nothing. Tables write a missing number as NaN."""
+    if isinstance(value, str):
+        return not value.strip()
+    if isinstance(value, list | dict):
+        return not value
+    return value is None or (isinstance(value, float) and math.isnan(value))
+
+
+def is_messages(value: Any) -> bool:
+    """Whether a value is a list of objects, as a chat is."""
+    return isinstance(value, list) and any(isinstance(item, dict) for item in value)
+
+
+def string_at(record: Record, column: str) -> str:
+    """Return one value with its outer whitespace, which matters in an answer such as indented code.
+
+    Raises:
+        ValueError: it is not a single string or number.
+    """
+    place, value = record[0], record[1][column]
+    if isinstance(value, list | dict):
+        raise ValueError(f"{place} has several values for {column!r}: give one string or number")
+    if isinstance(value, bytes):
+        raise ValueError(f"{place} has binary data for {column!r}: store the column as strings")
+    return unicodedata.normalize("NFC", str(value))
+
+
+def strings_in(records: Sequence[Record], column: str) -> list[str]:
+    """Return a column's values without outer whitespace."""
+    return [string_at(record, column).strip() for record in records]
+
+
+def text_in(value: Any) -> str:
+    """Return all strings inside a value, joined by spaces."""
+    if isinstance(value, list | dict):
+        return " ".join(filter(None, map(text_in, value.values() if isinstance(value, dict) else value)))
+    return value.strip() if isinstance(value, str) else ""
+
+
+def as_number(value: Any) -> float | None:
+    """Return the finite number that a value spells, with a decimal point or comma, or None."""
+    try:
+        number = float(unicodedata.normalize("NFKC", str(value)).replace(",", ".").replace("\u2212", "-"))
+    except ValueError:
+        return None
+    return number if math.isfinite(number) else None
+
+
+def spelling(value: Any) -> str:
+    """Return a short value in the form in which options are compared with it: ``false``, ``-1`` or ``test``."""
+    number = as_number(value)
+    if number is not None and number.is_integer():
+        return str(int(number))
+    return str(value).strip().casefold()
+
+
+def printable(text: str) -> str:
+    """Escape the characters with which a file's contents could control a terminal."""
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
