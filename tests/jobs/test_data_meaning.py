@@ -77,6 +77,12 @@ def test_numbers_of_choices_must_be_clear(read):
     assert read(as_parquet(rows, answer=["A", "B", "C"]), "parquet").chats[0][1].content == "B. cod"
 
 
+def test_one_stray_answer_does_not_turn_the_others_into_bare_numbers(remedies):
+    rows = [{"question": "Which?", "choices": ["oak", "cod"], "answer": answer} for answer in (0, "n/a", 1)]
+    (examples,) = remedies(lines(*rows), "line 2 has the answer 'n/a'")
+    assert [chat[1].content for chat in examples.chats] == ["A. oak", "B. cod"]
+
+
 def test_choices_beside_a_class_stop(remedies):
     rows = [{"question": "Which?", "choices": ["oak", "cod"], "label": label} for label in (0, 1)]
     picking, ignoring = remedies(lines(*rows), "choices would be ignored", flags="--text-column question")

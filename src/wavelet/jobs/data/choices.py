@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Sequence
 from string import ascii_uppercase
 from typing import Any, NamedTuple
@@ -45,12 +46,13 @@ def read_questions(records: Sequence[Record], column: str, answer: str, *, count
             offered[number] = choices
         elif not is_blank(values.get(column)):
             raise ValueError(f"{place} has no list of at most 26 texts in {column!r}: correct it")
-    picked = _pick(list(offered.values()), [answers[number] for number in offered], answer, counts_from_zero)
+    given, places = [answers[number] for number in offered], [records[number][0] for number in offered]
+    picked = _only_fitting(_readings(list(offered.values()), given, counts_from_zero), given, places, answer)
 
     questions = [Question("", text) for text in answers]
-    for position, (number, choices) in enumerate(offered.items()):
+    for (number, choices), index in zip(offered.items(), picked, strict=True):
         lines = "\n".join(map(choices.line, range(len(choices.texts))))
-        questions[number] = Question(lines, choices.line(picked[position]) if picked else answers[number])
+        questions[number] = Question(lines, answers[number] if index is None else choices.line(index))
     return questions
 
 
@@ -71,8 +73,8 @@ def _parse(value: Any) -> _Choices | None:
     return _Choices([str(key) for key in keys], [str(text).strip() for text in texts])
 
 
-def _pick(offered: Sequence[_Choices], answers: Sequence[str], column: str, counts_from_zero: bool) -> Sequence[int]:
-    """The index of each answer's choice, in the one reading that fits all rows; empty if answers are free text."""
+def _readings(offered: Sequence[_Choices], answers: Sequence[str], counts_from_zero: bool) -> list[list[int | None]]:
+    """For each way to read the answers, the index of the choice that each one names, or None if it names none."""
     readings: list[Callable[[_Choices], list[str]]] = [lambda choices: [str(n) for n in range(len(choices.texts))]]
     if not counts_from_zero:
         readings += [
@@ -80,18 +82,33 @@ def _pick(offered: Sequence[_Choices], answers: Sequence[str], column: str, coun
             lambda choices: [spelling(key) for key in choices.keys],
             lambda choices: [spelling(text) for text in choices.texts],
         ]
-    fitting = set()
-    for names_of in readings:
-        try:
-            rows = zip(offered, answers, strict=True)
-            fitting.add(tuple(names_of(choices).index(spelling(answer)) for choices, answer in rows))
-        except ValueError:  # an answer names no choice in this reading
-            continue
+    spelt = [spelling(answer) for answer in answers]
+    return [
+        [
+            names.index(answer) if answer in names else None
+            for names, answer in zip(map(read, offered), spelt, strict=True)
+        ]
+        for read in readings
+    ]
+
+
+def _only_fitting(
+    readings: Sequence[Sequence[int | None]], answers: Sequence[str], places: Sequence[str], column: str
+) -> Sequence[int | None]:
+    """The one reading in which every answer names a choice. Without one, answers in words stay as they are."""
+    fitting = {tuple(indexes) for indexes in readings if None not in indexes}
     if len(fitting) == 1:
         return fitting.pop()
-    if any(as_number(answer) is None for answer in answers):
-        return ()
+    num_numbers = sum(as_number(answer) is not None for answer in answers)
+    if num_numbers < len(answers) / 2:
+        return [None] * len(answers)
+    if fitting:
+        raise ValueError(
+            f"it is not clear which choices the numbers in {column!r} mean, for example whether they count from 0 or "
+            "from 1: write each answer as its choice's letter"
+        )
+    misfit = min(readings, key=lambda indexes: indexes.count(None)).index(None)
     raise ValueError(
-        f"it is not clear which choices the numbers in {column!r} mean, for example whether they count from 0 or "
-        "from 1: write each answer as its choice's letter"
+        f"{places[misfit]} has the answer {answers[misfit]!r}, which names none of its choices. Correct it, or give "
+        f"`--drop-rows {shlex.quote(f'{column}={answers[misfit]}')}`"
     )
