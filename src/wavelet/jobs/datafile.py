@@ -14,8 +14,8 @@ from wavelet.jobs.data.chats import Chat, has_answer
 from wavelet.jobs.data.columns import choose_columns
 from wavelet.jobs.data.conversations import find_companions, read_conversations
 from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, normalize
-from wavelet.jobs.data.records import Contents, read_files
-from wavelet.jobs.data.rows import Rows
+from wavelet.jobs.data.records import FileContents, read_files
+from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.sources import find_files
 from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, strings_in
 
@@ -172,12 +172,12 @@ def _read(files: Sequence[Path], request: _Request) -> Examples:
         raise ValueError(f"{request.source}: {error}.") from error
 
 
-def _examples(contents: Contents, request: _Request) -> Examples:
+def _examples(contents: FileContents, request: _Request) -> Examples:
     if not contents.records:
         raise ValueError("it has no examples")
-    rows = Rows(contents.records, request.source)
+    rows = RowSelection(contents.records, request.source)
+    is_all_data = not (request.held_out or request.like)  # otherwise a condition may be meant for the other part
     for condition in request.conditions:
-        is_all_data = not (request.held_out or request.like)  # or it may be meant for the other part
         rows.drop(condition, must_match=is_all_data)
     all_columns = columns_of(contents.records)
     present = [name for name in all_columns if name not in request.ignored]
@@ -217,7 +217,7 @@ def _choose(records: Sequence[Record], present: Sequence[str], request: _Request
     return choose_columns(records, present, asked, request.task)
 
 
-def _leave_out_incomplete(rows: Rows, columns: Columns, contents: Contents) -> None:
+def _leave_out_incomplete(rows: RowSelection, columns: Columns, contents: FileContents) -> None:
     needed = columns._replace(pair=None) if columns.answer else columns  # a prompt's context is optional
     for column in needed.names():
         for file, present in contents.columns_by_file.items():
@@ -230,7 +230,7 @@ def _leave_out_incomplete(rows: Rows, columns: Columns, contents: Contents) -> N
 
 
 def _conversations(
-    rows: Rows, present: Sequence[str], columns: Columns, contents: Contents, request: _Request
+    rows: RowSelection, present: Sequence[str], columns: Columns, contents: FileContents, request: _Request
 ) -> Examples:
     companions = find_companions(rows.records, present, columns, request.reasoning)
     chats = read_conversations(rows.records, columns, companions, class_names=contents.class_names)
@@ -250,7 +250,7 @@ def _conversations(
     return Examples(prompts, None, chats=chats, companions=found, ignored=tuple(fields))
 
 
-def _texts(records: Sequence[Record], columns: Columns, contents: Contents, request: _Request) -> Examples:
+def _texts(records: Sequence[Record], columns: Columns, contents: FileContents, request: _Request) -> Examples:
     assert columns.text is not None
     texts = strings_in(records, columns.text)
     if columns.label is None:
@@ -258,9 +258,8 @@ def _texts(records: Sequence[Record], columns: Columns, contents: Contents, requ
     pairs = strings_in(records, columns.pair) if columns.pair else None
     has_scores = request.task is None and not request.asked.label and columns.label in SCORE_COLUMNS
     if request.task == "regression" or has_scores:
-        return Examples(
-            texts, None, pairs=pairs, scores=label_checks.read_scores(records, columns.label, request.source)
-        )
+        scores = label_checks.read_scores(records, columns.label, request.source)
+        return Examples(texts, None, pairs=pairs, scores=scores)
 
     labels = strings_in(records, columns.label)
     class_names = _class_names(labels, contents.class_names.get(columns.label, ()), request.like)

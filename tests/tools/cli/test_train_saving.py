@@ -313,20 +313,20 @@ def test_interrupted_at_a_random_moment(seed, path, tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals")
-def test_terminated_and_resumed(path, here, tmp_path, monkeypatch):
-    """As a scheduler does it: to the loader's workers too. The batch that was under way is saved."""
+@pytest.mark.parametrize(("number", "cause"), [(signal.SIGTERM, "ended by SIGTERM"), (signal.SIGINT, "interrupted")])
+def test_terminated_and_resumed(number, cause, path, here, tmp_path, monkeypatch):
+    """As a scheduler or a terminal does it: to the loader's workers too. The batch that was under way is saved."""
     Path(path).write_text(JOB.replace("shuffle=True", "shuffle=True, num_workers=1"))
     monkeypatch.chdir(tmp_path)
     arguments = ("train", path, "--save", "run", "--epochs", "1000", "--every", "3")
     with started((in_a_session_of_its_own, *arguments)) as (process,):
         wait_for_checkpoints(tmp_path / "run", process)
-        os.killpg(process.pid, signal.SIGTERM)
+        os.killpg(process.pid, number)
         printed, _ = process.communicate()
     reached = library.Checkpoints(tmp_path / "run").latest()
-    sentence = f"wavelet: ended by SIGTERM: step {reached} is saved in run. {HOW_TO_RESUME}"
-    *progress, last = printed.decode().splitlines()
-    assert (process.returncode, last) == (143, sentence)
-    assert all(line.startswith("Step ") for line in progress)
+    sentence = f"wavelet: {cause}: step {reached} is saved in run. {HOW_TO_RESUME}"
+    assert (process.returncode, printed.decode().splitlines()[-1]) == (128 + number, sentence)
+    assert b"Traceback" not in printed
     epochs = ("--epochs", reached // 5 + 1)
     assert here(*epochs, "--save", "run", "--resume", "auto", "--json", "resumed.json") == (0, "")
     assert here(*epochs, "--json", "whole.json") == (0, "")

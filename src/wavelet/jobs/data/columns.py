@@ -41,20 +41,27 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
 
 def _suggestion(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> str:
     """The sentences that follow a refusal, with the options that the columns' values suggest."""
-    guess = guess_columns(records)
-    if guess is None or not set(guess.names()) <= set(present):
-        return ""
-    if task == "lm" and not guess.answer:
-        guess = Columns(guess.text, answer=guess.pair)
-    suits_options = not (guess.answer and (asked.label or task not in (None, "lm"))) and not (
-        guess.label and asked.answer
-    )
-    has_target = guess.label or guess.answer or task in (None, "lm")
-    suggestion = f". By their values, `{guess.flags()}` may be right" if suits_options and has_target else ""
+    flags = _guessed_flags(records, present, asked, task)
+    suggestion = f". By their values, `{flags}` may be right" if flags else ""
     indicators = forms.indicator_columns(records, present)
     if len(indicators) > 1 and task != "lm":
         return f"{suggestion}. The columns {', '.join(indicators)} look like one label each. {forms.MULTI_LABEL}"
     return suggestion
+
+
+def _guessed_flags(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> str | None:
+    """The options for a guess, unless it contradicts those that were given."""
+    guess = guess_columns(records)
+    if guess is None or not set(guess.names()) <= set(present):
+        return None
+    if guess.label and (task == "lm" or asked.answer):
+        guess = Columns(guess.text, answer=guess.pair)
+    if guess.label:
+        return guess.flags()
+    wants_labels = asked.label or task not in (None, "lm")
+    if wants_labels:
+        return None
+    return guess.flags() if guess.answer else f"{guess.flags()} --task lm"
 
 
 def _generating(present: Sequence[str], asked: Columns, task: str | None) -> Columns | None:

@@ -22,7 +22,7 @@ _FASTTEXT_PREFIX = "__label__"
 _FASTTEXT_LABEL = re.compile(rf"(?<!\S){_FASTTEXT_PREFIX}(\S+)")
 
 
-class Contents(NamedTuple):
+class FileContents(NamedTuple):
     """What one or several files hold.
 
     Args:
@@ -35,7 +35,7 @@ class Contents(NamedTuple):
     columns_by_file: dict[Path, list[str]]
 
 
-def read_files(files: Sequence[Path], asked: Columns, *, whole_lines: bool) -> Contents:
+def read_files(files: Sequence[Path], asked: Columns, *, whole_lines: bool) -> FileContents:
     """Read all records. `asked` and `whole_lines` help to tell a table from prose, as in `table_records`.
 
     Raises:
@@ -44,7 +44,7 @@ def read_files(files: Sequence[Path], asked: Columns, *, whole_lines: bool) -> C
     """
     if sum(file.stat().st_size for file in files) > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
-    contents = Contents([], {}, {})
+    contents = FileContents([], {}, {})
     folder = os.path.commonpath([file.absolute().parent for file in files])
     for file in files:
         name = file.absolute().relative_to(folder) if len(files) > 1 else None

@@ -24,7 +24,7 @@ def parse_condition(condition: str) -> tuple[str, str]:
     return normalize(column), spelling(value)
 
 
-class Rows:
+class RowSelection:
     """The records that are still to be trained on.
 
     Attributes:
