@@ -493,6 +493,11 @@ def test_unusual_modules_train_as_in_lightning(tmp_path, kind):
     assert compare(tmp_path, kind, max_epochs=1)[0].microbatches > 1
 
 
+def test_audits_change_neither_the_training_nor_the_logs(tmp_path):
+    schedules = compare(tmp_path, Logs, options={"audit": 1})
+    assert [schedule.audit.batch for schedule in schedules] == list(range(len(schedules)))
+
+
 def test_measurements_for_a_budget_are_not_logged(tmp_path):
     assert compare(tmp_path, UsesMetricLater, options={"budget": "8GiB"})
 

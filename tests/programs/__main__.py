@@ -1,5 +1,6 @@
 """Run many programs: ``python -m tests.programs FIRST_SEED END_SEED``."""
 
+import gc
 import os
 import sys
 import traceback
@@ -15,6 +16,7 @@ from wavelet.testing import as_large_model
 from .program import Program, compare
 
 torch.set_num_threads(2)
+gc.freeze()  # or each collection after a failed attempt walks through all that was imported
 outcomes = Counter()
 with as_large_model():
     for seed in range(*map(int, sys.argv[1:])):

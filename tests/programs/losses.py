@@ -104,7 +104,7 @@ class Loss:
         if "padding" in events and isinstance(batch["first"], dict):
             loss = loss + 0.1 * model.first.tokens(batch["first"]).square().mean()
         if "logging" in events:
-            self.logged = loss.item()
+            self.logged = loss.exp().item()
         if "new factor" in events:
             loss = 0.5 * loss
         if "root" in events:

@@ -28,9 +28,9 @@ POOLINGS = {
 
 
 class Block(nn.Module):
-    def __init__(self, is_causal):
+    def __init__(self, is_causal, has_heads):
         super().__init__()
-        self.is_causal = is_causal
+        self.is_causal, self.has_heads = is_causal, has_heads
         self.norm, self.attention = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH)
         self.mlp = nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
 
@@ -39,21 +39,26 @@ class Block(nn.Module):
         allowed = mask.bool()[:, None] | itself
         if self.is_causal:
             allowed = allowed.tril()
+        projections = self.attention(self.norm(tokens)).chunk(3, -1)
         with unfused_attention():
-            attended = F.scaled_dot_product_attention(*self.attention(self.norm(tokens)).chunk(3, -1), allowed)
+            if self.has_heads:
+                by_head = (projection.unflatten(-1, (2, -1)).transpose(1, 2) for projection in projections)
+                attended = F.scaled_dot_product_attention(*by_head, allowed[:, None]).transpose(1, 2).flatten(2)
+            else:
+                attended = F.scaled_dot_product_attention(*projections, allowed)
         return tokens + self.mlp(attended)
 
 
 class TextEncoder(nn.Module):
     def __init__(self, draw):
         super().__init__()
-        is_causal = draw.random() < 0.5
+        is_causal, has_heads = draw.random() < 0.5, draw.random() < 0.7
         self.pooling = draw.choices(list(POOLINGS), [4, 3, 3, 1, 1])[0]
         self.reentrant = draw.choices([None, False, True], [6, 1, 1])[0]
         self.words = nn.Embedding(WORDS, WIDTH, padding_idx=0)
         self.positions = nn.Embedding(64, WIDTH) if draw.random() < 0.5 else None
         self.window = nn.Conv1d(WIDTH, WIDTH, 3, padding=1) if draw.random() < 0.15 else None
-        self.blocks = nn.ModuleList(Block(is_causal) for _ in range(draw.randint(1, 2)))
+        self.blocks = nn.ModuleList(Block(is_causal, has_heads) for _ in range(draw.randint(1, 2)))
 
     def tokens(self, text):
         ids, mask = text["input_ids"], text["attention_mask"]

@@ -9,7 +9,7 @@ from torch.utils import checkpoint
 import wavelet
 from tests.texts import Text, assert_plain, next_token, texts
 from tests.torch_versions import IS_OLDEST
-from wavelet._utils._torch import interception, self_tests
+from wavelet._utils._torch import interception, resizing, self_tests
 from wavelet._utils._torch.patches import Patch, wrap_attribute
 from wavelet.tools.cli import doctor
 
@@ -43,6 +43,10 @@ def modules_ignore_global_hooks(monkeypatch):
     monkeypatch.setattr(nn.Module, "__call__", lambda module, *args, **kwargs: module.forward(*args, **kwargs))
 
 
+def storages_have_another_class(monkeypatch):
+    monkeypatch.setattr(resizing, "UntypedStorage", type("Unused", (torch.UntypedStorage,), {}))
+
+
 @pytest.mark.parametrize(
     ("change", "purpose", "path"),
     [
@@ -52,6 +56,7 @@ def modules_ignore_global_hooks(monkeypatch):
         (pointers_cannot_be_guarded, "keep extensions from reading", "split trimmed"),
         (the_random_state_is_read_directly, "notice uses of the random state", "whole"),
         (modules_ignore_global_hooks, "notice which modules are called", "whole"),
+        (storages_have_another_class, "notice that a weight's memory is freed", "whole"),
     ],
 )
 def test_a_feature_stays_off_if_its_interface_has_changed(change, purpose, path, monkeypatch):

@@ -31,6 +31,9 @@ _WITH_THE_SHAPES = frozenset(
     }
 )
 """These come and go with a batch's shape, and compute nothing."""
+_ONLY_READ = frozenset({"item", "tolist", "numpy", "cpu", "detach", "__float__", "__format__", "__repr__"})
+"""A step that begins to log its loss is not repeated for that, which would log it twice."""
+_IGNORED = _WITH_THE_SHAPES | _ONLY_READ
 _TORCH = Path(torch.__file__).parent
 _PASS_CALLS_ON = frozenset(
     str(_TORCH / name)
@@ -54,7 +57,7 @@ class NewProgram(Refused):
 def describe_call(function: Any, depth: int) -> Call | None:
     """Describe the call that a function mode is handling ``depth`` frames above; None if it does not count."""
     name = getattr(function, "__name__", "an operator")
-    if name in _WITH_THE_SHAPES:
+    if name in _IGNORED:
         return None
     frame: FrameType | None = sys._getframe(depth + 1).f_back
     while frame is not None and frame.f_code.co_filename in _PASS_CALLS_ON:

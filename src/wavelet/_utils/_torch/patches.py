@@ -48,6 +48,30 @@ class Patch:
                     self._undo.close()
 
 
+class NoticingPatch(Patch):
+    """A patch that reports calls to the listeners of the thread that makes them."""
+
+    def __init__(self, name: str, install: Callable[[ExitStack], None]) -> None:
+        super().__init__(name, install)
+        self._local = threading.local()
+
+    @property
+    def listeners(self) -> tuple[Callable[..., object], ...]:
+        """Those of this thread."""
+        return getattr(self._local, "listeners", ())
+
+    @contextmanager
+    def reporting_to(self, listener: Callable[..., object]) -> Iterator[None]:
+        """Apply the patch, with one more listener on this thread."""
+        outer = self.listeners
+        self._local.listeners = (*outer, listener)
+        try:
+            with self.applied():
+                yield
+        finally:
+            self._local.listeners = outer
+
+
 def wrap_attribute(stack: ExitStack, owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
     """Replace an attribute of a module or a class by ``wrap(attribute)`` until ``stack`` closes."""
     original = vars(owner)[name]

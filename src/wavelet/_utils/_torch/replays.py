@@ -7,38 +7,29 @@ on tensors of the same shapes. One of the passes may run in the backward or in t
 from __future__ import annotations
 
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from types import FrameType, ModuleType
 from typing import Any
 
 import torch
 
 from wavelet._utils._torch.interception import is_out_of_reach
-from wavelet._utils._torch.patches import Patch, wrap_attribute
+from wavelet._utils._torch.patches import NoticingPatch, wrap_attribute
 from wavelet._utils.blame import delegate
 
 REPLAYS = "the loss saves or restores the random state, so it may rely on its dropout masks"
 
 _WRAPPERS = (__name__, "torch.random", "torch.cuda.random", "torch._compile", "torch._dynamo.eval_frame", "contextlib")
-_local = threading.local()
 
 
-@contextmanager
-def noticing_replays(notice: Callable[[], object]) -> Iterator[None]:
+def noticing_replays(notice: Callable[[], object]) -> AbstractContextManager[None]:
     """Call ``notice`` whenever code on this thread goes through torch's functions for the random state.
 
     Torch and Wavelet themselves do not count. Neither does the forward of a custom autograd function, which is never
     rewritten and replays only itself, as the activation checkpointing of other libraries does.
     """
-    outer = getattr(_local, "notices", ())
-    _local.notices = (*outer, notice)
-    try:
-        with _PATCH.applied():
-            yield
-    finally:
-        _local.notices = outer
+    return _PATCH.reporting_to(notice)
 
 
 def _install(stack: ExitStack) -> None:
@@ -50,7 +41,7 @@ def _install(stack: ExitStack) -> None:
     torch.random.__class__ = _RandomModule
 
 
-_PATCH = Patch("random state", _install)
+_PATCH = NoticingPatch("random state", _install)
 
 
 class _NoticedGenerator:
@@ -81,7 +72,7 @@ def _noticed(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _notice() -> None:
-    notices = getattr(_local, "notices", ())
+    notices = _PATCH.listeners
     if notices and not is_out_of_reach() and _is_called_by_the_user():
         for notice in notices:
             notice()

@@ -5,36 +5,26 @@ No mode sees that, and the new memory holds arbitrary values until the library h
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from torch import UntypedStorage
 
-from wavelet._utils._torch.patches import Patch
+from wavelet._utils._torch.patches import NoticingPatch
 from wavelet._utils.blame import delegate
 
-_local = threading.local()
 
-
-@contextmanager
-def noticing_resizes(notice: Callable[[int], object]) -> Iterator[None]:
+def noticing_resizes(notice: Callable[[int], object]) -> AbstractContextManager[None]:
     """Call ``notice`` with the id of each storage that this thread resizes, as `storage_id` gives it."""
-    outer = getattr(_local, "notices", ())
-    _local.notices = (*outer, notice)
-    try:
-        with _PATCH.applied():
-            yield
-    finally:
-        _local.notices = outer
+    return _PATCH.reporting_to(notice)
 
 
 def _install(stack: ExitStack) -> None:
     inherited = UntypedStorage.resize_  # from a class that is written in C, and so cannot be changed
 
     def resize_(storage: Any, size: int) -> Any:
-        for notice in getattr(_local, "notices", ()):
+        for notice in _PATCH.listeners:
             notice(storage._cdata)
         return delegate(inherited, storage, size)
 
@@ -42,4 +32,4 @@ def _install(stack: ExitStack) -> None:
     stack.callback(delattr, UntypedStorage, "resize_")
 
 
-_PATCH = Patch("resizing", _install)
+_PATCH = NoticingPatch("resizing", _install)

@@ -23,7 +23,8 @@ from wavelet._utils._torch.interception import intercepting, is_out_of_reach, sa
 from wavelet._utils._torch.modules import watching_modules
 from wavelet._utils._torch.recomputation import guarding_recomputation
 from wavelet._utils._torch.replays import noticing_replays
-from wavelet._utils._torch.tensors import wrapper_of
+from wavelet._utils._torch.resizing import noticing_resizes
+from wavelet._utils._torch.tensors import storage_id, wrapper_of
 
 
 class Interface(NamedTuple):
@@ -170,6 +171,14 @@ def _sees_module_calls() -> bool:
     return called == [module]
 
 
+def _sees_resized_storages() -> bool:
+    resized: list[int] = []
+    three = _three().detach()
+    with noticing_resizes(resized.append):
+        three.untyped_storage().resize_(0)
+    return resized == [storage_id(three)]
+
+
 def _sees_saved_tensor_hooks() -> bool:
     three = _three()
     plain = torch.mul(three, three).grad_fn
@@ -194,6 +203,7 @@ def _sees_recomputation_begin() -> bool:
 MICROBATCHES = (
     Interface("notice uses of the random state", _sees_the_random_state),
     Interface("notice which modules are called", _sees_module_calls),
+    Interface("notice that a weight's memory is freed", _sees_resized_storages),
 )
 FAST_PATH = (
     *MICROBATCHES,

@@ -104,18 +104,20 @@ def test_a_module_that_is_called_for_the_first_time_is_audited_but_another_exper
     assert found == [0, 0, 2]
 
 
-def test_what_only_the_real_forward_logs_is_audited_once():
+@pytest.mark.parametrize(("read", "audited_batch"), [(torch.Tensor.item, 0), (torch.Tensor.exp, 1)])
+def test_what_only_the_real_forward_logs_is_audited_at_most_once(read, audited_batch):
     def loss(model, batch):
         result = classify(model, batch)
         if not engine.checking and step % 2:
-            logged.append(result.item())
+            logged.append(read(result))
         return result
 
     model, logged = Text(depth=1), []
     with wavelet.Wavelet(model, None, loss) as engine:
         for step in range(6):  # noqa: B007
             engine.backward(texts())
-    assert engine.schedule.audit.batch == 1
+    assert engine.schedule.audit.batch == audited_batch
+    assert len(logged) == 3 * engine.schedule.microbatches + audited_batch
 
 
 def test_a_resumed_run_audits_the_same_batches():
