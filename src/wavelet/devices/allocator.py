@@ -11,15 +11,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
-import hashlib
 import logging
 import os
 import platform
-import shlex
-import shutil
-import subprocess
 import sys
-import tempfile
 import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
@@ -29,12 +24,12 @@ from typing import NamedTuple
 import torch
 
 from wavelet._utils.text.warnings import AllocatorWarning, warn
+from wavelet.devices.building import BuildFailed, cached_library
+from wavelet.devices.building import find_compiler as find_compiler  # noqa: PLC0414  (released under this module)
 
 VARIABLE = "WAVELET_CPU_ALLOCATOR"
 
 _FOLDER = Path(__file__).parent
-_SOURCES = ("pool.cpp", "pool.hpp")
-_COMPILER_LIMIT = 120.0
 
 _KNOWN = ("tcmalloc", "jemalloc", "mimalloc")
 
@@ -192,12 +187,6 @@ def give_back() -> None:
             trim(0)
 
 
-def find_compiler() -> list[str] | None:
-    """The command of a C++ compiler: ``$CXX`` (with its arguments), g++ or clang++."""
-    candidates = (shlex.split(os.environ.get("CXX", "")), ["g++"], ["clang++"])
-    return next((command for command in candidates if command and shutil.which(command[0])), None)
-
-
 def find_or_build() -> Path:
     """The compiled pool: one that lies beside this file, or in the cache, or built into it now.
 
@@ -211,18 +200,10 @@ def find_or_build() -> Path:
     built = next(_prebuilt(), None)
     if built is not None:
         return built
-    compiler = find_compiler()
-    if compiler is None:
-        raise PoolUnavailable("there is no C++ compiler: install g++")
-    command = [*compiler, str(_FOLDER / "pool.cpp"), *_flags()]
     try:
-        target = _cache() / f"pool-{_fingerprint(command)}.so"
-        exists = target.exists()
-    except (OSError, RuntimeError) as error:
-        raise PoolUnavailable(f"its cache folder cannot be read: {error}") from error
-    if not exists:
-        _build(command, target)
-    return target
+        return cached_library(_FOLDER / "pool.cpp", _flags(), headers=[_FOLDER / "pool.hpp"])
+    except BuildFailed as error:
+        raise PoolUnavailable(str(error)) from error
 
 
 @functools.cache
@@ -266,35 +247,6 @@ def _flags() -> list[str]:
 
 def _torch_version() -> str:
     return torch.__version__.partition("+")[0]
-
-
-def _fingerprint(command: list[str]) -> str:
-    """Changes with the sources, the torch, the compiler and its flags."""
-    digest = hashlib.sha256("\0".join([torch.__version__, *command]).encode())
-    for name in _SOURCES:
-        digest.update((_FOLDER / name).read_bytes())
-    return digest.hexdigest()[:16]
-
-
-def _cache() -> Path:
-    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(base, "wavelet")
-
-
-def _build(command: list[str], target: Path) -> None:
-    """Under a name of its own first: other processes may build too, and a build may be interrupted."""
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=target.parent, prefix="build-") as folder:
-            output = Path(folder, target.name)
-            full = [*command, "-o", str(output)]
-            done = subprocess.run(full, capture_output=True, text=True, timeout=_COMPILER_LIMIT, check=False)
-            if done.returncode != 0:
-                errors = [line.strip() for line in done.stderr.splitlines() if "error" in line] or [done.stderr.strip()]
-                raise PoolUnavailable(f"{command[0]} failed: {errors[0]}")
-            output.replace(target)
-    except (OSError, RuntimeError, subprocess.TimeoutExpired) as error:  # RuntimeError: no home folder
-        raise PoolUnavailable(f"it could not be built: {error}") from error
 
 
 INSTALL_TCMALLOC = "apt-get install libtcmalloc-minimal4"
