@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from torch.autograd.function import BackwardCFunction
 from torch.nn.utils import parametrize
 from torch.utils import checkpoint
 
@@ -19,6 +20,16 @@ SHOWS_SAVED_HOOKS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # no
 
 class ActivationDropped(RuntimeError):
     """A saved tensor was asked for after a forward that has kept none. Reading a checkpointed one asks for others."""
+
+
+class SelfContainedFunction(torch.autograd.Function):
+    """A custom function of ours whose backward only computes gradients from what it has saved, as torch's nodes do."""
+
+
+def runs_unknown_code(kind: type) -> bool:
+    """Return whether a type of node is that of a custom function whose backward may do anything."""
+    function = getattr(kind, "_forward_cls", torch.autograd.Function)
+    return issubclass(kind, BackwardCFunction) and not issubclass(function, SelfContainedFunction)
 
 
 def clear_cached_weights() -> None:

@@ -1,0 +1,116 @@
+"""The algorithm of ``attention.cpp`` in plain torch, for machines without a compiler and for second derivatives.
+
+It takes each sample's queries in blocks, with all heads at once, and scores a block only against the keys that some
+query in it reads. Its backward consists of differentiable operators.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.tensors import safe_softmax
+from wavelet.devices.attention.problem import Gradients, Problem
+
+BLOCK = 128
+"""The queries of a block. With fewer, calling its twenty operators would take as long as computing them."""
+
+
+class _Block(NamedTuple):
+    """Some queries of one sample, and the keys that they read.
+
+    Args:
+        queries, keys: index the tensors of shape (samples, heads, tokens, features).
+        query, key, value: those parts of the problem, with the query scaled, and a key and a value for each head.
+        weights: the softmax, of shape (heads, queries, keys).
+        kept: likewise, 1 where dropout keeps a weight; None without dropout.
+    """
+
+    queries: tuple[int, slice, slice]
+    keys: tuple[int, slice, slice]
+    query: Tensor
+    key: Tensor
+    value: Tensor
+    weights: Tensor
+    kept: Tensor | None
+
+    def dropped(self, matrix: Tensor) -> Tensor:
+        """Return a matrix of the weights' shape with zeros where they are dropped."""
+        return matrix if self.kept is None else matrix * self.kept
+
+
+class PortableAttention:
+    """Has the methods of `NativeAttention`."""
+
+    def forward(self, problem: Problem) -> Tensor:
+        """Return the output."""
+        output = problem.empty_for_heads(problem.query, problem.value.size(3)).zero_()
+        for block in _blocks(problem):
+            output[block.queries] = block.dropped(block.weights) @ block.value * problem.dropout.gain
+        return output
+
+    def backward(self, problem: Problem, output_gradient: Tensor, *, of_mask: bool) -> Gradients:
+        """Return the gradients, with that of an additive mask only if ``of_mask``."""
+        samples_and_heads = problem.query.shape[:2]
+        inputs = problem.query, problem.key, problem.value
+        # These are made from the gradient, since ``vmap`` may have given that a further, hidden dimension.
+        query, key, value = (output_gradient.new_zeros(*samples_and_heads, *tensor.shape[2:]) for tensor in inputs)
+        mask = output_gradient.new_zeros(problem.scores_shape) if of_mask else None
+        for block in _blocks(problem):
+            of_output = output_gradient[block.queries] * problem.dropout.gain
+            of_weights = block.dropped(of_output @ block.value.mT)
+            mean = (block.weights * of_weights).sum(-1, keepdim=True)
+            of_scores = block.weights * (of_weights - mean)
+            query[block.queries] = of_scores @ block.key * problem.scale
+            key[block.keys].add_(of_scores.mT @ block.query)
+            value[block.keys].add_(block.dropped(block.weights).mT @ of_output)
+            if mask is not None:
+                mask[(*block.queries, block.keys[-1])] = of_scores
+        return Gradients(query, key, value, mask)
+
+
+def _blocks(problem: Problem) -> Iterator[_Block]:
+    """Yield the blocks that read any key, each without the queries at its edges that read none."""
+    num_samples, num_heads, num_queries, _ = problem.scores_shape
+    heads_per_group = num_heads // problem.key.size(1)
+    every_head = slice(None)
+    bounds = numpy.broadcast_to(problem.ranges.bounds, (num_samples, problem.ranges.bounds.shape[1], num_queries, 2))
+    tags = problem.dropout.tags(problem.scores_shape) if problem.dropout.rate else None
+
+    for sample in range(num_samples):
+        begins, ends = bounds[sample, ..., 0], bounds[sample, ..., 1]
+        reads_keys = begins < ends
+        for start in range(0, num_queries, BLOCK):
+            reading = start + numpy.flatnonzero(reads_keys[:, start : start + BLOCK].any(0))
+            if not len(reading):
+                continue
+            rows = slice(int(reading[0]), int(reading[-1]) + 1)
+            columns = slice(int(begins[:, rows][reads_keys[:, rows]].min()), int(ends[:, rows].max()))
+            queries, keys = (sample, every_head, rows), (sample, every_head, columns)
+            query = problem.query[queries] * problem.scale
+            key, value = problem.key[keys], problem.value[keys]
+            if heads_per_group > 1:
+                key, value = key.repeat_interleave(heads_per_group, 0), value.repeat_interleave(heads_per_group, 0)
+
+            positions = numpy.arange(columns.start, columns.stop)
+            is_outside = (positions < begins[:, rows, None]) | (positions >= ends[:, rows, None])
+            scores = _with_mask(query @ key.mT, problem, (*queries, columns))
+            if is_outside.any():
+                scores = scores.masked_fill(torch.from_numpy(is_outside), -math.inf)
+            kept = None
+            if tags is not None:  # the CPU multiplies by bytes faster than by booleans
+                kept = torch.from_numpy(problem.dropout.kept(tags[0][queries], tags[1][keys])).view(torch.uint8)
+            yield _Block(queries, keys, query, key, value, safe_softmax(scores), kept)
+
+
+def _with_mask(scores: Tensor, problem: Problem, index: tuple[int, slice, slice, slice]) -> Tensor:
+    """Apply the problem's mask to the scores at this index."""
+    if problem.mask is None:
+        return scores
+    mask = problem.mask.expand(problem.scores_shape)[index]
+    return scores.masked_fill(~mask, -math.inf) if mask.dtype == torch.bool else scores + mask
