@@ -8,10 +8,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
-from torch.autograd.function import BackwardCFunction
 
 from wavelet._utils._torch import self_tests
-from wavelet._utils._torch.autograd import has_hooks, node_number, saved_tensors, set_node_number
+from wavelet._utils._torch.autograd import has_hooks, node_number, runs_unknown_code, saved_tensors, set_node_number
 from wavelet._utils._torch.tensors import base_of
 from wavelet.waves.refusal import Code, Feature, Refusal
 
@@ -45,8 +44,8 @@ class Graph:
 
     @property
     def python_function(self) -> str:
-        """The name of a custom ``autograd.Function`` in the graph, which may run anything; empty without one."""
-        return min((kind.__name__ for kind in self.kinds if issubclass(kind, BackwardCFunction)), default="")
+        """The name of a foreign ``autograd.Function`` in the graph, which may run anything; empty without one."""
+        return min((kind.__name__ for kind in self.kinds if runs_unknown_code(kind)), default="")
 
     def with_leaves(self, is_kept: Callable[[Tensor], bool]) -> Graph:
         """Return the same graph with only some of its leaves."""
