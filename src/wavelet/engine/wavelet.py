@@ -65,6 +65,8 @@ class Wavelet:
         chunk_loss: whether skipping computes a large head and its cross-entropy in chunks of tokens.
         channels_last: whether convolutions on a CPU get channels-last activations; the default is as for
             ``fast_dropout``.
+        fast_attention: whether attention on a CPU leaves out hidden keys and skipped queries, and keeps no scores for
+            its backward; the default is as for ``fast_dropout``.
         audit: how often a whole batch is compared with the plain loop before it counts: a number of batches, or
             ``"auto"`` for growing intervals. None audits nothing. It raises with a budget, a plan, FSDP2 or an
             asynchronous rule.
@@ -112,6 +114,7 @@ class Wavelet:
         fast_dropout: bool | None = None,
         chunk_loss: bool = True,
         channels_last: bool | None = None,
+        fast_attention: bool | None = None,
         audit: int | Literal["auto"] | None = None,
         split: SplitFunction | None = None,
         fused: bool | None = None,
@@ -148,6 +151,7 @@ class Wavelet:
             fast_dropout=fast_dropout,
             chunk_loss=chunk_loss,
             channels_last=channels_last,
+            fast_attention=fast_attention,
             audit=audit,
         )
         if update is None and isinstance(plan, Plan) and plan.asked is None:

@@ -38,6 +38,7 @@ class Feature(_Named):
     CHUNKS = "chunked loss"
     DROPOUT = "fast dropout"
     CHANNELS_LAST = "channels-last"
+    FAST_ATTENTION = "fast attention"
 
     @property
     def is_part_of_fast_path(self) -> bool:

@@ -56,6 +56,7 @@ class Tuning:
     channels_last: bool = False
     asks_for_channels_last: bool = False
     audit: int | Literal["auto"] | None = None
+    fast_attention: bool = False
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -82,6 +83,7 @@ class Tuning:
         fast_dropout: Any = None,
         chunk_loss: Any = True,
         channels_last: Any = None,
+        fast_attention: Any = None,
         audit: Any = None,
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
@@ -98,7 +100,13 @@ class Tuning:
         fused = not is_plain if fused is None else fused
         count: Any = 1 if not divide else microbatches or (1 if is_plain and not bounded else "auto")
         skip = bool(trim) and count != 1 if skip is None else skip
-        fast = {"skip": skip, "fast_dropout": fast_dropout, "chunk_loss": chunk_loss, "channels_last": channels_last}
+        fast = {
+            "skip": skip,
+            "fast_dropout": fast_dropout,
+            "chunk_loss": chunk_loss,
+            "channels_last": channels_last,
+            "fast_attention": fast_attention,
+        }
         fast = {name: skip or count != 1 if each is None else each for name, each in fast.items()}
         for name, value in {"trim": trim, "fused": fused, "all_threads": all_threads, **fast}.items():
             if not isinstance(value, bool):

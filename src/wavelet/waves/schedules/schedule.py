@@ -55,8 +55,8 @@ class Schedule:
         trimmed: whether padding is removed from the microbatches, or skipped inside the model.
         reason: why this schedule was chosen.
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
-        rewritten: which of ``"fast dropout"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"`` and
-            ``"fused heads"`` have changed an operator.
+        rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"chunked loss"``, ``"channels-last"``,
+            ``"shared prefixes"`` and ``"fused heads"`` have changed an operator.
         audit: the last one of this kind of batch, if ``audit=`` asks for any.
     """
 

@@ -229,11 +229,11 @@ class TokenRows:
         with self._context.modes():
             dense = values.index_select(0, layout.on_device.packed_row)
             if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
-                dense = dense + _outliers(values.detach(), layout)
+                dense = dense + outliers(values.detach(), layout)
 
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
-                is_read = _has_nonzero(gradients[0].index_select(0, layout.on_device.skipped))
+                is_read = has_nonzero(gradients[0].index_select(0, layout.on_device.skipped))
                 ledger.alarms.add(is_read, partial(ledger.note, Code.READS_PADDING, READS_PADDING))
 
         if len(layout.skipped):
@@ -256,7 +256,7 @@ class TokenRows:
         self.ledger.count_repeated(self.work * self._num_selected)
 
 
-def _has_nonzero(gradient: Tensor) -> Tensor:
+def has_nonzero(gradient: Tensor) -> Tensor:
     """Return the answer as a tensor, so that the host need not wait for a GPU."""
     if gradient.is_cpu and gradient.numel() and not gradient.is_complex():
         return torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
@@ -272,7 +272,7 @@ def _are_rows_close(flat: Tensor, rows: Tensor, other_rows: Tensor) -> bool:
     return bool(((first - second).abs().amax(1) <= _PREFIX_TOLERANCE * second.abs().amax(1)).all())
 
 
-def _outliers(values: Tensor, layout: Layout) -> Tensor:
+def outliers(values: Tensor, layout: Layout) -> Tensor:
     """Return what, when added, takes each feature of the skipped tokens above or below all real ones."""
     generator = numpy.random.default_rng(0)  # torch's generator must not advance
     factors = torch.from_numpy(generator.choice([-_OUTLIER_FACTOR, _OUTLIER_FACTOR], (layout.size, 1)))

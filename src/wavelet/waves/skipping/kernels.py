@@ -8,11 +8,12 @@ from torch.autograd.function import BackwardCFunction
 
 from wavelet.devices import tensors_in
 from wavelet.waves.graph import Graph
+from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.channels import ChannelsLast
 from wavelet.waves.skipping.kernel import Kernel, give_plain_gradients
 from wavelet.waves.skipping.ledger import Ledger
 
-KERNELS: list[type[Kernel]] = [ChannelsLast]
+KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention]
 """If two handle the same operator, the earlier one is asked first."""
 
 
@@ -21,7 +22,8 @@ def protect_custom_backwards(outputs: Any, ledger: Ledger) -> None:
 
     They are found in the graph, since a call through an alias of ``apply`` is not intercepted.
     """
-    if not any(kernel.feature in ledger.used for kernel in KERNELS):
+    changes_layouts = (kernel for kernel in KERNELS if kernel.as_plain is not Kernel.as_plain)
+    if not any(kernel.feature in ledger.used for kernel in changes_layouts):
         return
     for node in Graph(*tensors_in(outputs)).nodes:
         if isinstance(node, BackwardCFunction):

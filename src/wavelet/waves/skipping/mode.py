@@ -43,6 +43,7 @@ from wavelet.waves import observer
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.microbatches import cost
 from wavelet.waves.refusal import Code
+from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
 from wavelet.waves.skipping.dropout import Mask, attention
 from wavelet.waves.skipping.kernel import Handler
@@ -73,6 +74,8 @@ class Rewriting(TorchFunctionMode):
         super().__init__()
         self.ledger = ledger
         self._kernels = [kernel(ledger) for kernel in KERNELS if kernel.feature in ledger.parts]
+        self._fast_attention = next((kernel for kernel in self._kernels if isinstance(kernel, FastAttention)), None)
+        self._is_bounded = False  # whether the forward must take no more memory than one that was measured
         self._root = BlockScope()
         self._scope = self._root
         self._has_blocks = False  # whether a checkpointed block has run, so that there are several scopes
@@ -410,14 +413,19 @@ class Rewriting(TorchFunctionMode):
         return mask.apply(values)
 
     def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Handle ``scaled_dot_product_attention``, for the sake of its dropout."""
+        """Handle ``scaled_dot_product_attention`` with its kernel, or else for the sake of its dropout."""
         rate = args[_DROPOUT_P_POSITION] if len(args) > _DROPOUT_P_POSITION else kwargs.get("dropout_p")
         if rate:
             self._require_unshared(args[0], "the model has dropout")
-        if not self._is_fast(args[0]):
-            return None
         plain_args, plain_kwargs = computed((args, kwargs))
-        result = attention(self._mask, *plain_args, **plain_kwargs)
+        result = None
+        if self._fast_attention is not None:
+            layout = self._layout(args[0])
+            result = self._fast_attention.attend(
+                plain_args, plain_kwargs, layout, self._mask, is_bounded=self._is_bounded
+            )
+        if result is None and self._is_fast(args[0]):
+            result = attention(self._mask, *plain_args, **plain_kwargs)
         if result is None:
             return None
         return self._pass_on(func, args, kwargs, result)
