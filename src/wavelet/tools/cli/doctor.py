@@ -18,12 +18,13 @@ from wavelet.devices.allocator import (
     VARIABLE,
     PoolUnavailable,
     allocator_in_use,
-    find_compiler,
     find_or_build,
     find_tcmalloc,
     install_from_environment,
     standard_allocator,
 )
+from wavelet.devices.attention.native import NativeAttention
+from wavelet.devices.building import BuildFailed, find_compiler
 from wavelet.jobs.suite import DEMO
 from wavelet.tools.bench.device_check import WayResult, check_device
 from wavelet.tools.bench.launch import RunFailed
@@ -113,6 +114,7 @@ def _checks() -> Iterator[Diagnosis]:
     yield _denormals()
     yield _allocator()
     yield _compiler()
+    yield _attention()
     yield _cuda()
     yield _distributed()
     yield _digits()
@@ -190,6 +192,16 @@ def _compiler() -> Diagnosis:
         "advice",
         "No C++ compiler: the pool allocator cannot be built, and --compile will fail on the CPU; install g++.",
     )
+
+
+def _attention() -> Diagnosis:
+    try:
+        NativeAttention()
+    except BuildFailed as error:
+        return Diagnosis(
+            "attention", "advice", f"Fast attention runs in plain torch, which is slower, because {error}."
+        )
+    return Diagnosis("attention", "good", "Fast attention runs its compiled kernel on the CPU.")
 
 
 def _cuda() -> Diagnosis:
