@@ -36,6 +36,7 @@ from wavelet.waves.microbatches.rows import Rows, fields_of
 from wavelet.waves.microbatches.selecting import at_quantiles, narrowed, shortest_first
 from wavelet.waves.microbatches.verdict import Evidence
 from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Scope, refusal_for, refused_feature
+from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
 from wavelet.waves.skipping.kernels import KERNELS
@@ -125,6 +126,9 @@ class Skipper(Checker):
         verdict = request.path.verdict
         verdict.checks.count_batch()
         unconfirmed = GUESSES - verdict.confirmed
+        if request.path.is_bounded and not FastAttention.added_operators <= verdict.added:
+            # Memory is measured anew for other parts, which a kernel that has had nothing to do should not cause.
+            unconfirmed |= {FastAttention.feature}
         return verdict.refusal or replace(request.path, parts=request.allowed - unconfirmed)
 
     def check(self, request: SkipRequest) -> None:
