@@ -1,6 +1,16 @@
 """The mutants, with a module for each area of the default path."""
 
-from . import audit, engine, inside, observing, skipping_check, skipping_operators, splitting_batches, splitting_check
+from . import (
+    attention,
+    audit,
+    engine,
+    inside,
+    observing,
+    skipping_check,
+    skipping_operators,
+    splitting_batches,
+    splitting_check,
+)
 from .exemptions import EXEMPTIONS
 
 __all__ = ["EXEMPTIONS", "MUTANTS"]
@@ -14,4 +24,5 @@ MUTANTS = [
     *inside.MUTANTS,
     *observing.MUTANTS,
     *audit.MUTANTS,
+    *attention.MUTANTS,
 ]

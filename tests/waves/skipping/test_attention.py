@@ -254,9 +254,31 @@ def test_a_gradient_at_a_skipped_query_repeats_the_batch():
             assert (FAST in engine.schedule.rewritten) == (not leak)
 
 
-def attend(query, mask, layout=None, *, is_trial=False, is_bounded=False):
-    kernel = FastAttention(Ledger({Feature.FAST_ATTENTION}, is_trial=is_trial))
+def new_kernel(*, is_trial=False):
+    return FastAttention(Ledger({Feature.FAST_ATTENTION}, is_trial=is_trial))
+
+
+def attend(query, mask, layout=None, *, kernel=None, is_bounded=False):
+    kernel = kernel or new_kernel()
     return kernel.attend((query, query, query, mask), {}, layout, partial(Mask, seed=0), is_bounded=is_bounded)
+
+
+def test_a_new_mask_with_the_id_of_a_freed_one_is_read(monkeypatch):
+    monkeypatch.setattr("wavelet.waves.skipping.attention.id", lambda mask: 0, raising=False)
+    kernel, query = new_kernel(), torch.randn(1, 2, 10, 4)
+    for length in (3, 7):
+        mask = torch.arange(10)[None] < length
+        wanted = F.scaled_dot_product_attention(query, query, query, mask)
+        torch.testing.assert_close(attend(query, mask, kernel=kernel), wanted)
+
+
+def test_a_mask_that_does_not_count_its_writes_is_read_each_time():
+    kernel, query = new_kernel(), torch.randn(1, 2, 10, 4)
+    with torch.inference_mode():
+        mask = torch.ones(10, 10, dtype=torch.bool)
+        attend(query, mask, kernel=kernel)
+        wanted = F.scaled_dot_product_attention(query, query, query, mask.tril_())
+        torch.testing.assert_close(attend(query, mask, kernel=kernel), wanted)
 
 
 def test_skipped_queries_are_zero_but_stand_out_in_a_check():
@@ -264,7 +286,8 @@ def test_skipped_queries_are_zero_but_stand_out_in_a_check():
     query, mask, layout = torch.randn(2, 2, 10, 4, requires_grad=True), real[:, None, None], Layout(real, 0)
     plain = F.scaled_dot_product_attention(query, query, query, mask)
     torch.testing.assert_close(attend(query, mask, layout), plain * real[:, None, :, None])
-    assert (attend(query, mask, layout, is_trial=True)[1, :, 4:].abs() > plain[1, :, :4].abs().amax(1, True)).all()
+    in_check = attend(query, mask, layout, kernel=new_kernel(is_trial=True))
+    assert (in_check[1, :, 4:].abs() > plain[1, :, :4].abs().amax(1, keepdim=True)).all()
     # Without a gradient nothing would show that they are read.
     torch.testing.assert_close(attend(query.detach(), mask, layout), plain)
 
