@@ -161,6 +161,19 @@ def sft(side: TrainerSide, *, packing: bool) -> None:
         side.train(SFTTrainer, SFTConfig, 8, peft_config=LoraConfig(target_modules=["q_proj", "v_proj"]), **given)
 
 
+def long_sft(side: TrainerSide) -> None:
+    """Whole problems of GSM8K, of which about a dozen are packed into a row."""
+    from datasets import Dataset
+    from peft import LoraConfig
+    from trl import SFTConfig, SFTTrainer
+
+    model, tokenizer = pretrained("CausalLM", SMOLLM)
+    data = Dataset.from_dict({"text": [f"{row['question']}\n{row['answer']}" for row in side.rows(GSM8K)]})
+    given = {"model": model, "train_dataset": data, "processing_class": tokenizer}
+    config = partial(SFTConfig, packing=True, max_length=2048)
+    side.train(SFTTrainer, config, 1, peft_config=LoraConfig(target_modules=["q_proj", "v_proj"]), **given)
+
+
 def dpo(side: TrainerSide) -> None:
     from trl import DPOConfig, DPOTrainer
 
@@ -259,6 +272,7 @@ CASES: dict[str, tuple[str, Callable[[TrainerSide], None], int]] = {
     "sft-lora": ("SFTTrainer with LoRA, SmolLM2-135M", partial(sft, packing=False), 1),
     "sft-two-ranks": ("SFTTrainer with LoRA on two ranks", partial(sft, packing=False), 1),
     "sft-packing": ("SFTTrainer with packing, DistilGPT-2", partial(sft, packing=True), 1),
+    "sft-packing-long": ("SFTTrainer with LoRA, packed to 2,048 tokens", long_sft, 1),
     "dpo": ("DPOTrainer, DistilGPT-2", dpo, 1),
     "reward": ("RewardTrainer, MiniLM", reward, 1),
     "grpo": ("GRPOTrainer, DistilGPT-2", grpo, 1),

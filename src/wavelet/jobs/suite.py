@@ -1,4 +1,4 @@
-"""The named jobs on pretrained models: eleven for the benchmark, and one for the demo."""
+"""The named jobs on pretrained models: eleven for the benchmark, four on long texts, and one for the demo."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from torch import Tensor
 from wavelet.jobs.batches import RandomBatches
 from wavelet.jobs.datafile import Examples
 from wavelet.jobs.job import Job
+from wavelet.jobs.long_texts import chat_job, document_lm_job, documents_job, retrieval_job
 from wavelet.jobs.objectives import contrastive_job, masked_job, preference_job
 from wavelet.jobs.pretrained import FineTuning, PretrainedJob, adamw, classification_loss, load_model, text_job
 
@@ -66,6 +67,17 @@ JOBS = {
         _GSM8K,
         FineTuning(lora=8),
     ),
+    "documents": Entry("MiniLM classifies texts of up to 512 tokens", _MINILM, _GSM8K),
+    "retrieval": Entry("MiniLM matches GSM8K questions with passages of up to 384 tokens", _MINILM, _GSM8K),
+    "document-lm": Entry(
+        "DistilGPT-2 on texts of up to 1,024 tokens", "distilbert/distilgpt2", _GSM8K, FineTuning(max_length=1024)
+    ),
+    "chat": Entry(
+        "SmolLM2-135M with LoRA on chats of up to 1,024 tokens",
+        "HuggingFaceTB/SmolLM2-135M-Instruct",
+        _GSM8K,
+        FineTuning(lora=8, max_length=1024),
+    ),
     DEMO: Entry(
         "MiniLM on the standard library's docstrings",
         _MINILM,
@@ -78,8 +90,19 @@ IN_MEAN = (
     *("distilbert-unpadded", "masked", "contrastive", "preference"),
 )
 BENCHMARK = (*IN_MEAN, "completion", "dinov2")
+LONG = ("documents", "retrieval", "document-lm", "chat")
+SUITES = {"pretrained": BENCHMARK, "long": LONG}
+"""The names that ``wavelet bench`` takes for several jobs."""
 _PIXELS = {"resnet50": 128, "dinov2": 112}
-_OBJECTIVES = {"masked": masked_job, "contrastive": contrastive_job, "preference": preference_job}
+_OBJECTIVES = {
+    "masked": masked_job,
+    "contrastive": contrastive_job,
+    "preference": preference_job,
+    "documents": documents_job,
+    "retrieval": retrieval_job,
+    "document-lm": document_lm_job,
+    "chat": chat_job,
+}
 
 
 def data_file(name: str, folder: str | None) -> Path | None:

@@ -105,13 +105,15 @@ def test_the_demo_says_when_it_has_no_pretrained_model(monkeypatch, tmp_path, ca
     assert "Without MiniLM" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", ["masked", "contrastive", "preference"])
+@pytest.mark.parametrize("name", ["masked", "contrastive", "preference", *suite.LONG])
 def test_the_jobs_with_other_losses_learn(name, monkeypatch):
     Path("banking77-train.csv").write_text(Path("a.csv").read_text())
     rows = ({"question": text, "answer": label} for text, label in zip(TEXTS, LABELS, strict=True))
     Path("gsm8k-test.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    entry = suite.JOBS[name]
+    model = "decoder" if name in ("preference", "document-lm", "chat") else "encoder"
     monkeypatch.setitem(
-        suite.JOBS, name, replace(suite.JOBS[name], model="decoder" if name == "preference" else "encoder")
+        suite.JOBS, name, replace(entry, model=model, settings=replace(entry.settings, max_length=None))
     )
     job = load(name, batch_size=8, fine_tuning=FineTuning(".", learning_rate=0.01))
     batch, losses = next(iter(job.loader)), []

@@ -16,7 +16,7 @@ import typer
 from wavelet._utils.text.tables import show
 from wavelet.devices.allocator import INSTALL_TCMALLOC, environment, find_tcmalloc, standard_allocator
 from wavelet.jobs.loops import warmup_batches
-from wavelet.jobs.suite import BENCHMARK
+from wavelet.jobs.suite import SUITES
 from wavelet.planning.simulation.cluster_file import bits_per_second
 from wavelet.tools.bench.hosts import Host, Hosts, why_not
 from wavelet.tools.bench.launch import RunFailed
@@ -95,7 +95,7 @@ def bench(
     context: typer.Context,
     jobs: Annotated[
         list[str] | None,
-        typer.Argument(metavar="JOB…", help="Jobs, job files or models; 'pretrained' runs that suite."),
+        typer.Argument(metavar="JOB…", help="Jobs, job files or models; 'pretrained' and 'long' are suites."),
     ] = None,
     *,
     rows: Annotated[str | None, typer.Option(help=f"In paired rounds: all, or some of {', '.join(ROWS)}.")] = None,
@@ -143,7 +143,7 @@ def bench(
         raise CommandError("--exchange compares distributed strategies: give --ranks too")
     if not jobs and not demo:
         raise CommandError("give a JOB, or --demo")
-    jobs = [job for name in jobs or () for job in (BENCHMARK if name == "pretrained" else [name])]
+    jobs = [job for name in jobs or () for job in SUITES.get(name, [name])]
     unpaired = given(context, *_NOT_PAIRED)
     if rows or not jobs or (any(map(is_pretrained, jobs)) and not ranks and not unpaired):
         if unpaired:

@@ -42,8 +42,12 @@ def summarize(comparison: PairedResults) -> dict[str, Any]:
 
 
 def means(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Geometric means of the rows and gains that every job has. Of the named jobs only the nine main ones count."""
+    """Geometric means of the rows and gains that every job has.
+
+    Of the named jobs only the nine main ones count, or else, if none of those has run, the long ones.
+    """
     jobs = [job for job in summaries if job["job"] in suite.IN_MEAN or job["job"] not in suite.JOBS]
+    jobs = jobs or [job for job in summaries if job["job"] in suite.LONG]
     rows = {}
     for row in ROWS:
         # Without padding, grouping by length changes nothing: the tuned loop stands in.
