@@ -115,6 +115,16 @@ def test_the_switches(options):
     assert FAST not in engine.schedule.rewritten
 
 
+def test_the_cost_model_expects_more_of_skipping():
+    def time_per_token(fast_attention):
+        with wavelet.Wavelet(Transformer(), None, next_token, **WHOLE, fast_attention=fast_attention) as engine:
+            engine.backward(long_texts())
+            (verdict,) = engine.runtime.chooser.fast_paths.verdicts.values()
+        return verdict.per_token
+
+    assert 0.7 < time_per_token(True) / time_per_token(False) < 1
+
+
 def test_packed_texts_get_it_although_nothing_is_skipped():
     def packed(model, real):
         text = torch.arange(real.size(1)) // 9
