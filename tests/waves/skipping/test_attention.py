@@ -12,7 +12,17 @@ from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selectiv
 import wavelet
 from tests.engine.synchronous.test_budget import MIB, peak  # noqa: F401
 from tests.exchange.ranks import run
-from tests.texts import WORDS, assert_close, assert_plain, gradients, logits, next_token, schedule_as_large, texts
+from tests.texts import (
+    WORDS,
+    assert_close,
+    assert_plain,
+    classify,
+    gradients,
+    logits,
+    next_token,
+    schedule_as_large,
+    texts,
+)
 from tests.torch_versions import TICK_TOCK, fully_shard
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.ranges import Ranges
@@ -357,7 +367,7 @@ def train(rank, size, how):
         for module in (*model.layers, model):
             fully_shard(module)
     wrapped = nn.parallel.DistributedDataParallel(model) if how == "DDP" else model
-    with wavelet.Wavelet(wrapped, torch.optim.SGD(model.parameters(), lr=1.0), next_token) as engine:
+    with wavelet.Wavelet(wrapped, torch.optim.SGD(model.parameters(), lr=1.0), classify) as engine:
         engine.step(long_texts(rank))
     weights = [(weight.full_tensor() if how == "FSDP" else weight).detach() for weight in model.parameters()]
     return weights, engine.schedule.rewritten
@@ -368,7 +378,7 @@ def train(rank, size, how):
 @pytest.mark.parametrize("how", ["DDP", "FSDP"])
 def test_on_two_ranks(how):
     model = Transformer()
-    (sum(next_token(model, long_texts(rank)) for rank in range(2)) / 2).backward()
+    (sum(classify(model, long_texts(rank)) for rank in range(2)) / 2).backward()
     for weights, rewritten in run(train, 2, how):
         steps = [old - new for old, new in zip(model.parameters(), weights, strict=True)]
         assert_close(steps, [parameter.grad for parameter in model.parameters()], 1e-4)

@@ -36,7 +36,7 @@ class RangedAttention(SelfContainedFunction):
             return settings.implementation.forward(_problem(query, key, value, mask, settings)).to(query.dtype)
 
     @staticmethod
-    def backward(ctx: Any, output_gradient: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
+    def backward(ctx: Any, output_gradient: Tensor) -> tuple[Tensor | None, ...]:
         query, key, value, mask = ctx.saved_tensors
         implementation = ctx.settings.implementation
         # Only torch's own operators can be differentiated again, or mapped over a batch of gradients.

@@ -70,7 +70,7 @@ class PortableAttention:
             key[block.keys].add_(of_scores.mT @ block.query)
             value[block.keys].add_(block.dropped(block.weights).mT @ of_output)
             if mask is not None:
-                mask[(*block.queries, block.keys[-1])] = of_scores
+                mask[block.queries][..., block.keys[-1]] = of_scores
         return Gradients(query, key, value, mask)
 
 

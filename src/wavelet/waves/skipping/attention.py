@@ -110,8 +110,9 @@ class FastAttention(Kernel):
             scale=call.query.size(3) ** -0.5 if call.scale is None else call.scale,
             dropout=Dropout(*draw(call.dropout_p)) if call.dropout_p else Dropout(),
         )
+        query, key, value = map(after_autocast, (call.query, call.key, call.value))
         with not_intercepting():  # it is no function of the user's
-            output: Tensor = RangedAttention.apply(*map(after_autocast, call[:3]), mask, settings)
+            output: Tensor = RangedAttention.apply(query, key, value, mask, settings)  # type: ignore[no-untyped-call]
         return output if skipping is None else self._guarded(output, skipping)
 
     def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:
