@@ -56,7 +56,9 @@ def set_node_number(node: Any, number: int) -> None:
 def saved_tensors(node: Any) -> list[Tensor]:
     """Return the tensors that a node holds for its backward, unless hooks would have to unpack them."""
     names = () if has_hooks(node) else _saved_names(type(node))  # type: ignore[arg-type]
-    found = (getattr(node, name.removeprefix("_raw"), None) for name in names)
+    found = [getattr(node, name.removeprefix("_raw"), None) for name in names]
+    if names and isinstance(node, BackwardCFunction) and not runs_unknown_code(type(node)):
+        found += node.saved_tensors
     return [each for each in found if isinstance(each, Tensor)]
 
 
