@@ -117,6 +117,7 @@ def _checks() -> Iterator[Diagnosis]:
     yield _attention()
     yield _cuda()
     yield _distributed()
+    yield _pretrained()
     yield _digits()
 
 
@@ -221,6 +222,13 @@ def _distributed() -> Diagnosis:
     others = {"nccl": dist.is_nccl_available(), "mpi": dist.is_mpi_available()}
     names = ["gloo", *(name for name, there in others.items() if there)]
     return Diagnosis("distributed", "good", f"torch.distributed has {', '.join(names)}.")
+
+
+def _pretrained() -> Diagnosis:
+    if missing := [package for package in ("transformers", "peft") if not find_spec(package)]:
+        sentence = f"Hugging Face models need {' and '.join(missing)}: pip install 'wavelet-train[pretrained]'"
+        return Diagnosis("transformers", "missing", sentence)
+    return Diagnosis("transformers", "good", "Hugging Face models can be fine-tuned, also with LoRA.")
 
 
 def _digits() -> Diagnosis:

@@ -26,7 +26,7 @@ from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.microbatches.padding import find_sides
 from wavelet.waves.microbatches.rows import Rows, fields_of
-from wavelet.waves.refusal import Feature, Refused, Scope
+from wavelet.waves.refusal import Code, Feature, Refused, Scope
 
 _ROUNDING_MARGIN = 3
 """How many times the plain loop's own difference under other rounding still counts as rounding."""
@@ -97,8 +97,9 @@ class BatchComparison:
         try:
             errors = self._errors_of(run_candidate(candidate, self._device, self._reference))
         except Refused as error:
-            is_due_to_samples = error.refusal.feature is Feature.SPLIT and error.refusal.scope is Scope.THIS_BATCH
-            if self.share < 1 and is_due_to_samples:
+            code, _, feature, scope = error.refusal
+            may_be_due_to_samples = scope is Scope.THIS_BATCH or code is Code.OUTPUT
+            if self.share < 1 and feature is Feature.SPLIT and may_be_due_to_samples:
                 raise Inconclusive(f"in a part of it {error}") from None
             raise
 
