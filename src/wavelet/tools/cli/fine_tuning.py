@@ -1,27 +1,31 @@
-"""The options with which a command takes a Hugging Face model as its job, and the folder that the model is saved to."""
+"""The options with which a command takes a Hugging Face model as its job, and the summary of its data."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-import tempfile
 from collections.abc import Callable
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from wavelet.jobs import FineTuning, Job
 from wavelet.jobs.pretrained import PretrainedJob
-from wavelet.tools.cli.options import FINE_TUNING, CommandError, is_pretrained, refusing
+from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.cli.ranks import is_first
+from wavelet.tools.report.progress import tell
 
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
 _OPTIONS = {
     "data": Annotated[
-        str | None, _option(metavar="FILE", help="CSV, TSV, JSON, Parquet or text; a folder for the benchmark jobs.")
+        list[str] | None,
+        _option(
+            metavar="PATH", help="A CSV, TSV, JSON, Parquet or text file, a folder, or a pattern. May be repeated."
+        ),
     ],
-    "validation": Annotated[str | None, _option(metavar="FILE", help="Data to evaluate on.", show_default="held out")],
+    "validation": Annotated[
+        list[str] | None, _option(metavar="PATH", help="Data to evaluate on, as for --data.", show_default="held out")
+    ],
     "task": Annotated[str | None, _option(help="classification, regression or lm.", show_default="by the columns")],
     "text_column": Annotated[
         str | None, _option(help="The name or number of the column of texts, prompts or chats.", show_default="text")
@@ -30,6 +34,15 @@ _OPTIONS = {
     "label_column": Annotated[str | None, _option(help="The column of the classes or scores.", show_default="label")],
     "answer_column": Annotated[
         str | None, _option(help="The column of the texts to generate.", show_default="by its name")
+    ],
+    "reasoning_column": Annotated[
+        str | None, _option(help="A column or message field to train on before each answer, between think tags.")
+    ],
+    "ignore_column": Annotated[
+        list[str] | None, _option(metavar="NAME", help="A column or message field to ignore. May be repeated.")
+    ],
+    "drop_rows": Annotated[
+        list[str] | None, _option(metavar="COLUMN=VALUE", help="Leave out the rows with this value. May be repeated.")
     ],
     "lora": Annotated[int | None, _option(min=1, max=4096, metavar="RANK", help="Train LoRA adapters of this rank.")],
     "learning_rate": Annotated[
@@ -47,12 +60,12 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def extended(**arguments: Any) -> None:
-        given = {name: value for name in _OPTIONS if (value := arguments.pop(name)) is not None}
+        given = {name: value for name in _OPTIONS if (value := arguments.pop(name)) not in (None, [])}
         job = arguments.get("job") or arguments.get("jobs")
         if given and (not job or str(job).endswith(".json")):
             raise CommandError(f"--{next(iter(given)).replace('_', '-')} needs a Hugging Face model as JOB")
         with refusing(ValueError):
-            token = FINE_TUNING.set(FineTuning(**given) if given else None)
+            token = FINE_TUNING.set(_settings(given) if given else None)
         try:
             command(**arguments)
         finally:
@@ -65,34 +78,15 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
     return extended
 
 
-def model_folder(job: str, path: Path | None, force: bool) -> Path | None:
-    """The folder for ``--model``, checked before training; None if the job saves a ``state_dict`` file or nothing.
-
-    Raises:
-        CommandError: it cannot be written, or it has files and `force` is false.
-    """
-    if path is None or not is_pretrained(job):
-        return None
-    try:
-        if path.exists() and any(path.iterdir()) and not force:
-            raise CommandError(f"{path} is not empty; add --force to overwrite the model in it")
-        tempfile.TemporaryFile(dir=path if path.exists() else path.parent).close()
-    except OSError as error:
-        raise CommandError(f"--model {path} must be a folder that can be written ({error.strerror})") from error
-    return path
+def _settings(given: dict[str, Any]) -> FineTuning:
+    sources: dict[str, Any] = {}
+    for name in given.keys() & {"data", "validation"}:
+        first, *more = given[name]
+        sources |= {name: first, f"more_{name}": more or None}
+    return FineTuning(**(given | sources))
 
 
 def show_data(job: Job) -> None:
     """Print what a pretrained model is about to train on."""
     if isinstance(job, PretrainedJob) and job.summary and is_first():
-        print("\n".join(job.summary), flush=True)
-
-
-def save_model(job: Job, folder: Path) -> None:
-    """Save what ``from_pretrained`` loads. Files in `folder` are replaced only once all new ones are complete."""
-    assert isinstance(job, PretrainedJob)
-    folder.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
-        job.save_pretrained(Path(staging))
-        for file in list(Path(staging).iterdir()):
-            file.replace(folder / file.name)
+        tell("\n".join(job.summary))
