@@ -183,6 +183,17 @@ def test_a_gradient_penalty_gets_second_derivatives():
     assert engine.schedule.rewritten == (FAST,)
 
 
+def test_a_view_that_needs_the_strides_of_torchs_output_still_works():
+    def loss(model, batch):
+        with sdpa_kernel(SDPBackend.MATH):  # its output is contiguous
+            return without_projections(model, batch).view(-1, HEAD_SIZE).square().mean()
+
+    model = Transformer()
+    with wavelet.Wavelet(model, None, loss, **ALONE) as engine:
+        assert_plain(engine, model, loss, long_texts(), path="whole")
+    assert not engine.schedule.rewritten
+
+
 def saving_slices(layer, *inputs):
     def policy(context, operator, *args, **kwargs):
         is_saved = operator is torch.ops.aten.slice.Tensor
