@@ -4,7 +4,8 @@
 2. A backward inside the loss function.
 3. The kinds of operator that rank, reorder, slide a window or count positions from the end, whether or not they have a
    gradient.
-4. Which of torch's functions it calls at all, from where, and in which grad mode.
+4. Which of torch's functions it calls at all, from where, and in which grad mode. All that a line changes when it runs
+   for the first time can be undone: any tensor, a generator, and the modules whose methods have called it.
 
 The observer is a function mode. Where the fast path's own mode is on, that reports to it instead, since each mode adds
 a few microseconds to every operator.
@@ -16,8 +17,8 @@ abandoned, `Observer.undo` restores them, and the repetition applies the momentu
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any
 
@@ -31,7 +32,7 @@ from wavelet._utils.blame import delegate
 from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
 from wavelet.waves.checks.module_state import ModuleState
 from wavelet.waves.checks.sandbox import OWN_BACKWARD
-from wavelet.waves.program import Call, describe_call
+from wavelet.waves.program import Call, Program, describe_call
 from wavelet.waves.refusal import Refusal, Refused
 from wavelet.waves.write_log import WriteLog
 
@@ -56,6 +57,7 @@ def _in_place_functions() -> set[Any]:
 _WRITERS = frozenset(_in_place_functions())
 _ALIASES = frozenset({Tensor.data.__get__, Tensor.detach, torch.detach})  # type: ignore[attr-defined]
 """Through these a loss writes to a parameter of a module that it has not yet called, such as a momentum encoder."""
+_ASSIGN_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 _LOOKED_INTO = _WRITERS | BACKWARDS | _ALIASES | {*KIND_OF_FUNCTION, Tensor.__getitem__}
 """The functions whose arguments matter, beside any call with ``out=``."""
 
@@ -65,7 +67,12 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
     observer = getattr(_local, "observer", None)
     if observer is None:
         return
-    observer.calls.add(describe_call(func, depth=1))
+    call = describe_call(func, depth=1)
+    if call not in observer.calls:
+        observer.note_call(call)
+    if call in observer.new_calls:
+        with without_modes():
+            observer.prepare_undo(func, args, kwargs)
     if func in _LOOKED_INTO or "out" in kwargs:
         with without_modes():
             observer.see(func, args, kwargs)
@@ -85,24 +92,27 @@ class Observer:
     Args:
         state: knows the modules whose parameters are watched.
         allows_backward: False interrupts a backward inside the loss, before it has changed any gradient.
+        program: what is known to be called, if an attempt that calls anything else will be abandoned.
 
     Attributes:
         written: the name of the first parameter that was written, or an empty string.
         kinds: of the operators of item 3 that were called.
-        calls: those of item 4.
+        calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
     """
 
-    def __init__(self, state: ModuleState, *, allows_backward: bool = True) -> None:
+    def __init__(self, state: ModuleState, *, allows_backward: bool = True, program: Program | None = None) -> None:
         self._state = state
         self._allows_backward = allows_backward
+        self._program = program
         self._log = WriteLog()
+        self._undo = ExitStack()
         self._refusal: Refusal | None = None
-        self._parameters: dict[
-            int | None, Tensor
-        ] = {}  # that the forward has touched; holding them keeps the ids unique
+        # The parameters that the forward has touched, by the ids of their storages. Holding them keeps those unique.
+        self._parameters: dict[int | None, Tensor] = {}
         self.written = ""
         self.kinds: set[str] = set()
         self.calls: set[Call | None] = set()
+        self.new_calls: set[Call | None] = set()
 
     @contextmanager
     def forward(self, *, has_mode: bool = False) -> Iterator[None]:
@@ -134,12 +144,33 @@ class Observer:
             self._save(args[0] if args else kwargs.get("tensor"))  # ``nn.init`` passes its tensor by name
         self._save(kwargs.get("out"))
 
-    def undo(self) -> None:
-        """Restore the parameters that were written."""
+    def note_call(self, call: Call | None) -> None:
+        """Take note of the first call from a line. If it is new, so may be the modules whose methods are running."""
+        self.calls.add(call)
+        if self._program is not None and call is not None and not self._program.knows(call):
+            self.new_calls.add(call)
+            with without_modes():
+                self._state.add_callers()
+
+    def prepare_undo(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Keep whatever a new line is about to change, since no check has shown that it changes nothing."""
+        if (generator := kwargs.get("generator")) is not None:
+            self._undo.callback(generator.set_state, generator.get_state())
+        if func == _ASSIGN_DATA and args[0].grad_fn is None:
+            self._undo.callback(setattr, args[0], "data", args[0].data)
+        target = args[0] if args and func in _WRITERS else kwargs.get("out")
+        for tensor in _listed(target):
+            if _has_own_storage(tensor) and tensor.grad_fn is None:  # the others are activations
+                self._log.save(tensor)
+
+    def undo(self) -> bool:
+        """Restore the parameters that were written and all that new lines have changed, and return whether any may."""
         self._log.undo()
+        self._undo.close()
+        return bool(self.written or self.new_calls)
 
     def _save(self, target: Any) -> None:
-        for tensor in target if isinstance(target, (list, tuple)) else (target,):
+        for tensor in _listed(target):
             self._note_parameter(tensor)
             key = storage_id(tensor) if _has_own_storage(tensor) else None
             if key in self._parameters or key in self._parameter_names:
@@ -166,6 +197,10 @@ class _Reporting(TorchFunctionMode):
             return func(*args, **kwargs)
         report(func, args, kwargs)
         return delegate(func, *args, **kwargs)
+
+
+def _listed(target: Any) -> Sequence[Any]:
+    return target if isinstance(target, (list, tuple)) else (target,)
 
 
 def _counts_from_end(values: Tensor, index: Any) -> bool:

@@ -85,19 +85,21 @@ class Program:
         self._calls: set[Call | None] = {None}  # those that have been named already, as the next
         self._module_ids: set[int] = set()
 
+    def knows(self, call: Call) -> bool:
+        """Whether a call is no news. Wavelet's own never are."""
+        _, _, file, _ = call
+        return call in self._calls or file.startswith(_OWN_FOLDERS) or _name_of_call(call) in self.names
+
     def add(
         self, calls: set[Call | None], modules: dict[int, nn.Module], model: nn.Module, more: set[str]
     ) -> Refusal | None:
         """Add what a forward has called and ``more`` names. Returns why the batch needs an audit, if any is new."""
-        names = set(more)
-        for name, mode, file, line in filter(None, calls - self._calls):
-            if not file.startswith(_OWN_FOLDERS):
-                names.add(f"{name} {mode} in {_short_name(file)}:{line}")
+        names = more | {_name_of_call(call) for call in filter(None, calls - self._calls) if not self.knows(call)}
         self._calls |= calls
         if new_ids := modules.keys() - self._module_ids:
             paths = {id(module): path for path, module in model.named_modules()}
             self._module_ids |= new_ids & paths.keys()  # any other may be freed, and its id be used again
-            names.update(_name_of(modules[key], paths.get(key)) for key in new_ids)
+            names.update(_name_of_module(modules[key], paths.get(key)) for key in new_ids)
 
         new = names - self.names
         if not new:
@@ -112,13 +114,14 @@ class Program:
         self.has_grown = False
 
 
-def _short_name(file: str) -> str:
-    """Without its folder, so that a run that resumes on another machine has the same program."""
-    return Path(file).name
+def _name_of_call(call: Call) -> str:
+    """Without the file's folder, so that a run that resumes on another machine has the same program."""
+    name, mode, file, line = call
+    return f"{name} {mode} in {Path(file).name}:{line}"
 
 
-def _name_of(module: nn.Module, path: str | None) -> str:
+def _name_of_module(module: nn.Module, path: str | None) -> str:
     """Layers and experts that differ only in their numbers count as one, since a forward may call any of them."""
     if path is None:
-        return f"a {type(module).__name__} outside the model"
+        return f"a {type(module).__name__}({module.extra_repr()}) outside the model"
     return "the module " + repr(re.sub(r"\.\d+(?=\.|$)", ".*", path))

@@ -3,9 +3,9 @@
 What is captured:
 
 1. Each attribute of each module, by identity.
-2. The items of attributes that are lists, sets, deques or dicts, one level deep. Hooks, children, parameters and
-   buffers are items of such dicts.
-3. The values of all buffers, and of small tensors in plain attributes.
+2. The items of attributes that are lists, sets, deques or dicts, and of such containers in a small one. Hooks,
+   children, parameters and buffers are items of such dicts.
+3. The values of all buffers, and of small tensors in plain attributes or in a small container.
 4. Of parameters and large tensors only the memory, the number of writes and ``requires_grad``. Copies would cost too
    much, so a write to them is noticed, but cannot be undone.
 
@@ -38,6 +38,10 @@ _GROWN_BY_SETUP = (dict, OrderedDict, list, set)
 """The containers whose growth shows that a forward has set something up, such as hooks or a table."""
 _MAX_COPIED_BYTES = 2**20
 """Up to this size a tensor in a plain attribute is copied. Larger ones are usually constant tables."""
+_MAX_OPENED_ITEMS = 64
+"""The containers and tensors in a container of at most so many items are captured too. Larger ones are tables."""
+_MAX_NESTED_ITEMS = 2**16
+"""Copying a larger inner container, such as a vocabulary, would slow every batch."""
 _NEVER_REWOUND = frozenset({"forward", *(name for name in OF_EVERY_MODULE if "hook" in name)})
 """The engine itself replaces these during a forward, and has removed its replacements before a recomputation."""
 
@@ -240,6 +244,8 @@ class Snapshot:
             if type(value) in _CONTAINERS:
                 if value:
                     self._filled.append(_Container(f"{path}.{name}", value, value.copy()))
+                    if name not in OF_EVERY_MODULE:
+                        self._capture_items(f"{path}.{name}", value, tensors=tensors)
                 else:
                     self._empty.append(value)
             elif tensors and type(value) is Tensor:
@@ -250,6 +256,15 @@ class Snapshot:
             self._capture_tensor(f"{path}.{name}", parameter, copies=False)
         for name, buffer in buffer_table(module).items():
             self._capture_tensor(f"{path}.{name}", buffer, copies=True, is_buffer=True)
+
+    def _capture_items(self, name: str, container: Any, *, tensors: bool) -> None:
+        if len(container) > _MAX_OPENED_ITEMS:
+            return
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if type(item) in _CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
+                self._filled.append(_Container(f"{name}.{key}", item, item.copy()))
+            elif tensors and type(item) is Tensor:
+                self._capture_tensor(f"{name}.{key}", item, copies=_is_small(item))
 
     def _capture_tensor(self, name: str, tensor: Tensor | None, *, copies: bool, is_buffer: bool = False) -> None:
         if tensor is None or tensor.layout != torch.strided or tensor.is_nested:

@@ -6,7 +6,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import WORDS, Text, assert_plain, classify, pooled, texts
+from tests.texts import WORDS, Text, assert_plain, classify, next_token, pooled, texts
+from tests.waves.skipping.test_attention import Transformer
 
 from .test_budget import MIB, peak  # noqa: F401
 from .test_inside import batch_of, in_batch
@@ -119,3 +120,19 @@ def test_groups_of_neighbours_that_the_check_cannot_take_together_are_not_torn_a
     with wavelet.Wavelet(model, None, loss, budget=2 * MIB, skip=False) as engine:
         assert_plain(engine, model, loss, batch, path="inside")
     assert "with the samples that share a microbatch" in engine.schedule.reason
+
+
+def test_the_check_keeps_it_although_the_scores_of_long_texts_grow_with_the_square(peak):  # noqa: F811
+    model, batch = Transformer(dropout=0.1), texts(0, 24, longest=120)  # with dropout torch writes the scores out
+    with wavelet.Wavelet(model, None, next_token, budget=3 * MIB) as engine:
+        engine.backward(batch)
+    assert peak() <= 3 * MIB
+
+
+def test_blocks_inside_the_users_own_checkpoints_are_not_recomputed_twice():
+    model, batch = Text(width=32, depth=4, reentrant=False), texts(size=48, longest=30)
+    with (
+        wavelet.Wavelet(model, None, classify, budget=MIB, microbatches=1) as engine,
+        pytest.raises(wavelet.BudgetError, match="4 blocks recomputed"),
+    ):
+        engine.backward(batch)

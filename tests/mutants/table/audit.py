@@ -3,6 +3,7 @@
 from ..mutant import Mutant
 
 FAULTS = "tests/engine/synchronous/audit/test_faults.py"
+LATE_STATE = "tests/engine/synchronous/audit/test_late_state.py"
 LIMITS = "tests/engine/synchronous/audit/test_limits.py"
 RANKS = "tests/engine/synchronous/audit/test_ranks.py"
 TIMING = "tests/engine/synchronous/audit/test_timing.py"
@@ -161,5 +162,40 @@ MUTANTS = [
         "        self.require_complete()\n",
         "",
         f"{LIMITS}::test_a_small_disk_makes_it_audit_fewer_samples",
+    ),
+    Mutant(
+        "audit-recheck",
+        "engine/synchronous/recovery.py",
+        "attempt.choice.forget_checks()",
+        "pass",
+        f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",
+    ),
+    Mutant(
+        "audit-undo-new-lines",
+        "waves/observer.py",
+        "if call in observer.new_calls:",
+        "if False:",
+        f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",
+    ),
+    Mutant(
+        "audit-callers",
+        "waves/observer.py",
+        "self._state.add_callers()",
+        "pass",
+        f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",
+    ),
+    Mutant(
+        "audit-remember-others",
+        "engine/synchronous/verifier.py",
+        "self._model.note_outside(module)",
+        "pass",
+        f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",
+    ),
+    Mutant(
+        "audit-nested-containers",
+        "waves/snapshot.py",
+        "if len(container) > _MAX_OPENED_ITEMS:",
+        "if True:",
+        f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",
     ),
 ]

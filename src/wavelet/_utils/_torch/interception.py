@@ -75,6 +75,12 @@ def saved_tensor_hooks() -> Any:
     return torch._C._autograd._top_saved_tensors_default_hooks(True)
 
 
+def is_in_checkpoint() -> bool:
+    """Whether this thread runs a block that is checkpointed with ``use_reentrant=False``."""
+    hooks = saved_tensor_hooks()
+    return hooks is not None and getattr(hooks[0], "__module__", None) == "torch.utils.checkpoint"
+
+
 def is_out_of_reach() -> bool:
     """Whether this is the forward of a custom function, inference mode, or a ``torch.func`` transform."""
     return not torch._C._is_fwd_grad_enabled() or torch._C._are_functorch_transforms_active()

@@ -84,6 +84,13 @@ class BatchChoice(NamedTuple):
         """Whether it skips tokens."""
         return self.fast is not None and self.fast.skips
 
+    def forget_checks(self) -> None:
+        """Have its splitting and its skipping checked again, as if for the first time."""
+        if self.split.verdict is not None:
+            self.split.verdict.forget()
+        if self.fast is not None and self.fast.skips:
+            self.fast.verdict.checks.restart()
+
     def was_checked_at(self, batch_number: int) -> bool:
         """Whether its splitting or its skipping has passed a check at this batch."""
         verdicts = self.split.verdict, None if self.fast is None else self.fast.verdict

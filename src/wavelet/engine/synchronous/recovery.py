@@ -5,7 +5,7 @@
 | A refusal of a part of the fast path | That part |
 | A refusal of the microbatches | Nothing if another check may help, and otherwise the microbatches |
 | A failed audit | The feature that it names |
-| A new program | Nothing; the next attempt is audited first |
+| A new program | Nothing; the next attempt is checked and audited first |
 | A refusal of the budget's plan | The plan, which is made again with what the attempt has shown |
 | A failed allocation under a budget | Half of the memory that the plan has used |
 | A fault in Wavelet's own code | Every feature, with a warning |
@@ -88,6 +88,8 @@ class Recovery:
                 self.retry.give_up([error.refusal])
                 may_repeat = True
             elif isinstance(error, NewProgram):
+                assert attempt is not None
+                attempt.choice.forget_checks()  # only a check notices what the new code changes outside the model
                 may_repeat = True
             elif attempt is not None:
                 may_repeat = attempt.has_begun and self._after_attempt(error, attempt)

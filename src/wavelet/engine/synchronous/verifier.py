@@ -40,6 +40,7 @@ class Verifier:
             covers_model=choice.fast is not None or choice.inside is not None,
             has_mode=choice.fast is not None,
             alarms=self.alarms,
+            program=choice.program if choice.refuses_new_program else None,
         )
 
     def forward(self) -> AbstractContextManager[None]:
@@ -105,5 +106,7 @@ class Verifier:
         self._verification.after_backwards(can_repeat=can_repeat)
 
     def undo(self) -> None:
-        """Restore the modules."""
+        """Restore the modules. Later runs save those outside the model before the loss can touch them."""
         self._verification.undo()
+        for module in self._verification.others:
+            self._model.note_outside(module)

@@ -77,6 +77,13 @@ class ModuleState:
             if isinstance(value, nn.Module):
                 self._add(value)
 
+    def add_callers(self) -> None:
+        """Add the modules whose methods are running on this thread, such as a metric's ``update``."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not frame.f_globals.get("__name__", "").startswith("wavelet.engine."):
+            self._add_owner_of(frame)
+            frame = frame.f_back
+
     def watching(self) -> AbstractContextManager[None]:
         """Return a context in which the modules that this thread calls, or whose buffers it replaces, are added."""
         return watching_modules(self._before_call)
@@ -126,9 +133,12 @@ class ModuleState:
                 if change.is_buffer or counts_attributes:
                     yield change.name.strip("."), differs
 
-    def restore(self) -> None:
-        """Undo the changes, except for writes to parameters and to large tensors that are no buffers."""
-        for snapshot in self._snapshots:
+    def restore(self, *, only_known: bool = False) -> None:
+        """Undo the changes, except for writes to parameters and to large tensors that are no buffers.
+
+        ``only_known`` leaves out the modules that were added later.
+        """
+        for snapshot in self._snapshots[: self._num_known] if only_known else self._snapshots:
             if any(snapshot.changes(by_value=True)):
                 snapshot.restore()
 
@@ -142,9 +152,13 @@ class ModuleState:
     def _trace(self, frame: FrameType, event: str, _: Any) -> None:
         """Add the module whose method is being called, if there is one."""
         code = frame.f_code
-        if event != "call" or not code.co_argcount or code.co_varnames[0] != "self":
-            return
-        owner: Any = frame.f_locals.get("self")
+        if event == "call" and code.co_argcount and code.co_varnames[0] == "self":
+            self._add_owner_of(frame)
+
+    def _add_owner_of(self, frame: FrameType) -> None:
+        """Add a function's first argument if that is a module."""
+        code = frame.f_code
+        owner: Any = frame.f_locals.get(code.co_varnames[0]) if code.co_argcount else None
         if not issubclass(type(owner), nn.Module) or id(owner) in self._seen:
             return
         if code.co_name in ("__init__", "__setstate__"):  # a new module has no earlier state

@@ -283,7 +283,17 @@ class Check:
         if self._limit is not None and evidence.cost is not None:
             needed = evidence.cost.inference_bytes(elements_of(rows.batch))
             size = min(size, int(rows.size * self._limit.bytes / max(1, needed)))
+            if size >= 2 * evidence.min_rows:
+                needed = self._cost_at_full_width(rows, evidence).inference_bytes(elements_of(rows.batch))
+                size = min(size, int(rows.size * self._limit.bytes / max(1, needed)))
         return size
+
+    def _cost_at_full_width(self, rows: Rows, evidence: Evidence) -> Cost:
+        """The cost was measured on the shortest samples, but attention's scores grow with the square of the width."""
+        assert evidence.cost is not None
+        longest = rows.subset(shortest_first(rows, evidence.sides)[-evidence.min_rows :])
+        counts = self._forward(_whole(longest), self._dropped).sandbox.counts
+        return evidence.cost._replace(largest=counts.largest / max(1, elements_of(longest.batch)))
 
     def _keep_matching(
         self,

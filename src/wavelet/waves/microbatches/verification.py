@@ -51,6 +51,7 @@ class Verification:
         covers_model: whether to restore the model's own modules even without a ``verdict``.
         has_mode: whether the fast path's mode surrounds the forwards.
         alarms: where to leave what a GPU has yet to tell.
+        program: as for the `Observer`.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Verification:
         covers_model: bool = False,
         has_mode: bool = False,
         alarms: Alarms | None = None,
+        program: Program | None = None,
     ) -> None:
         self._model = model
         self._verdict = verdict
@@ -73,7 +75,7 @@ class Verification:
         self._has_leaked = False
         self._state = ModuleState(model, others, covers_model=covers_model or verdict is not None)
         self._state.add_named_by(loss)
-        self._observer = Observer(self._state, allows_backward=verdict is None)
+        self._observer = Observer(self._state, allows_backward=verdict is None, program=program)
         self._has_mode = has_mode
         self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
         form = verdict.evidence.form if verdict else None
@@ -162,8 +164,15 @@ class Verification:
 
     def undo(self) -> None:
         """Restore the modules and their parameters, after the attempt was abandoned."""
-        self._observer.undo()
+        # The earliest values must win. A module that was added later may have been written before its snapshot.
         self._state.restore()
+        if self._observer.undo():
+            self._state.restore(only_known=True)
+
+    @property
+    def others(self) -> list[nn.Module]:
+        """The modules outside the model that the forwards have used."""
+        return self._state.called
 
     def _note_leak(self) -> None:
         self._has_leaked = True

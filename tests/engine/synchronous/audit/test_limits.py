@@ -16,6 +16,8 @@ from tests.engine.synchronous.test_budget import MIB, peak  # noqa: F401
 from tests.models import assert_same
 from tests.texts import Text, assert_close, assert_plain, classify, gradients, next_token, texts
 from wavelet.engine.synchronous.audit import spilling
+from wavelet.engine.synchronous.shares import Shares
+from wavelet.waves.refusal import Code, Refused
 
 from .test_faults import convolutions, of_images
 
@@ -104,6 +106,20 @@ def test_under_a_budget_it_takes_the_samples_that_fit(peak):  # noqa: F811
         shares.append(engine.schedule.audit.share)
         assert ("% of batch 0 passed" in str(engine.schedule)) == (shares[-1] < 1)
     assert 0.1 < shares[0] < shares[1] == 1
+
+
+def test_an_attempt_that_fails_on_a_part_of_the_batch_does_not_fail_the_real_one(monkeypatch):
+    def add(shares, result, weight):
+        if engine.checking and shares._shares:
+            raise Refused(Code.OUTPUT, "these samples are unlucky")
+        return original(shares, result, weight)
+
+    model, original = Text(width=32), Shares.add
+    monkeypatch.setattr(Shares, "add", add)
+    with wavelet.Wavelet(model, None, classify, budget=2 * MIB) as engine:
+        assert_plain(engine, model, classify, texts(size=96, longest=30), path="split skipping")
+    assert engine.schedule.audit is None
+    assert engine.runtime.chooser.splitter.num_checks == 1
 
 
 def test_a_small_disk_makes_it_audit_fewer_samples(all_spilled, monkeypatch):

@@ -7,6 +7,8 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.texts import Text, assert_plain, classify, pooled, texts
+from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.waves.microbatches import verification
 
 SPLIT = "split skipping"
 
@@ -71,12 +73,11 @@ def centered(features):
 
 
 LATER = {  # none of these adds a kind of node to the graph
-    "a statistic of the batch": (centered, "whole"),
+    "a statistic of the batch": (centered, "whole skipping"),
     "a harmless line": (lambda features: features - 0.0, SPLIT),
 }
 
 
-@pytest.mark.filterwarnings("ignore:at batch 2, .* an audit has found")
 @pytest.mark.parametrize("change", LATER)
 def test_a_line_that_runs_for_the_first_time_is_audited_before_its_batch_counts(change):
     def loss(model, batch):
@@ -88,6 +89,31 @@ def test_a_line_that_runs_for_the_first_time_is_audited_before_its_batch_counts(
         for step in range(3):
             assert_plain(engine, model, loss, texts(), path=path if step >= 2 else SPLIT)
     assert engine.schedule.audit.batch == 2
+
+
+def test_a_new_line_that_only_an_audit_finds_wrong_causes_no_warning(monkeypatch):
+    def loss(model, batch):
+        features = pooled(model, batch)
+        return F.cross_entropy(features * (1.5 if len(features) == 12 else 1) if step else features, batch["classes"])
+
+    model = Text(depth=1)
+    monkeypatch.setattr(BatchChoice, "forget_checks", lambda _: None)
+    monkeypatch.setattr(verification, "require_checked_operators", lambda *_: None)
+    with wavelet.Wavelet(model, None, loss) as engine:
+        for step, path in enumerate((SPLIT, "whole")):  # noqa: B007
+            assert_plain(engine, model, loss, texts(), path=path)
+    assert "an audit has found" in engine.schedule.reason
+
+
+def test_another_module_of_a_known_class_outside_the_model_is_new():
+    def loss(model, batch):
+        scores = pooled(model, batch)
+        return F.cross_entropy(scores, softmaxes[step](scores.detach()))
+
+    model, softmaxes = Text(depth=1), [nn.Softmax(1), nn.Softmax(0)]
+    with wavelet.Wavelet(model, None, loss) as engine:
+        for step, path in enumerate((SPLIT, "whole skipping")):  # noqa: B007
+            assert_plain(engine, model, loss, texts(), path=path)
 
 
 def test_a_module_that_is_called_for_the_first_time_is_audited_but_another_expert_is_not():

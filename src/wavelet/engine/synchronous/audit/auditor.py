@@ -50,8 +50,8 @@ class Auditor:
     """
 
     def __init__(self, workspace: Workspace, device: Device) -> None:
-        self.workspace = workspace
-        self.device = device
+        self._workspace = workspace
+        self._device = device
         self._records: dict[str, AuditRecord] = {}
         self.checking = False
         self.num_checks = 0
@@ -61,7 +61,7 @@ class Auditor:
         """Return the features that a batch must do without from its first attempt on."""
         if not any(record.refusals for record in self._records.values()):  # a tiny model never needs the kind
             return []
-        self.workspace.model.refresh()
+        self._workspace.model.refresh()
         record = self._records.get(context.kind)
         return [] if record is None else record.standing_refusals()
 
@@ -70,6 +70,10 @@ class Auditor:
         if kind not in self._records:
             self._records[kind] = AuditRecord()
         return self._records[kind]
+
+    def comparison_for(self, context: BatchContext) -> BatchComparison:
+        """Return what compares the ways through a batch."""
+        return BatchComparison(self._workspace, self._device, context, is_first=not self.num_checks)
 
     @contextmanager
     def timing(self, *, is_comparison: bool = False) -> Iterator[None]:
@@ -103,6 +107,7 @@ class BatchAudit:
         self._suspect: Refusal | None = None  # the feature that was given up last after a mismatch
         self._waiting: list[Refusal] = []  # the kernels that were given up for want of an audit
         self._passed: Audit | None = None
+        self._has_new_program = False
         self._obstacle = ""  # why the audit was inconclusive
 
     def candidate(self, choice: BatchChoice) -> Attempt | None:
@@ -117,9 +122,7 @@ class BatchAudit:
         if not self._is_due(record, choice):
             return None
         if not self._obstacle:
-            self._comparison = self._comparison or BatchComparison(
-                self._auditor.workspace, self._auditor.device, self._context
-            )
+            self._comparison = self._comparison or self._auditor.comparison_for(self._context)
             try:
                 with self._auditor.timing():
                     return self._comparison.candidate(choice._replace(program=record.program))
@@ -165,8 +168,9 @@ class BatchAudit:
             return schedule
         earlier = record.last
         self._note_outcome(record, choice)
-        if self._suspect is not None:
-            _report_failure(self._suspect, self._context.number, earlier)
+        # If this is the first batch of its program, all is well, and the schedule has the reason.
+        if self._suspect is not None and earlier is not None and not self._has_new_program:
+            _warn_of_failure(self._suspect, self._context.number, earlier)
 
         unexplained = (refusal for refusal in record.refusals if refusal.feature not in _EXPLAINED_BY_CHOOSER)
         notes = [f"{refusal.feature} is off because {refusal.text}" for refusal in unexplained]
@@ -186,6 +190,7 @@ class BatchAudit:
     def _is_due(self, record: AuditRecord, choice: BatchChoice) -> bool:
         context = self._context
         if record.program.has_grown:
+            self._has_new_program = True
             record.note_new_program()
         if record.awaits_update:
             record.note_weights(novelty.fingerprint_of_weights(context.model))
@@ -283,12 +288,9 @@ class BatchAudit:
         return min(features, key=idle.__contains__)
 
 
-def _report_failure(refusal: Refusal, batch_number: int, passed: Audit | None) -> None:
-    """Warn if earlier batches may have been wrong. Otherwise all is well, and the schedule has the reason."""
-    if passed is not None:
-        warn(
-            f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the "
-            f"feature {refusal.feature.value!r}. Results since the audit of batch {passed.batch} may differ from the "
-            "plain loop's.",
-            ScheduleWarning,
-        )
+def _warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit) -> None:
+    warn(
+        f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
+        f"{refusal.feature.value!r}. Results since the audit of batch {passed.batch} may differ from the plain loop's.",
+        ScheduleWarning,
+    )

@@ -52,11 +52,16 @@ class Difference(NamedTuple):
 class BatchComparison:
     """Compares the ways that are tried for one batch. The plain loop runs once for all, if it can take the whole batch.
 
+    Args:
+        workspace, device, context: the engine's, and the batch.
+        is_first: whether the modules outside the model may still be unknown, since there has been no audit.
+
     Attributes:
         share: of the samples that the last candidate has.
     """
 
-    def __init__(self, workspace: Workspace, device: Device, context: BatchContext) -> None:
+    def __init__(self, workspace: Workspace, device: Device, context: BatchContext, *, is_first: bool) -> None:
+        self._traces = is_first
         self._workspace = workspace
         self._device = device
         self._context = context
@@ -129,7 +134,7 @@ class BatchComparison:
 
         def peak_of(size: int) -> int:
             with record_heap(self._workspace.model.device) as heap:
-                run_plainly(self._workspace, self._device, parts.part_of(rows, choice, size).rows.batch)
+                self._run_plainly(parts.part_of(rows, choice, size).rows.batch)
             return max(mark.peak for mark in heap.marks)
 
         fewest = min(rows.size, parts.fewest_samples(choice))
@@ -151,8 +156,12 @@ class BatchComparison:
 
     def _run(self, batch: Any) -> None:
         self._batch = batch
-        self._reference = run_plainly(self._workspace, self._device, batch)
+        self._reference = self._run_plainly(batch)
         self._device.give_back()
+
+    def _run_plainly(self, batch: Any) -> Reference:
+        traces, self._traces = self._traces, False
+        return run_plainly(self._workspace, self._device, batch, traces=traces)
 
     def _errors_of(self, found: BatchOutcome) -> dict[str, float]:
         assert self._reference is not None
@@ -174,7 +183,7 @@ class BatchComparison:
         for index, sign in enumerate((1, -1)):
             if index == len(self._rounding):
                 with _inconclusive_if_it_raises(), OtherRounding(sign):
-                    disturbed = run_plainly(self._workspace, self._device, self._batch)
+                    disturbed = self._run_plainly(self._batch)
                 self._rounding.append(self._errors_of(disturbed.outcome))
             left = {
                 name: error for name, error in left.items() if error > _ROUNDING_MARGIN * self._rounding[index][name]

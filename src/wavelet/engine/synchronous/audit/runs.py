@@ -6,7 +6,7 @@ A collective is answered with this rank's own values. So under FSDP2 its shard s
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -52,8 +52,8 @@ class Reference(NamedTuple):
     is_rounded: bool
 
 
-def run_plainly(workspace: Workspace, device: Device, batch: Any) -> Reference:
-    """Run a batch as the plain loop does, in little memory.
+def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: bool = False) -> Reference:
+    """Run a batch as the plain loop does, in little memory. If it ``traces``, it finds all modules that it uses.
 
     Raises:
         Refused: that could not be undone.
@@ -68,9 +68,11 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any) -> Reference:
         sandbox, state = stack.enter_context(_traceless(model, device, model.others.values()))
         state.add_named_by(workspace.options.loss)
         first_node = next_node_number()
-        with activations.of_activations():
+        with activations.of_activations(), state.tracing_once() if traces else nullcontext():
             loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
         sandbox.end_forward()
+        for module in state.called:
+            model.note_outside(module)
         outputs = kept_outputs(outputs, results)
         buffers = kept(_buffers_of(model), results)
         results.require_complete()

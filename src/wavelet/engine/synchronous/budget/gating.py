@@ -94,6 +94,7 @@ class Gating:
             self._num_passages += 1
         else:  # up to the next multiple, so that a log shows the first microbatch of each batch as the tick
             self._num_passages += self._waves - self._num_passages % self._waves
+            batch.passages.clear()  # those of an audit, which may have ended with an error
         ahead = batch.passages[: self._waves - 1]
         interlock, chain = batch.interlocks[index], batch.chains[index]
         passage = Passage(self._num_passages, 0, interlock, ahead, turns, self._device, self._log, chain)

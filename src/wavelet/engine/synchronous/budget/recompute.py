@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.interception import is_in_checkpoint, without_modes
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.engine.synchronous.caches import caches_in, entries_of, map_caches, take_over, with_copies
@@ -69,7 +69,8 @@ def _is_transformers_layer(module: nn.Module) -> bool:
 def _checkpointed(block: nn.Module, forward: Any, keeps_caches: bool, /, *args: Any, **kwargs: Any) -> Any:
     """Stand in for a block's forward. Each run of it finds the block and the caches as they were at this call."""
     is_checkpointed = getattr(block, "gradient_checkpointing", False) and block.training
-    if is_checkpointed and _is_transformers_layer(block):
+    # The user's own checkpoint would call the block again in the backward, when this stand-in is gone.
+    if (is_checkpointed and _is_transformers_layer(block)) or is_in_checkpoint():
         return delegate(forward, *args, **kwargs)
     with without_modes():  # the fast path would look at each tensor that the snapshot touches
         as_called = Snapshot(block.named_modules())
