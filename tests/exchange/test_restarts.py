@@ -24,7 +24,7 @@ def own_package(monkeypatch):
 def test_two_ranks_train_one_model_and_rank_0_speaks(tmp_path):
     target = tmp_path / "out.json"
     printed = command("train", MORTAL, "--steps", 8, "--json", target)
-    assert printed.count("samples/s") == 1
+    assert printed.count("Step 1/8") == printed.count("whole batches") == 1
     found = json.loads(target.read_text())
     assert found["ranks"] == 2
     assert found["samples"] == 2 * 8 * found["samples_per_batch"]

@@ -550,7 +550,8 @@ def test_the_other_import_name_with_every_size_of_last_batch(last):
 def on_ranks(folder):
     """Two epochs with dropout, and the second of them once more from a checkpoint; then ranks that train apart."""
     cost.MIN_WORK = 0
-    assert compare(folder, Logs, devices=2, accumulate_grad_batches=2)[0].microbatches > 1
+    first, *_ = compare(folder, Logs, devices=2, accumulate_grad_batches=2)
+    assert first.microbatches > 1, first
     compare(folder, Logs, devices=2, options={"exchange": "LocalSGD(period=1)"})
     compare(folder, Manual, devices=2)
     rank, found = int(os.environ["RANK"]), []

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.collectives import has_other_ranks
-from wavelet._utils._torch.tensors import current_dispatch_mode
+from wavelet._utils._torch.tensors import dispatch_modes
 from wavelet.devices import map_tensors
 from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep
@@ -64,7 +64,7 @@ class ToolGradient:
     @property
     def is_measuring(self) -> bool:
         """Whether the loss runs for a memory measurement, which must succeed even if batches cannot be split."""
-        return self.engine.checking and not isinstance(current_dispatch_mode(), Sandbox)
+        return self.engine.checking and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
 
     def backward(self, batch: Any, compute: Compute, *, scale: float | Tensor, sync: bool) -> Computed:
         """Add the batch's gradient to ``.grad``, and then make the calls that its microbatches have postponed."""

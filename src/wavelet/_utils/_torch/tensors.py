@@ -125,8 +125,8 @@ def schema_of(operator: Any) -> Any:
     return operator._schema
 
 
-def current_dispatch_mode() -> TorchDispatchMode | None:
-    """Return the innermost dispatch mode of this thread."""
-    from torch.utils._python_dispatch import _get_current_dispatch_mode
+def dispatch_modes() -> list[TorchDispatchMode]:
+    """Return the dispatch modes that this thread has entered."""
+    from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
-    return _get_current_dispatch_mode()
+    return _get_current_dispatch_mode_stack()

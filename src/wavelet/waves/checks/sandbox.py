@@ -14,11 +14,12 @@ so its eight rows are saved and later restored, and the check fails with "the fo
 
 from __future__ import annotations
 
-import traceback
+import sys
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
+from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -325,8 +326,12 @@ def _updates_running_statistics(operator: _Operator, arguments: dict[str, Any]) 
 
 
 def _is_in_fsdp() -> bool:
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    return any(module.startswith("torch.distributed.fsdp") for module in modules)
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").startswith("torch.distributed.fsdp"):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _tensors_in(value: Any) -> list[Tensor]:

@@ -146,21 +146,18 @@ def test_what_only_the_real_forward_logs_is_audited_at_most_once(read, audited_b
     assert len(logged) == 3 * engine.schedule.microbatches + audited_batch
 
 
-def test_a_resumed_run_audits_the_same_batches():
-    def audited_batches(resumes_at):
-        model, found, state = Text(depth=1), [], None
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        for steps in (range(resumes_at), range(resumes_at, 4)):
-            with wavelet.Wavelet(model, optimizer, classify) as engine:
-                if state is not None:
-                    engine.load_state_dict(state)
-                for _ in steps:
-                    engine.step(texts())
-                    found.append(engine.schedule.audit)
-                state = engine.state_dict()
-        return found
-
-    assert audited_batches(1) == audited_batches(3) == audited_batches(4)
+def test_a_resumed_run_audits_its_first_batch_and_remembers_the_rest():
+    model, found, state = Text(depth=1), [], None
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for widths in ((40, 14, 14), (14, 40)):
+        with wavelet.Wavelet(model, optimizer, classify) as engine:
+            if state is not None:
+                engine.load_state_dict(state)
+            for longest in widths:
+                engine.step(texts(longest=longest))
+                found.append(engine.schedule.audit.batch)
+            state = engine.state_dict()
+    assert found == [0, 1, 1, 3, 3]
 
 
 @pytest.mark.parametrize(

@@ -98,8 +98,8 @@ class AuditRecord:
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> AuditRecord:
-        """Restore what `state_dict` returned."""
-        return cls(
+        """Restore what `state_dict` returned, and audit the next batch, since the program may have been edited."""
+        record = cls(
             timing=CheckSchedule.from_state(state),
             refusals=list(map(refusal_from_state, state["refusals"])),
             last=state["last"] and Audit(*state["last"]),
@@ -108,3 +108,5 @@ class AuditRecord:
             widths=dict(state.get("widths", {})),
             first_weights=state.get("first_weights"),
         )
+        record.timing.check_next_batch()
+        return record
