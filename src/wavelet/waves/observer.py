@@ -96,6 +96,7 @@ class Observer:
 
     Attributes:
         written: the name of the first parameter that was written, or an empty string.
+        has_assigned: whether a new line has replaced the ``.data`` of a tensor.
         kinds: of the operators of item 3 that were called.
         calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
     """
@@ -110,6 +111,7 @@ class Observer:
         # The parameters that the forward has touched, by the ids of their storages. Holding them keeps those unique.
         self._parameters: dict[int | None, Tensor] = {}
         self.written = ""
+        self.has_assigned = False
         self.kinds: set[str] = set()
         self.calls: set[Call | None] = set()
         self.new_calls: set[Call | None] = set()
@@ -158,6 +160,7 @@ class Observer:
             self._undo.callback(generator.set_state, generator.get_state())
         if func == _ASSIGN_DATA and args[0].grad_fn is None:
             self._undo.callback(setattr, args[0], "data", args[0].data)
+            self.has_assigned = True
         target = args[0] if args and func in _WRITERS else kwargs.get("out")
         for tensor in _listed(target):
             if _has_own_storage(tensor) and tensor.grad_fn is None:  # the others are activations

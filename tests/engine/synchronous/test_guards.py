@@ -246,7 +246,7 @@ def test_microbatches_notice_a_write_that_only_the_gpu_sees():
         text.register_buffer("factor", torch.ones(()))
         text.cuda()
     loss = with_a_write_that_only_values_show
-    with as_large_model(), wavelet.Wavelet(model, None, loss, microbatches=2, skip=False) as engine:
+    with as_large_model(), wavelet.Wavelet(model, None, loss, microbatches=2, skip=False, audit=None) as engine:
         for is_on in (False, True):
             engine.backward(switched(is_on))
             loss(plain, move(switched(is_on), torch.device("cuda:0"))).backward()

@@ -107,6 +107,6 @@ class Verifier:
 
     def undo(self) -> None:
         """Restore the modules. Later runs save those outside the model before the loss can touch them."""
-        self._verification.undo()
-        for module in self._verification.others:
+        for module in self._verification.written_others():
             self._model.note_outside(module)
+        self._verification.undo()

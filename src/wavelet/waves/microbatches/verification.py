@@ -169,10 +169,10 @@ class Verification:
         if self._observer.undo():
             self._state.restore(only_known=True)
 
-    @property
-    def others(self) -> list[nn.Module]:
-        """The modules outside the model that the forwards have used."""
-        return self._state.called
+    def written_others(self) -> list[nn.Module]:
+        """Return the modules outside the model, if the forwards have written to any parameter or buffer."""
+        has_written = self._observer.written or self._observer.has_assigned or self._state.changed_buffer(waits=False)
+        return self._state.called if has_written else []
 
     def _note_leak(self) -> None:
         self._has_leaked = True

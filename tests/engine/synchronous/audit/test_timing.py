@@ -64,7 +64,7 @@ NEW_DATA = {
 def test_it_runs_once_for_each_new_kind_of_data(kind):
     options = {"microbatches": 1, "skip": True} if kind == "padding on the other side" else {}
     batches = [texts(), texts(), NEW_DATA[kind](), NEW_DATA[kind]()]
-    paths = {SPLIT, "whole skipping", "whole"}
+    paths = {SPLIT, "split trimmed", "whole skipping", "whole"}
     assert audited(Text(depth=1, positions=False), classify, batches, paths, **options) == [0, 0, 2, 2]
 
 
@@ -108,7 +108,7 @@ def test_a_new_line_that_only_an_audit_finds_wrong_causes_no_warning(monkeypatch
 def test_another_module_of_a_known_class_outside_the_model_is_new():
     def loss(model, batch):
         scores = pooled(model, batch)
-        return F.cross_entropy(scores, softmaxes[step](scores.detach()))
+        return F.cross_entropy(scores, softmaxes[step](3 * scores.detach()))
 
     model, softmaxes = Text(depth=1), [nn.Softmax(1), nn.Softmax(0)]
     with wavelet.Wavelet(model, None, loss) as engine:

@@ -146,6 +146,8 @@ class BatchAudit:
             self._obstacle = str(inconclusive)
             self._do_without_audit(choice)
             return
+        assert self._record is not None
+        self._has_new_program |= self._suspect is None and self._record.program.has_grown
         if not is_rounding:
             text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size"
             self._fail(Refusal(Code.DIFFERENT_RESULT, text, self._suspect_in(choice, candidate), Scope.FOREVER))
@@ -190,7 +192,7 @@ class BatchAudit:
     def _is_due(self, record: AuditRecord, choice: BatchChoice) -> bool:
         context = self._context
         if record.program.has_grown:
-            self._has_new_program = True
+            self._has_new_program |= self._suspect is None  # a plainer way has lines of its own
             record.note_new_program()
         if record.awaits_update:
             record.note_weights(novelty.fingerprint_of_weights(context.model))

@@ -67,11 +67,12 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
         stack.enter_context(model.without_ddp())
         sandbox, state = stack.enter_context(_traceless(model, device, model.others.values()))
         state.add_named_by(workspace.options.loss)
+        num_named = len(state.called)
         first_node = next_node_number()
         with activations.of_activations(), state.tracing_once() if traces else nullcontext():
             loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
         sandbox.end_forward()
-        for module in state.called:
+        for module in state.called[num_named:]:
             model.note_outside(module)
         outputs = kept_outputs(outputs, results)
         buffers = kept(_buffers_of(model), results)
