@@ -128,6 +128,9 @@ class BatchAudit:
                     return self._comparison.candidate(choice._replace(program=record.program))
             except Inconclusive as error:
                 self._obstacle = str(error)
+            except Exception:  # the recovery reports it, and the next attempt must not meet it again
+                self._obstacle = "Wavelet's own code has raised"
+                raise
         self._do_without_audit(choice)
         return None
 
