@@ -11,6 +11,8 @@ from fnmatch import fnmatchcase
 
 import pytest
 
+from wavelet import Wavelet
+
 
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="of a test with quick_cases, run only those")
@@ -20,6 +22,13 @@ def pytest_addoption(parser):
 def every_nth(request):
     """Returns a function that lists cases: all of them, or with ``--quick`` the first and then each ``step``-th."""
     return lambda step, cases: list(cases)[:: step if request.config.getoption("quick") else 1]
+
+
+@pytest.fixture
+def audited_only_in_test_all(request, monkeypatch):
+    """For tests of other things under a budget, where the audit's measurements would take half of the time."""
+    if request.config.getoption("quick"):
+        monkeypatch.setitem(Wavelet.__init__.__kwdefaults__, "audit", None)
 
 
 @pytest.hookimpl(tryfirst=True)  # before -k and -m have removed cases

@@ -14,6 +14,8 @@ from wavelet.waves.microbatches.padding import with_padding
 
 from .test_inside import in_batch
 
+pytestmark = pytest.mark.usefixtures("audited_only_in_test_all")
+
 SIZES = {"vocab_size": 24, "hidden_size": 32, "num_hidden_layers": 6, "num_attention_heads": 2}
 SIZES |= {"bos_token_id": 1, "eos_token_id": 2, "pad_token_id": 0}
 

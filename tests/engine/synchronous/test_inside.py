@@ -20,6 +20,8 @@ from wavelet.waves.skipping import fast_path
 
 from .test_budget import MIB, peak  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("audited_only_in_test_all")
+
 
 def in_batch(left, right):
     return F.cross_entropy(20 * F.normalize(left) @ F.normalize(right).T, torch.arange(len(left)))

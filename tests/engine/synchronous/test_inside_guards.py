@@ -21,6 +21,8 @@ from wavelet.waves.executor import Executor
 from wavelet.waves.microbatches.split import SplitRequest
 from wavelet.waves.refusal import Code, Feature, Refused
 
+pytestmark = pytest.mark.usefixtures("audited_only_in_test_all")
+
 SAMPLES, WIDTH = 12, 3
 UNCHECKED = 5
 """A sample that the check does not take."""

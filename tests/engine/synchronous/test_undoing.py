@@ -12,6 +12,8 @@ import wavelet
 from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
 from tests.waves.microbatches.test_every_batch import boxes, run_all
 
+pytestmark = pytest.mark.usefixtures("audited_only_in_test_all")
+
 
 class Centre(nn.Module):
     """Keeps a running mean in one of several ways, once it is on."""
