@@ -69,8 +69,8 @@ MUTANTS = [
     Mutant(
         "verification-changed-buffer",
         VERIFICATION,
-        "self._state.changed_buffer(waits=False)",
-        '""',
+        "changed := self._state.changed_buffer(waits=False)",
+        'changed := ""',
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written buffer]",
     ),
     Mutant(

@@ -76,8 +76,10 @@ def test_a_kernel_that_has_waited_for_an_audit_comes_back_with_one():
 
 def test_the_plain_loop_takes_less_memory_than_the_batch_in_microbatches(peak, monkeypatch):  # noqa: F811
     def train(audit):
-        with wavelet.Wavelet(model, None, next_token, audit=audit) as engine:
+        # The peak of two waves depends on how their threads interleave. That of one is lower, and always the same.
+        with wavelet.Wavelet(model, None, next_token, audit=audit, waves=1, microbatches="auto") as engine:
             engine.backward(batch)
+        assert engine.schedule.microbatches == 4
         model.zero_grad()
         assert (engine.schedule.audit is None) == (audit is None)
         return peak()
