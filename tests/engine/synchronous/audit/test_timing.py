@@ -24,7 +24,7 @@ def audited(model, loss, batches, path=SPLIT, **options):
 
 
 @pytest.mark.parametrize(
-    ("audit", "wanted"), [(None, [None] * 3), (1, [0, 1, 2]), (3, [0, 0, 0, 3]), ("auto", [*[0] * 8, 8])]
+    ("audit", "wanted"), [(None, [None] * 3), (1, [0, 1, 2]), (3, [0, 0, 0, 3]), ("auto", [*[0] * 64, 64])]
 )
 def test_how_often_it_runs(audit, wanted):
     assert audited(Text(depth=1), classify, [texts()] * len(wanted), audit=audit) == wanted

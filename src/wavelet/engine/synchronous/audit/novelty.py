@@ -15,7 +15,7 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.waves.microbatches.padding import find_sides
 from wavelet.waves.microbatches.rows import Rows, fields_of
 
-_WIDER = 1.5
+_WIDER = 2
 """How many times as wide as any audited batch a batch must be to be new. A model may change its behaviour with the
 width, as at the end of a sliding window, and this keeps such audits few while the widest batches turn up."""
 _SAMPLED_WEIGHTS = 256

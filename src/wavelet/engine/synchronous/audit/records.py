@@ -5,10 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from wavelet.waves.checks.history import FIRST_RECHECK, GROWTH, CheckSchedule
+from wavelet.waves.checks.history import GROWTH, CheckSchedule
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit
+
+_FIRST_REGULAR = 64
+"""The batch of the first audit that no change has caused. An audit takes up to six steps, so with those of the first
+batch and of the first update, that is all that a run of a few hundred steps can afford."""
 
 
 @dataclass
@@ -35,8 +39,8 @@ class AuditRecord:
 
     @property
     def awaits_update(self) -> bool:
-        """Whether to look for the first change of the weights. Later, the second regular audit stands in for that."""
-        return self.first_weights is not None and self.timing.num_batches < FIRST_RECHECK
+        """Whether to look for the first change of the weights. Later, the first regular audit stands in for that."""
+        return self.first_weights is not None and self.timing.num_batches < _FIRST_REGULAR
 
     def standing_refusals(self) -> list[Refusal]:
         """Return the refusals that hold for the next batch."""
@@ -69,7 +73,7 @@ class AuditRecord:
         self.refusals = [refusal for refusal in self.refusals if refusal.scope is Scope.FOREVER]
         self.timing.note_decided()
         num_batches = self.timing.num_batches
-        self.timing.wait(period or max(FIRST_RECHECK, GROWTH * num_batches) - num_batches)
+        self.timing.wait(period or max(_FIRST_REGULAR, GROWTH * num_batches) - num_batches)
 
     def note_inconclusive(self, period: int | None) -> None:
         """Try again soon, but at growing distances."""
