@@ -45,10 +45,10 @@ mutants: .venv/ready  ## disable each guard of the gradient in turn, and require
 
 # Python is not built with the sanitizers, so their runtime is preloaded. It finds leaks in Python and torch themselves.
 .PHONY: sanitizers
-sanitizers: .venv/ready  ## the attention kernel's tests under AddressSanitizer and UBSan; needs g++
+sanitizers: .venv/ready  ## the C++ kernels' tests under AddressSanitizer and UBSan; needs g++
 	CXX="g++ -g -fsanitize=address,undefined -fno-sanitize-recover=all" ASAN_OPTIONS=detect_leaks=0 \
 		LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
-		$(BIN)/python -m pytest --capture=sys tests/devices/test_attention.py -k "not portable"
+		$(BIN)/python -m pytest --capture=sys tests/devices/test_attention.py tests/devices/test_products.py -k "not portable"
 
 TORCH_VERSIONS ?= 2.8.0 2.16.0
 VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/utils

@@ -2,24 +2,64 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import os
 import platform
 import shlex
 import shutil
 import subprocess
+import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
+from wavelet._utils._torch.threads import openmp_entry
+
 _COMPILER_LIMIT = 120.0
 """In seconds. A build takes a few, so only a compiler that hangs reaches it."""
+_KERNEL_FLAGS = ("-std=c++17", "-O3", "-ffp-contract=fast", "-fPIC", "-shared")
+_INSTRUCTIONS = {"AVX2": ("-mavx2", "-mfma"), "AVX512": ("-mavx512f", "-mavx512dq", "-mfma")}
+"""By torch's name for what the processor offers; NEON needs no flag. Unlike ``-march=native``, these flags tell apart
+the libraries of different machines that share a cache."""
 
 
 class BuildFailed(Exception):
     """A library cannot be had; the message is a sentence without its full stop."""
+
+
+class LoadedKernel(NamedTuple):
+    """The two functions of a kernel's library, and the address of the one that starts torch's OpenMP threads."""
+
+    run: Callable[..., None]
+    workspace_size: Callable[..., int]
+    run_on_threads: int
+
+
+def load_kernel(source: Path, name: str, flags: Sequence[str] = ()) -> LoadedKernel:
+    """Build a source for this processor, and load its functions ``name`` and ``name_workspace``.
+
+    Raises:
+        BuildFailed: it cannot be had on this machine.
+    """
+    if sys.platform == "win32":
+        raise BuildFailed("it is for Linux and macOS")
+    run_on_threads = openmp_entry()
+    if run_on_threads is None:
+        raise BuildFailed("this build of torch has no OpenMP threads that it could use")
+    instructions = _INSTRUCTIONS.get(torch.backends.cpu.get_cpu_capability(), ())
+    path = cached_library(source, [*_KERNEL_FLAGS, *instructions, *flags])
+    try:
+        library = ctypes.CDLL(str(path))
+        run, workspace_size = library[name], library[f"{name}_workspace"]
+    except (OSError, AttributeError) as error:
+        raise BuildFailed(f"it cannot be loaded: {error}") from error
+    run.restype = None
+    workspace_size.restype = ctypes.c_int64
+    return LoadedKernel(run, workspace_size, run_on_threads)
 
 
 def find_compiler() -> list[str] | None:

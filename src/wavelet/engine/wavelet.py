@@ -67,6 +67,8 @@ class Wavelet:
             ``fast_dropout``.
         fast_attention: whether attention on a CPU leaves out hidden keys and skipped queries, and keeps no scores for
             its backward; the default is as for ``fast_dropout``.
+        fast_products: whether frozen linear layers use a faster matrix product, on AMD processors with AVX-512; the
+            default is as for ``fast_dropout``.
         audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
             for growing intervals. With either, a batch is also audited if its program or its kind of data is new. None
             audits nothing, and neither do the asynchronous rules.
@@ -115,6 +117,7 @@ class Wavelet:
         chunk_loss: bool = True,
         channels_last: bool | None = None,
         fast_attention: bool | None = None,
+        fast_products: bool | None = None,
         audit: int | Literal["auto"] | None = "auto",
         split: SplitFunction | None = None,
         fused: bool | None = None,
@@ -152,6 +155,7 @@ class Wavelet:
             chunk_loss=chunk_loss,
             channels_last=channels_last,
             fast_attention=fast_attention,
+            fast_products=fast_products,
             audit=audit,
         )
         if update is None and isinstance(plan, Plan) and plan.asked is None:

@@ -40,6 +40,7 @@ class Feature(_Named):
     DROPOUT = "fast dropout"
     CHANNELS_LAST = "channels-last"
     FAST_ATTENTION = "fast attention"
+    FAST_PRODUCTS = "fast products"
 
     @property
     def is_part_of_fast_path(self) -> bool:

@@ -6,6 +6,7 @@ from . import (
     engine,
     inside,
     observing,
+    products,
     skipping_check,
     skipping_operators,
     splitting_batches,
@@ -25,4 +26,5 @@ MUTANTS = [
     *observing.MUTANTS,
     *audit.MUTANTS,
     *attention.MUTANTS,
+    *products.MUTANTS,
 ]

@@ -5,22 +5,16 @@ from __future__ import annotations
 import ctypes
 import functools
 import logging
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.threads import openmp_entry
 from wavelet.devices.attention.problem import Gradients, Problem
-from wavelet.devices.building import BuildFailed, cached_library
+from wavelet.devices.building import BuildFailed, load_kernel
 
 _SOURCE = Path(__file__).with_name("attention.cpp")
-_FLAGS = ("-std=c++17", "-O3", "-ffp-contract=fast", "-fPIC", "-shared")
-_INSTRUCTIONS = {"AVX2": ("-mavx2", "-mfma"), "AVX512": ("-mavx512f", "-mavx512dq", "-mfma")}
-"""By torch's name for what the processor offers; NEON needs no flag. Unlike ``-march=native``, these flags tell apart
-the libraries of different machines that share a cache."""
 _VIEWS = (
     *("query", "key", "value", "ranges", "allowed", "bias", "output", "output_gradient"),
     *("query_gradient", "key_gradient", "value_gradient", "bias_gradient"),
@@ -57,19 +51,7 @@ class NativeAttention:
     """
 
     def __init__(self, flags: Sequence[str] = ()) -> None:
-        if sys.platform == "win32":
-            raise BuildFailed("it is for Linux and macOS")
-        self._run_on_threads = openmp_entry()
-        if self._run_on_threads is None:
-            raise BuildFailed("this build of torch has no OpenMP threads that it could use")
-        instructions = _INSTRUCTIONS.get(torch.backends.cpu.get_cpu_capability(), ())
-        path = cached_library(_SOURCE, [*_FLAGS, *instructions, *flags])
-        try:
-            self._library = ctypes.CDLL(str(path))
-            self._library.wavelet_attention_workspace.restype = ctypes.c_int64
-            self._library.wavelet_attention.restype = None
-        except (OSError, AttributeError) as error:
-            raise BuildFailed(f"it cannot be loaded: {error}") from error
+        self._kernel = load_kernel(_SOURCE, "wavelet_attention", flags)
 
     def forward(self, problem: Problem) -> Tensor:
         """Return the output."""
@@ -113,12 +95,12 @@ class NativeAttention:
             drop_below=dropout.drop_below,
             seed=dropout.seed,
             num_threads=min(torch.get_num_threads(), num_samples * num_heads),
-            run_on_threads=self._run_on_threads,
+            run_on_threads=self._kernel.run_on_threads,
         )
         # Torch allocates the workspace, so that budgets count it.
-        workspace = query.new_empty(call.num_threads, self._library.wavelet_attention_workspace(ctypes.byref(call)))
+        workspace = query.new_empty(call.num_threads, self._kernel.workspace_size(ctypes.byref(call)))
         call.workspace = workspace.data_ptr()
-        self._library.wavelet_attention(ctypes.byref(call))
+        self._kernel.run(ctypes.byref(call))
 
 
 @functools.cache

@@ -57,6 +57,7 @@ class Tuning:
     asks_for_channels_last: bool = False
     audit: int | Literal["auto"] | None = None
     fast_attention: bool = False
+    fast_products: bool = False
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -84,6 +85,7 @@ class Tuning:
         chunk_loss: Any = True,
         channels_last: Any = None,
         fast_attention: Any = None,
+        fast_products: Any = None,
         audit: Any = None,
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
@@ -106,6 +108,7 @@ class Tuning:
             "chunk_loss": chunk_loss,
             "channels_last": channels_last,
             "fast_attention": fast_attention,
+            "fast_products": fast_products,
         }
         fast = {name: skip or count != 1 if each is None else each for name, each in fast.items()}
         for name, value in {"trim": trim, "fused": fused, "all_threads": all_threads, **fast}.items():

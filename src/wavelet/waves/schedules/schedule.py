@@ -61,8 +61,8 @@ class Schedule:
         trimmed: whether padding is removed from the microbatches, or skipped inside the model.
         reason: why this schedule was chosen.
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
-        rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"chunked loss"``, ``"channels-last"``,
-            ``"shared prefixes"`` and ``"fused heads"`` have changed an operator.
+        rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"fast products"``, ``"chunked loss"``,
+            ``"channels-last"``, ``"shared prefixes"`` and ``"fused heads"`` have changed an operator.
         audit: the last one that this kind of batch has passed, if any has. What runs as in the plain loop needs none.
     """
 

@@ -12,8 +12,9 @@ from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.channels import ChannelsLast
 from wavelet.waves.skipping.kernel import Kernel, give_plain_gradients
 from wavelet.waves.skipping.ledger import Ledger
+from wavelet.waves.skipping.products import FastProducts
 
-KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention]
+KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts]
 """If two handle the same operator, the earlier one is asked first."""
 
 

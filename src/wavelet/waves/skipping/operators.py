@@ -43,6 +43,7 @@ from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECT
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
+from wavelet.waves.skipping.products import frozen_product
 from wavelet.waves.skipping.reads import PaddingReads
 from wavelet.waves.skipping.scope import PackedTensor
 
@@ -210,11 +211,13 @@ class Skipping(Rewriting):
         reads = [arg for arg in (*other_args, *kwargs.values()) if isinstance(arg, Tensor)]
         if Deferred in map(type, reads):  # such as a bias that is itself an activation
             return None
+        ledger = self.ledger
 
         def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
             by_index = dict(zip(token_args, operands, strict=True))
-            result: Tensor = func(*(by_index.get(index, arg) for index, arg in enumerate(other_args)), **kwargs)
-            return result
+            all_args = [by_index.get(index, arg) for index, arg in enumerate(other_args)]
+            result = frozen_product(ledger, func, all_args, kwargs) if func in _LINEAR else None
+            return func(*all_args, **kwargs) if result is None else result
 
         operands = [self._rows(args[index], layout) for index in token_args]
         # A call for no tokens shows the dtype and the features of the result.

@@ -1,0 +1,1 @@
+"""A matrix product for frozen weights, on processors for which torch has no good one."""

@@ -1,0 +1,213 @@
+// The product of a few hundred tokens with a weight that comes from main memory.
+//
+// 1. The sum over the inner dimension is taken in runs, and the weight's columns in panels. One run of one panel is
+//    copied into the workspace, where it stays in the second cache while all tokens pass by it.
+// 2. Meanwhile the next panel is prefetched, so that the arithmetic hides the time of reading the weight.
+// 3. Each element of the result adds its terms in one fixed order. So it depends neither on the number of threads nor
+//    on the other tokens.
+//
+// The interface is plain C, so this needs no header of torch's and runs without the GIL. It allocates nothing.
+// native.py is its only caller. It is tuned for AVX-512, but is right wherever GCC or Clang compiles it.
+
+#include <algorithm>
+#include <atomic>
+#include <cstdint>
+
+// The signature of GOMP_parallel. With that of torch's own OpenMP runtime, the work runs on the calling wave's threads.
+using RunOnThreads = void (*)(void (*work)(void*), void* argument, unsigned num_threads, unsigned flags);
+
+// result = left x right. All are contiguous. native.py repeats this structure field by field.
+struct Call {
+  const float* left;   // rows x depth
+  const float* right;  // depth x columns, or columns x depth if it `is_transposed`
+  float* result;       // rows x columns
+  float* workspace;    // wavelet_product_workspace() floats for each thread
+  int64_t rows, columns, depth, is_transposed, num_threads;
+  RunOnThreads run_on_threads;
+};
+
+namespace {
+
+constexpr int kLanes = 16;  // which are also one line of the cache
+// Both may lie at any address of a float.
+typedef float Floats __attribute__((vector_size(4 * kLanes), aligned(4), may_alias));
+typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
+
+// A tile of the result has 6 rows of 4 vectors. With its operands, that nearly fills the 32 registers of AVX-512.
+constexpr int kTileRows = 6;
+constexpr int kTileVectors = 4;
+constexpr int64_t kPanelColumns = kTileVectors * kLanes;
+// Shorter runs load and store the result more often, and longer ones round more coarsely.
+constexpr int64_t kMaxRun = 384;
+
+constexpr int64_t divide_up(int64_t count, int64_t unit) { return (count + unit - 1) / unit; }
+
+// A rectangle of the right factor as it lies in memory.
+struct Panel {
+  const float* data = nullptr;
+  int64_t num_rows = 0, width = 0, stride = 0;
+};
+
+Panel panel_at(const Call& call, int64_t first_term, int64_t num_terms, int64_t first_column) {
+  const int64_t num_columns = std::min(kPanelColumns, call.columns - first_column);
+  if (call.is_transposed) {
+    return {call.right + first_column * call.depth + first_term, num_columns, num_terms, call.depth};
+  }
+  return {call.right + first_term * call.columns + first_column, num_terms, num_columns, call.columns};
+}
+
+void copy(Panel panel, float* target) {
+  for (int64_t row = 0; row < panel.num_rows; row++) {
+    std::copy_n(panel.data + row * panel.stride, panel.width, target + row * kPanelColumns);
+  }
+}
+
+inline void transpose_four_by_four(const float* source, int64_t stride, float* target) {
+  const auto row = [&](int index) { return *reinterpret_cast<const Four*>(source + index * stride); };
+  const auto zip_first = [](Four x, Four y) { return Four{x[0], y[0], x[1], y[1]}; };
+  const auto zip_last = [](Four x, Four y) { return Four{x[2], y[2], x[3], y[3]}; };
+  const Four even_first = zip_first(row(0), row(2)), even_last = zip_last(row(0), row(2));
+  const Four odd_first = zip_first(row(1), row(3)), odd_last = zip_last(row(1), row(3));
+  *reinterpret_cast<Four*>(target) = zip_first(even_first, odd_first);
+  *reinterpret_cast<Four*>(target + kPanelColumns) = zip_last(even_first, odd_first);
+  *reinterpret_cast<Four*>(target + 2 * kPanelColumns) = zip_first(even_last, odd_last);
+  *reinterpret_cast<Four*>(target + 3 * kPanelColumns) = zip_last(even_last, odd_last);
+}
+
+void copy_transposed(Panel panel, float* target) {
+  const int64_t rows_in_fours = panel.num_rows / 4 * 4, columns_in_fours = panel.width / 4 * 4;
+  // In strips of one line's width, so that each line that is read or written is used up at once.
+  for (int64_t strip = 0; strip < columns_in_fours; strip += kLanes) {
+    for (int64_t row = 0; row < rows_in_fours; row += 4) {
+      for (int64_t column = strip; column < std::min(strip + kLanes, columns_in_fours); column += 4) {
+        const float* source = panel.data + row * panel.stride + column;
+        transpose_four_by_four(source, panel.stride, target + column * kPanelColumns + row);
+      }
+    }
+  }
+  for (int64_t row = 0; row < panel.num_rows; row++) {
+    for (int64_t column = row < rows_in_fours ? columns_in_fours : 0; column < panel.width; column++) {
+      target[column * kPanelColumns + row] = panel.data[row * panel.stride + column];
+    }
+  }
+}
+
+// Walks through a panel line by line.
+class Prefetcher {
+ public:
+  explicit Prefetcher(Panel panel) : panel_(panel) {}
+
+  void fetch_line() {
+    constexpr int kForReading = 0, kIntoSecondCache = 2;
+    if (row_ == panel_.num_rows) return;
+    __builtin_prefetch(panel_.data + row_ * panel_.stride + column_, kForReading, kIntoSecondCache);
+    column_ += kLanes;
+    if (column_ >= panel_.width) {
+      column_ = 0;
+      row_++;
+    }
+  }
+
+ private:
+  Panel panel_;
+  int64_t row_ = 0, column_ = 0;
+};
+
+// The part of the product that one tile adds in one run.
+struct Tile {
+  int64_t first_row, first_column, first_term, num_terms;
+};
+
+inline void multiply_tile(const Call& call, Tile tile, const float* panel, Prefetcher& next) {
+  const int64_t num_rows = std::min<int64_t>(kTileRows, call.rows - tile.first_row);
+  const int64_t num_columns = std::min(kPanelColumns, call.columns - tile.first_column);
+  const float* left[kTileRows];
+  float* result[kTileRows];
+  for (int64_t row = 0; row < kTileRows; row++) {
+    const int64_t existing = tile.first_row + std::min(row, num_rows - 1);  // the last tile repeats its last row
+    left[row] = call.left + existing * call.depth + tile.first_term;
+    result[row] = call.result + existing * call.columns + tile.first_column;
+    for (int64_t column = 0; column < num_columns; column += kLanes) __builtin_prefetch(result[row] + column);
+  }
+
+  Floats sums[kTileRows][kTileVectors] = {};
+  for (int64_t term = 0; term < tile.num_terms; term++) {
+    if (term % 2 == 0) next.fetch_line();  // more often would use up the buffers for pending loads
+    const Floats* right = reinterpret_cast<const Floats*>(panel + term * kPanelColumns);
+#pragma GCC unroll 6
+    for (int row = 0; row < kTileRows; row++) {
+#pragma GCC unroll 4
+      for (int vector = 0; vector < kTileVectors; vector++) sums[row][vector] += left[row][term] * right[vector];
+    }
+  }
+
+#pragma GCC unroll 6
+  for (int row = 0; row < kTileRows; row++) {
+    if (row >= num_rows) break;
+    // The last panel may be narrower than a tile, whose row then takes a detour.
+    const bool is_narrow = num_columns < kPanelColumns;
+    float detour[kPanelColumns];
+    if (is_narrow) std::fill(std::copy_n(result[row], num_columns, detour), detour + kPanelColumns, 0.f);
+    Floats* target = reinterpret_cast<Floats*>(is_narrow ? detour : result[row]);
+#pragma GCC unroll 4
+    for (int vector = 0; vector < kTileVectors; vector++) {
+      target[vector] = tile.first_term ? target[vector] + sums[row][vector] : sums[row][vector];
+    }
+    if (is_narrow) std::copy_n(detour, num_columns, result[row]);
+  }
+}
+
+// Computes one of `num_threads` equal shares of the tiles, which are numbered panel by panel.
+void multiply_share(const Call& call, int64_t share) {
+  float* workspace = call.workspace + share * kMaxRun * kPanelColumns;
+  const int64_t tiles_per_panel = divide_up(call.rows, kTileRows);
+  const int64_t num_tiles = tiles_per_panel * divide_up(call.columns, kPanelColumns);
+  const int64_t begin = num_tiles * share / call.num_threads, end = num_tiles * (share + 1) / call.num_threads;
+  const int64_t run = divide_up(call.depth, divide_up(call.depth, kMaxRun));  // all about equally long
+  const auto column_of = [&](int64_t tile) { return tile / tiles_per_panel * kPanelColumns; };
+  const auto terms_from = [&](int64_t term) { return std::min(run, call.depth - term); };
+  const auto panel_of = [&](int64_t term, int64_t tile) {
+    return term < call.depth ? panel_at(call, term, terms_from(term), column_of(tile)) : Panel{};
+  };
+
+  for (int64_t term = 0; term < call.depth; term += run) {
+    for (int64_t tile = begin; tile < end;) {
+      const int64_t column = column_of(tile);
+      // The columns beyond the last are computed too, and leftovers there could be denormal numbers, which are slow.
+      if (column + kPanelColumns > call.columns) std::fill_n(workspace, run * kPanelColumns, 0.f);
+      (call.is_transposed ? copy_transposed : copy)(panel_of(term, tile), workspace);
+
+      const int64_t panel_end = std::min(end, (tile / tiles_per_panel + 1) * tiles_per_panel);
+      Prefetcher next(panel_end < end ? panel_of(term, panel_end) : panel_of(term + run, begin));
+      for (; tile < panel_end; tile++) {
+        multiply_tile(call, {tile % tiles_per_panel * kTileRows, column, term, terms_from(term)}, workspace, next);
+      }
+    }
+  }
+}
+
+struct Queue {
+  const Call& call;
+  std::atomic<int64_t> num_started_shares{0};
+};
+
+// OpenMP may start fewer threads than were asked for, so each takes shares until none is left.
+void work(void* argument) {
+  Queue& queue = *static_cast<Queue*>(argument);
+  for (int64_t share; (share = queue.num_started_shares++) < queue.call.num_threads;) multiply_share(queue.call, share);
+}
+
+}  // namespace
+
+// Returns how many floats each thread needs.
+extern "C" int64_t wavelet_product_workspace() { return kMaxRun * kPanelColumns; }
+
+// No size of the call may be zero.
+extern "C" void wavelet_product(const Call* call) {
+  Queue queue{*call};
+  if (call->num_threads > 1) {
+    call->run_on_threads(work, &queue, call->num_threads, 0);
+  } else {
+    work(&queue);
+  }
+}
