@@ -5,6 +5,8 @@ python benchmarks/audits/run.py DATA [--cases minilm lora] [--json FILE]
 DATA holds the data files. Each job trains on its first batches, and then makes the checks and audits of all further
 batches without training on them. The time of a step is the mean over some batches that had neither. Memory is compared
 with that of training on those batches and on the run's largest. It needs Linux.
+
+Only a batch that trains can show that its program is new. --trained 300 includes the audits that this causes.
 """
 
 from __future__ import annotations
@@ -14,7 +16,6 @@ import itertools
 import json
 import os
 import statistics
-import subprocess
 import time
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,7 @@ TRAINED_STEPS = 3
 TIMED_STEPS = 5
 
 
-def measure(name: str, data: str) -> dict[str, Any]:
+def measure(name: str, data: str, trained: int) -> dict[str, Any]:
     torch.set_flush_denormal(True)
     job = load(name, seed=0, fine_tuning=FineTuning(data))
     check_seconds, audits, timed = {}, {}, []
@@ -42,7 +43,7 @@ def measure(name: str, data: str) -> dict[str, Any]:
     with wavelet.Wavelet(job.model, job.optimizer, job.loss, clip_grad_norm=1.0) as engine:
         runtime: Any = engine.runtime
         for number, batch in enumerate(itertools.islice(wavelet.LoaderPosition(job.loader), max(RUNS))):
-            if number < TRAINED_STEPS:
+            if number < trained:
                 engine.step(batch)
             else:
                 runtime.check_without_training(batch)
@@ -81,11 +82,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data")
     parser.add_argument("--cases", nargs="+", choices=suite.JOBS, default=suite.IN_MEAN)
+    parser.add_argument("--trained", type=int, default=TRAINED_STEPS, help="how many batches really train")
     parser.add_argument("--json", type=Path)
     given = parser.parse_args()
     cases, rows = {}, []
     for name in given.cases:
-        found = cases[name] = call(measure, os.environ, name=name, data=given.data)
+        found = cases[name] = call(measure, os.environ, name=name, data=given.data, trained=given.trained)
         with_checks, without = found["peak_bytes"].values()
         rows.append(
             [
@@ -100,8 +102,7 @@ def main() -> None:
     columns = ["Job", "Audited batches", "Largest error", *(f"Of {length:,} steps" for length in RUNS), "Peak memory"]
     print_markdown("Checks and audits", columns, rows)
     if given.json:
-        commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=Path(__file__).parent, text=True)
-        results = {"commit": commit.strip(), "machine": machine(), "versions": versions(), "cases": cases}
+        results = {"trained": given.trained, "machine": machine(), "versions": versions(), "cases": cases}
         given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
 
 

@@ -1,10 +1,11 @@
-"""The default's speed in this tree, relative to an earlier commit's, and what its gradient checks cost.
+"""The default's speed and memory in this tree, relative to an earlier commit's and to the plain loop's.
 
-python benchmarks/last_release/run.py COMMIT DATA [--cases minilm dpo] [--json FILE]
+python benchmarks/last_release/run.py COMMIT DATA [--cases minilm dpo] [--loops] [--between-checks] [--json FILE]
 
-DATA holds the data files. Both trees get a fresh process and the same batches, and take turns. The time of checks is
-taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs, those checks are
-made on 300 batches of the job's data. For the trainers, the last check that ran is counted again for batch 64.
+DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
+checks and audits is taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs,
+they are made on 300 batches of the job's data. For the trainers, the last that ran is counted again for batch 64.
+Memory is the resident peak up to the last round, which includes the first checks and audits.
 """
 
 from __future__ import annotations
@@ -17,13 +18,16 @@ import statistics
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
 import wavelet
+from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, load, suite
+from wavelet.jobs.loops import PlainLoop, WavesLoop
 from wavelet.tools.bench.scripts import print_markdown, run_script, spread
 from wavelet.tools.bench.turns import speedups
 from wavelet.tools.report.machine import machine, versions
@@ -36,54 +40,82 @@ RUN_STEPS = 300
 TRAINERS = "trainer", "sft-lora", "dpo"
 
 
-def own_loop(name: str, side: trainers.TrainerSide) -> None:
+def own_loop(name: str, side: trainers.TrainerSide, run_steps: int) -> None:
     """Train a pretrained job. Its last turn makes the checks of the remaining batches, without training on them."""
     torch.set_flush_denormal(True)
+    if side.name == "tuned":
+        install_pool()
     job = load(name, seed=0, fine_tuning=FineTuning(str(side.data)))
-    batches = itertools.islice(wavelet.LoaderPosition(job.loader), RUN_STEPS)
-    engine: Any = wavelet.Wavelet(job.model, job.optimizer, job.loss, clip_grad_norm=1.0)
+    if side.name == "tuned":
+        for group in job.optimizer.param_groups:
+            group.update(fused=True, foreach=None)
+    loop = WavesLoop(job) if side.in_waves else PlainLoop(job)
+    engine = getattr(loop, "engine", None)
+    batches = iter(wavelet.LoaderPosition(job.loader))
     trained = list(itertools.islice(batches, side.steps - side.per_round))
     side.wait()
     for batch in trained:
-        side.stepped(engine.step(batch).loss, engine)
-    for batch in batches:
-        if hasattr(engine.runtime, "check_without_training"):
-            engine.runtime.check_without_training(batch)
-        elif verdict := engine.runtime._runner.choose(batch, is_last=True, accumulates=False).verdict:  # up to 78ecc17
-            verdict.seen += 1
+        side.stepped(loop.step(batch)(), engine)
+    if engine is not None:
+        for batch in itertools.islice(batches, max(0, run_steps - len(trained))):
+            check_without_training(engine.runtime, batch)
     for _ in range(side.per_round):
         side.stepped(0.0, engine)
 
 
-def train(side: dict[str, Any], case: str) -> None:
-    """The worker of one tree."""
+def check_without_training(runtime: Any, batch: Any) -> None:
+    if hasattr(runtime, "check_without_training"):
+        runtime.check_without_training(batch)
+    elif verdict := runtime._runner.choose(batch, is_last=True, accumulates=False).verdict:  # up to 78ecc17
+        verdict.seen += 1
+
+
+def train(side: dict[str, Any], case: str, run_steps: int) -> None:
+    """The worker of one system."""
     if case in suite.JOBS:
-        own_loop(case, trainers.TrainerSide.begin(side))
+        own_loop(case, trainers.TrainerSide.begin(side), run_steps)
     else:
         trainers.train_case(side, case)
 
 
-def charged(reports: list[Any], per_round: int, *, is_complete: bool) -> tuple[list[float], float]:
-    """Return the seconds of a step in each round but the first, checks included, and the share of the checks."""
-    checks = [after - before for before, after in itertools.pairwise([0, *(each["check_seconds"] for each in reports)])]
-    in_run = sum(checks) + (0 if is_complete else next(filter(None, reversed(checks)), 0))
-    rounds = list(zip(reports, checks, strict=True))[1 : -1 if is_complete else None]
-    steps = [each["seconds"] - seconds / per_round + in_run / RUN_STEPS for each, seconds in rounds]
-    return steps, in_run / RUN_STEPS / statistics.fmean(steps)
+def summary_of(reports: list[Any], per_round: int, *, is_job: bool, charges: bool) -> dict[str, Any]:
+    """Return the seconds of a step in each round but the first, the share of the checks in them, and the memory."""
+    totals = [0, *(report.get("check_seconds", 0) for report in reports)]
+    checks = [after - before for before, after in itertools.pairwise(totals)]
+    in_run = sum(checks) + (0 if is_job else next(filter(None, reversed(checks)), 0))
+    per_step = in_run / RUN_STEPS if charges else 0
+    rounds = list(zip(reports, checks, strict=True))[1 : -1 if is_job else None]
+    steps = [report["seconds"] - seconds / per_round + per_step for report, seconds in rounds]
+    last_report, _ = rounds[-1]
+    return {"steps": steps, "check_share": per_step / statistics.fmean(steps), "peak_bytes": last_report["peak_bytes"]}
 
 
-def measure(case: str, source: str, data: Path, rounds: int) -> dict[str, Any]:
+def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, *, charges: bool) -> dict[str, Any]:
     is_job = case in suite.JOBS
     per_round = suite.JOBS[case].steps if is_job else trainers.CASES[case][2]
-    reports = trainers.run_sides(train, {"before": source, "now": ""}, data, rounds + 1 + is_job, per_round, case=case)
-    (before, old_share), (now, share) = (charged(each, per_round, is_complete=is_job) for each in reports.values())
+    run_steps = RUN_STEPS if charges else 0
+    reports = trainers.run_sides(train, sources, data, rounds + 1 + is_job, per_round, case=case, run_steps=run_steps)
+    others = {name: summary_of(each, per_round, is_job=is_job, charges=charges) for name, each in reports.items()}
+    now = others.pop("now")
+    relative = {
+        name: {"speeds": speedups(now["steps"], over=other["steps"]), "memory": now["peak_bytes"] / other["peak_bytes"]}
+        for name, other in others.items()
+    }
+    schedules = {name: [each["schedule"].partition(":")[0] for each in reports[name]] for name in ("before", "now")}
     return {
-        "speeds": speedups(now, over=before),
-        "check_shares": {"before": old_share, "now": share},
-        "same_schedules": [each["schedule"].partition(":")[0] for each in reports["before"]]
-        == [each["schedule"].partition(":")[0] for each in reports["now"]],
+        "speeds": relative["before"]["speeds"],
+        "over": relative,
+        "check_shares": {"before": others["before"]["check_share"], "now": now["check_share"]},
+        "same_schedules": schedules["before"] == schedules["now"],
         "rounds": reports,
     }
+
+
+def mean_over(cases: dict[str, Any], names: Sequence[str], other: str) -> str:
+    """Format the geometric means of the speed and of the memory."""
+    relative = [cases[name]["over"][other] for name in names]
+    speed = statistics.geometric_mean(statistics.median(each["speeds"]) for each in relative)
+    return f"{speed:.2f} / {statistics.geometric_mean(each['memory'] for each in relative):.2f}"
 
 
 def share_harness(earlier: Path) -> None:
@@ -111,22 +143,31 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--json", type=Path)
+    parser.add_argument("--loops", action="store_true", help="also run the plain loop, as written and tuned")
+    parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
     given = parser.parse_args()
+    if given.loops and not set(given.cases) <= suite.JOBS.keys():
+        parser.error("--loops takes only the pretrained jobs; benchmarks/trainers/run.py has the unmodified trainers")
+    loops = ("written", "tuned") if given.loops else ()
+    others = ("before", *loops)
     cases, rows = {}, []
     with tempfile.TemporaryDirectory() as folder:
         archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[2])
         shutil.unpack_archive(f"{folder}/tree.zip", folder)
         share_harness(Path(folder, "src", "wavelet"))
+        sources = {"before": f"{folder}/src", "now": "", **dict.fromkeys(loops)}
         for case in given.cases:
-            found = cases[case] = measure(case, f"{folder}/src", given.data, given.rounds)
+            found = cases[case] = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
+            cells = (f"{spread(each['speeds'])} / {each['memory']:.2f}" for each in found["over"].values())
             shares = (f"{each:.1%}" for each in found["check_shares"].values())
-            rows.append([f"`{case}`", spread(found["speeds"]), *shares, "yes" if found["same_schedules"] else "no"])
+            rows.append([f"`{case}`", *cells, *shares, "yes" if found["same_schedules"] else "no"])
             print(*rows[-1], found["rounds"]["now"][-1]["schedule"], flush=True)
-    print_markdown(f"Relative to {given.commit}", ["Case", "Speed", "Checks before", "Checks", "Same schedules"], rows)
-    if set(suite.IN_MEAN) <= cases.keys():
-        mean = statistics.geometric_mean(statistics.median(cases[each]["speeds"]) for each in suite.IN_MEAN)
-        print(f"Geometric mean over {', '.join(suite.IN_MEAN)}: {mean:.2f}")
+    columns = ["Case", *(f"Over {other}" for other in others), "Checks before", "Checks", "Same schedules"]
+    print_markdown(f"Speed / memory, where before is {given.commit}", columns, rows)
+    for names in (suite.IN_MEAN, suite.LONG):
+        if set(names) <= cases.keys():
+            print(f"Geometric mean of {', '.join(names)}:", ", ".join(mean_over(cases, names, each) for each in others))
     if given.json:
         results = {"commit": given.commit, "machine": machine(), "versions": versions(), "cases": cases}
         given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")

@@ -4,8 +4,10 @@ from ..mutant import Mutant
 
 KERNEL = "waves/skipping/products.py"
 FUNCTION = "devices/products/function.py"
-LEFT_TO_TORCH = "waves/skipping/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
-DERIVATIVES = "devices/test_products.py::test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs"
+LEFT_TO_TORCH = "tests/waves/skipping/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
+DERIVATIVES = (
+    "tests/devices/test_products.py::test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs"
+)
 
 MUTANTS = [
     Mutant("products-trained-weight", KERNEL, " or weight.requires_grad", "", LEFT_TO_TORCH),
@@ -20,6 +22,6 @@ MUTANTS = [
         FUNCTION,
         "version_of(weight) != ctx.version",
         "False",
-        "devices/test_products.py::test_a_weight_that_is_written_before_the_backward_raises_as_with_torch",
+        "tests/devices/test_products.py::test_a_weight_that_is_written_before_the_backward_raises_as_with_torch",
     ),
 ]

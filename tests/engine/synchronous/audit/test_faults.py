@@ -21,7 +21,7 @@ from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.shares import Shares
 from wavelet.waves.backward import Backward
 from wavelet.waves.microbatches import selecting, verification
-from wavelet.waves.skipping import channels, deferred, dropout, fast_path, fused, heads, operators
+from wavelet.waves.skipping import attention, channels, deferred, dropout, fast_path, fused, heads, operators
 
 
 def convolutions():
@@ -101,7 +101,14 @@ def with_wrong_gradients(original):
     return second_pass
 
 
+def with_attention(model, batch):
+    heads = logits(model, batch)[:, None]
+    attended = F.scaled_dot_product_attention(heads, heads, heads, batch["attention_mask"].bool()[:, None, None])
+    return F.cross_entropy(attended[:, 0, 0], batch["classes"])
+
+
 TEXT = Text, classify, texts
+ATTENDING = Text, with_attention, texts
 ANSWERS = causal, of_tokens, answers
 IMAGES = convolutions, of_images, lambda: torch.randn(4, 3, 8, 8)
 LARGE_AND_WHOLE = lambda: Text(width=32, depth=6), negatives, lambda: texts(size=48, longest=30)
@@ -113,6 +120,7 @@ FAULTS = {  # what is trained, where the fault is planted, and the path that is 
     "chunked loss": (ANSWERS, operators, "chunked_cross_entropy", scaled, "whole skipping"),
     "fused heads": ((causal, of_fused_head, answers), fused.FusedCall, "result", scaled, "whole skipping"),
     "fast dropout": (TEXT, dropout.Mask, "apply", scaled, "split skipping"),
+    "fast attention": (ATTENDING, attention.FastAttention, "attend", scaled, "split skipping"),
     "channels-last": (IMAGES, channels.ChannelsLast, "_convolution", scaled, "whole"),
     "trimming": (TEXT, selecting, "needed_widths", trimming_too_much, "split skipping"),
     "a second wave": (TEXT, Backward, "__init__", with_a_wrong_wave, "split skipping"),
