@@ -11,8 +11,30 @@ PREFIX_GUARDS = "tests/waves/skipping/test_prefix_guards.py"
 REPLAYS_TESTS = "tests/waves/skipping/test_replays.py"
 SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
 SKIPPING_TESTS = "tests/waves/skipping/test_skipping.py"
+FALSE_REFUSALS = "tests/waves/skipping/test_false_refusals.py"
 
 MUTANTS = [
+    Mutant(
+        "skipper-beyond-rounding",
+        SKIPPER,
+        "error if is_rounding else plain.tolerance",
+        "error",
+        f"{FALSE_REFUSALS}::test_a_small_difference_passes_only_if_rounding_moves_the_plain_gradient_as_far",
+    ),
+    Mutant(
+        "skipper-noise",
+        SKIPPER,
+        "error_under(nullcontext()) > plain.tolerance",
+        "False",
+        f"{FALSE_REFUSALS}::test_noise_in_the_loss_does_not_pass_for_rounding",
+    ),
+    Mutant(
+        "skipper-extremes",
+        "waves/skipping/deferred.py",
+        "torch.where(signs == 0, dense.detach(), extremes)",
+        "dense.detach()",
+        f"{FALSE_REFUSALS}::test_a_maximum_over_the_padding_still_shows_beside_such_a_loss",
+    ),
     Mutant(
         "skipper-gradient-comparison",
         SKIPPER,
@@ -37,7 +59,7 @@ MUTANTS = [
     Mutant(
         "skipper-whole-comparison",
         SKIPPER,
-        "_require_same(probe, plain, skipped, path, samples)",
+        "_require_same(probe, reference, skipped, path, samples)",
         "pass",
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[gradient]",
     ),

@@ -143,8 +143,12 @@ class Probe:
         self, reference: Projection, candidate: Projection, tolerance: float, first_norm: float = 0.0
     ) -> bool:
         """Whether two gradients are equal up to rounding, both overall and for each parameter."""
+        return math.isfinite(norm_of(reference)) and self.gradient_error(reference, candidate, first_norm) <= tolerance
+
+    def gradient_error(self, reference: Projection, candidate: Projection, first_norm: float = 0.0) -> float:
+        """Return their relative difference overall, or that of one parameter on the same scale if it is larger."""
         overall, worst_parameter, _ = self.compare(reference, [candidate], first_norm).errors([1.0])
-        return math.isfinite(norm_of(reference)) and max(overall, worst_parameter) <= tolerance
+        return max(overall, worst_parameter)
 
 
 @contextmanager

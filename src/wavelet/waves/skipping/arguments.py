@@ -48,7 +48,9 @@ def ranks_features(func: Any, args: Any, kwargs: Any, layout: Layout) -> bool:
     dim_position = 2 if name in ("topk", "kthvalue") else 1  # these two take ``k`` first
     positional_dim = args[dim_position] if len(args) > dim_position else -1
     dim = kwargs.get("dim", positional_dim)
-    return layout.fits(values.shape) and dim in (-1, values.dim() - 1)
+    # A router may rank within groups of experts. Beside a grid, further dimensions could be attention's keys.
+    has_flat_tokens = values.dim() > 2 and len(values) == layout.size and not layout.spans(values.shape[1:])
+    return (layout.fits(values.shape) or has_flat_tokens) and dim in (-1, values.dim() - 1)
 
 
 def is_full_slice(item: Any) -> bool:

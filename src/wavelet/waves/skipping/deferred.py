@@ -229,7 +229,7 @@ class TokenRows:
         with self._context.modes():
             dense = values.index_select(0, layout.on_device.packed_row)
             if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
-                dense = dense + outliers(values.detach(), layout)
+                dense = _standing_out(dense, values.detach(), layout, in_range=ledger.fills_in_range)
 
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
@@ -274,9 +274,24 @@ def _are_rows_close(flat: Tensor, rows: Tensor, other_rows: Tensor) -> bool:
 
 def outliers(values: Tensor, layout: Layout) -> Tensor:
     """Return what, when added, takes each feature of the skipped tokens above or below all real ones."""
+    return _OUTLIER_FACTOR * _signs_of_skipped(layout) * values.abs().amax(0)
+
+
+def _standing_out(dense: Tensor, values: Tensor, layout: Layout, *, in_range: bool) -> Tensor:
+    """Move the skipped tokens beyond the real ``values``, or only to each feature's largest or smallest."""
+    if not in_range:
+        return dense + outliers(values, layout)
+    signs = _signs_of_skipped(layout)
+    extremes = torch.where(signs > 0, values.amax(0), values.amin(0))
+    # The first term is exactly zero and only carries the gradient, so that rounding cannot leave the range.
+    return (dense + dense.detach().neg()) + torch.where(signs == 0, dense.detach(), extremes)
+
+
+def _signs_of_skipped(layout: Layout) -> Tensor:
+    """Return a column with a random sign for each skipped position, and zero for the others."""
     generator = numpy.random.default_rng(0)  # torch's generator must not advance
-    factors = torch.from_numpy(generator.choice([-_OUTLIER_FACTOR, _OUTLIER_FACTOR], (layout.size, 1)))
-    return send(factors * ~layout.real[:, None], layout.device) * values.abs().amax(0)
+    signs = torch.from_numpy(generator.choice([-1, 1], (layout.size, 1)))
+    return send(signs * ~layout.real[:, None], layout.device)
 
 
 class Storage:

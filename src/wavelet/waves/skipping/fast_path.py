@@ -48,6 +48,7 @@ class FastPath:
         verifies: False for the repetition of an attempt that has failed, which must do the same again.
         is_on_gpu: whether the model is.
         has_dropout: False gives the fast dropout masks that keep everything, as a check has them anyway.
+        fills_in_range: as for the `Ledger`.
     """
 
     verdict: SkipVerdict
@@ -60,11 +61,13 @@ class FastPath:
     verifies: bool = True
     is_on_gpu: bool = False
     has_dropout: bool = True
+    fills_in_range: bool = False
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(
             self.parts,
             is_trial=self.is_trial,
+            fills_in_range=self.fills_in_range,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout and not self.is_trial,
         )

@@ -2,9 +2,10 @@
 
 1. A few samples run once as they are written and once with skipping. Their loss, their gradient and their outputs at
    the real tokens must agree.
-2. In that trial the skipped tokens hold outliers, so that even a maximum over the padding shows.
+2. In that trial the skipped tokens hold outliers, so that even a maximum over the padding shows. If the loss cannot
+   take those, as a logarithm of probabilities cannot, they hold the extremes of the real tokens instead.
 3. If the trial fails and has used a fast kernel or a guess, such as shared prefixes, it is repeated without those.
-4. A difference is final, since a later match would be luck. Too little gain is tried again soon.
+4. A difference beyond rounding is final, since a later match would be luck. Too little gain is tried again soon.
 
 For example, of a batch of shape (32, 60) the check takes four texts with 31, 8, 60 and 17 tokens. The linear layers
 compute 240 rows in the reference, and at most 116 in the trial.
@@ -26,6 +27,7 @@ from wavelet.devices import map_tensors, move
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import FLOOR, Checker, Probe, Probed
 from wavelet.waves.checks.projection import Projection, norm_of
+from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.loss import split_result
 from wavelet.waves.microbatches import cost
@@ -91,6 +93,10 @@ class SkipRequest(NamedTuple):
     def sharing_rows(self) -> list[int]:
         """Return two rows with a common prefix, if the batch has enough to share; otherwise none."""
         return Padding(self.batch, self.path.padding_ids).sharing_rows() if PREFIXES in self.allowed else []
+
+
+class _NotFinite(Mismatch):
+    """A trial's loss or gradient is not finite, although the reference's is."""
 
 
 class _Run(NamedTuple):
@@ -185,23 +191,45 @@ class Skipper(Checker):
         path = replace(request.path, parts=parts, is_trial=True)
         try:
             skipped = self._run(probe, samples, request, path)
+            reference = plain._replace(tolerance=self._tolerance_for(probe, samples, request, plain, skipped))
             with request.together():
-                _require_same(probe, plain, skipped, path, samples)
+                _require_same(probe, reference, skipped, path, samples)
             return path, skipped
         except Exception as error:
             if path.ledger.calls_compiled:
                 path.refuse_compiled()
                 raise
+            may_be_due_to_outliers = _may_be_due_to_outliers(error, path)
             named = refused_feature(error)
             optional = GUESSES | {kernel.feature for kernel in KERNELS}
             suspects = {named} if named in optional else optional & path.ledger.used
-            if is_own_fault(error) or not suspects:
+            if is_own_fault(error) or not (suspects or may_be_due_to_outliers):
                 raise
             refusal = refusal_for(error, "the loss")
         probe.state.restore()
+        if may_be_due_to_outliers:
+            in_range = request._replace(path=replace(request.path, fills_in_range=True))
+            return self._first_match(probe, samples, in_range, plain, parts)
         match = self._first_match(probe, samples, request, plain, {*parts} - suspects)
         path.verdict.refuse_parts(refusal.of(suspect) for suspect in sorted(suspects))  # only now is it their fault
         return match
+
+    def _tolerance_for(self, probe: Probe, samples: Any, request: SkipRequest, plain: _Run, skipped: _Run) -> float:
+        """Return the usual one, or more if the gradients differ a little and other rounding moves the reference too."""
+        first_norm = request.path.verdict.first_norm
+        error = probe.gradient_error(plain.gradient, skipped.gradient, first_norm)
+        if request.path.sharded or not plain.tolerance < error <= MAX_ROUNDING:  # FSDP's ranks must run equally often
+            return plain.tolerance
+
+        def error_under(context: AbstractContextManager[Any]) -> float:
+            with context:
+                again = self._run(probe, samples, request, None)
+            return probe.gradient_error(plain.gradient, again.gradient, first_norm)
+
+        if error_under(nullcontext()) > plain.tolerance:  # the loss is random, which must not pass for rounding
+            return plain.tolerance
+        is_rounding = any(error <= ROUNDING_MARGIN * error_under(OtherRounding(sign)) for sign in (1, -1))
+        return error if is_rounding else plain.tolerance
 
     def _run(self, probe: Probe, samples: Any, request: SkipRequest, path: FastPath | None) -> _Run:
         """Run a forward and a backward, with ``path`` or else as they are written."""
@@ -222,6 +250,9 @@ class Skipper(Checker):
             gradient = backward(probed.loss)
             if path is not None:
                 path.ledger.alarms.read()
+                if not math.isfinite(probed.loss.item() + norm_of(gradient)):
+                    text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
+                    raise _NotFinite(Code.DIFFERENT_RESULT, text, TOKENS)
                 path.ledger.verify()
         return _Run(
             probed.loss.item(),
@@ -232,6 +263,13 @@ class Skipper(Checker):
             probe.tolerance,
             workload,
         )
+
+
+def _may_be_due_to_outliers(error: Exception, path: FastPath) -> bool:
+    """Whether a trial has failed in the way that it does for values outside a function's domain."""
+    if path.fills_in_range or path.sharded or not path.ledger.has_padding:  # FSDP's ranks must run equally often
+        return False
+    return isinstance(error, _NotFinite) or not isinstance(error, Refused)
 
 
 def _require_same(probe: Probe, plain: _Run, skipped: _Run, path: FastPath, samples: Any) -> None:

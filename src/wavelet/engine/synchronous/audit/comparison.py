@@ -16,11 +16,11 @@ from wavelet.devices import Device
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import parts
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences
-from wavelet.engine.synchronous.audit.rounding import OtherRounding
 from wavelet.engine.synchronous.audit.runs import Reference, candidate_for, run_candidate, run_plainly
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
+from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
 from wavelet.waves.faults import is_own_fault, who_raised
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.memory.heap import record_heap
@@ -28,11 +28,8 @@ from wavelet.waves.microbatches.padding import find_sides
 from wavelet.waves.microbatches.rows import Rows, fields_of
 from wavelet.waves.refusal import Code, Feature, Refused, Scope
 
-_ROUNDING_MARGIN = 3
-"""How many times the plain loop's own difference under other rounding still counts as rounding."""
-_MAX_ROUNDING = 1e-2
-"""If rounding alone moves a result by more, a fault could hide in it, so the audit shows nothing."""
 _MAX_ROUNDING_IN_16_BITS = 0.2
+"""Takes the place of `MAX_ROUNDING` there, which is below the ordinary tolerance of 16 bits."""
 _CHANNELS_LAST_ROUNDING = 0.1
 """What ``channels_last=True`` accepts. BatchNorm's coarser sums switch ReLUs, which moves gradients by up to 5%."""
 
@@ -178,7 +175,7 @@ class BatchComparison:
     def _beyond_rounding(self, errors: dict[str, float]) -> dict[str, float]:
         """Return the errors that other rounding does not explain."""
         assert self._reference is not None
-        limit = _MAX_ROUNDING_IN_16_BITS if self._reference.is_rounded else _MAX_ROUNDING
+        limit = _MAX_ROUNDING_IN_16_BITS if self._reference.is_rounded else MAX_ROUNDING
         left = errors
         for index, sign in enumerate((1, -1)):
             if index == len(self._rounding):
@@ -186,7 +183,7 @@ class BatchComparison:
                     disturbed = self._run_plainly(self._batch)
                 self._rounding.append(self._errors_of(disturbed.outcome))
             left = {
-                name: error for name, error in left.items() if error > _ROUNDING_MARGIN * self._rounding[index][name]
+                name: error for name, error in left.items() if error > ROUNDING_MARGIN * self._rounding[index][name]
             }
             if not left:
                 name = max(errors, key=errors.__getitem__)

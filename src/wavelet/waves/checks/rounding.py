@@ -16,6 +16,11 @@ from torch import Tensor
 from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet._utils.blame import delegate
 
+ROUNDING_MARGIN = 3
+"""How many times the plain loop's own difference under other rounding still counts as rounding."""
+MAX_ROUNDING = 1e-2
+"""If rounding alone moves a result by more, a fault could hide in it, so a comparison shows nothing."""
+
 _PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "convolution"})
 _UNITS_IN_LAST_PLACE = 4
 """Of the disturbance in 32 and 64 bits. That is about the error of a sum of a thousand terms."""

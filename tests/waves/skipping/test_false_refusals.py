@@ -1,0 +1,73 @@
+"""What looks like a dependence on the padding, but is none, still skips. What is one does not."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import wavelet
+from tests.texts import WORDS, Text, assert_plain, logits, texts
+from wavelet.waves.skipping import deferred
+
+
+def run(loss, path, model=None, tolerance=1e-5):
+    model = model or Text()
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        assert_plain(engine, model, loss, texts(), tolerance, path=path)
+    return engine.schedule.reason
+
+
+def masked_mean(values, batch):
+    return (values * batch["attention_mask"][..., None]).mean()
+
+
+def entropy(model, batch):
+    return masked_mean(logits(model, batch).softmax(-1).log(), batch)
+
+
+def binary(model, batch):
+    chances = logits(model, batch).sigmoid()
+    return masked_mean(F.binary_cross_entropy(chances, torch.ones(chances.shape), reduction="none"), batch)
+
+
+@pytest.mark.parametrize("loss", [entropy, binary])
+def test_a_loss_that_cannot_take_outliers_skips(loss):
+    run(loss, "whole skipping")
+
+
+def test_a_maximum_over_the_padding_still_shows_beside_such_a_loss():
+    def loss(model, batch):
+        largest = F.linear(table(batch["ids"]), torch.eye(WORDS)).amax(1)
+        return entropy(model, batch) * largest.mean()
+
+    # The padding's own features are the smallest, so only the check's made-up ones can win.
+    table = nn.Embedding.from_pretrained(torch.eye(WORDS).index_fill(0, torch.tensor(0), -1))
+    assert "depends on the padding" in run(loss, "whole")
+
+
+@pytest.mark.parametrize(("cancels", "path"), [(True, "whole skipping"), (False, "whole")])
+def test_a_small_difference_passes_only_if_rounding_moves_the_plain_gradient_as_far(cancels, path, monkeypatch):
+    def loss(model, batch):
+        offset = torch.full((WORDS,), 3000.0 * cancels)  # adding and subtracting it loses the last bits
+        return masked_mean((F.linear(logits(model, batch), torch.eye(WORDS), offset) - offset).square(), batch)
+
+    unpacked = deferred.TokenRows.unpacked
+    monkeypatch.setattr(deferred.TokenRows, "unpacked", lambda rows: unpacked(rows) * (1 + 1e-4))
+    run(loss, path, tolerance=1e-3)
+
+
+def test_noise_in_the_loss_does_not_pass_for_rounding():
+    def loss(model, batch):
+        return masked_mean(logits(model, batch).square() * (1 + 1e-3 * torch.randn(WORDS)), batch)
+
+    assert "draws random numbers" in run(loss, "whole", tolerance=1e-2)
+
+
+@pytest.mark.parametrize(("dim", "path"), [(-1, "whole skipping"), (0, "whole")])
+def test_a_router_may_rank_within_groups_of_experts_but_not_across_tokens(dim, path):
+    def loss(model, batch):
+        scores = logits(model, batch)
+        ranked = scores[..., :20].reshape(-1, 4, 5).sort(dim=dim).values[..., -2:]
+        return masked_mean(ranked.reshape(*scores.shape[:2], -1).square(), batch)
+
+    assert ("as a router does" in run(loss, path)) == (dim == 0)
