@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
 
@@ -34,6 +34,9 @@ _WITH_THE_SHAPES = frozenset(
 _ONLY_READ = frozenset({"item", "tolist", "numpy", "cpu", "detach", "__float__", "__format__", "__repr__"})
 """A step that begins to log its loss is not repeated for that, which would log it twice."""
 _IGNORED = _WITH_THE_SHAPES | _ONLY_READ
+_READ_SIZES = frozenset({Tensor.__len__, Tensor.size, Tensor.numel, Tensor.shape.__get__})  # type: ignore[attr-defined]
+"""In the user's own files these count all the same. With ``if is_warm and len(scores) > 8``, such a call is all that
+a microbatch shows of a branch that the whole batch would take."""
 _TORCH = Path(torch.__file__).parent
 _PASS_CALLS_ON = frozenset(
     str(_TORCH / name)
@@ -48,6 +51,7 @@ _PASS_CALLS_ON = frozenset(
 )
 """Torch's files that lie between a caller and a function mode."""
 _OWN_FOLDERS = tuple(str(Path(__file__).parents[1] / name) for name in ("waves", "engine", "devices", "_utils"))
+_LIBRARY_FOLDERS = str(_TORCH.parent), str(Path(__file__).parents[1])
 
 
 class NewProgram(Refused):
@@ -57,12 +61,13 @@ class NewProgram(Refused):
 def describe_call(function: Any, depth: int) -> Call | None:
     """Describe the call that a function mode is handling ``depth`` frames above; None if it does not count."""
     name = getattr(function, "__name__", "an operator")
-    if name in _IGNORED:
+    reads_size = function in _READ_SIZES
+    if name in _IGNORED and not reads_size:
         return None
     frame: FrameType | None = sys._getframe(depth + 1).f_back
     while frame is not None and frame.f_code.co_filename in _PASS_CALLS_ON:
         frame = frame.f_back
-    if frame is None:
+    if frame is None or (reads_size and frame.f_code.co_filename.startswith(_LIBRARY_FOLDERS)):
         return None
     if torch.is_grad_enabled():
         mode = "with gradients"
@@ -122,6 +127,7 @@ def _name_of_call(call: Call) -> str:
 
 def _name_of_module(module: nn.Module, path: str | None) -> str:
     """Layers and experts that differ only in their numbers count as one, since a forward may call any of them."""
+    described = f"{type(module).__name__}({module.extra_repr()})"
     if path is None:
-        return f"a {type(module).__name__}({module.extra_repr()}) outside the model"
-    return "the module " + repr(re.sub(r"\.\d+(?=\.|$)", ".*", path))
+        return f"a {described} outside the model"
+    return f"a {described} at " + repr(re.sub(r"\.\d+(?=\.|$)", ".*", path))

@@ -112,7 +112,8 @@ def test_mixup_whose_weight_is_one_at_the_check_stays_outside_the_microbatches()
 def test_groups_of_neighbours_that_the_check_cannot_take_together_are_not_torn_apart():
     def loss(model, batch):
         own = model(batch)
-        same = (batch["dialogue"][:, None] == batch["dialogue"]).float()
+        distances = batch["dialogue"][:, None] - batch["dialogue"]  # comparing the two would be noticed by itself
+        same = (distances == 0).float()
         return F.cross_entropy(own + 9 * same @ own / same.sum(1, keepdim=True), batch["classes"])
 
     model = nn.Sequential(Encoder())

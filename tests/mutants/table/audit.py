@@ -10,6 +10,34 @@ TIMING = "tests/engine/synchronous/audit/test_timing.py"
 
 MUTANTS = [
     Mutant(
+        "audit-reads-size",
+        "waves/program.py",
+        "function in _READ_SIZES",
+        "False",
+        f"{TIMING}::test_a_line_that_runs_for_the_first_time_is_audited_before_its_batch_counts",
+    ),
+    Mutant(
+        "audit-replaced-module",
+        "waves/program.py",
+        "a {described} at ",
+        "a module at ",
+        f"{TIMING}::test_a_module_that_replaces_one_of_its_class_is_new",
+    ),
+    Mutant(
+        "audit-left-out",
+        "engine/synchronous/audit/auditor.py",
+        "self._tried.update(self._features_of(choice))",
+        "pass",
+        f"{TIMING}::test_a_kernel_that_an_audited_batch_had_given_up_is_audited_when_it_comes_back",
+    ),
+    Mutant(
+        "audit-random-loss",
+        "engine/synchronous/audit/comparison.py",
+        " or self._is_random()",
+        "",
+        f"{FAULTS}::test_a_loss_that_changes_a_little_with_each_call_does_not_pass_for_rounding",
+    ),
+    Mutant(
         "audit-buffers",
         "engine/synchronous/audit/outcome.py",
         "_largest_error(found.buffers, wanted.buffers, ())",

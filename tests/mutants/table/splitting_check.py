@@ -21,6 +21,14 @@ SPLITTING_GUARDS = "tests/waves/microbatches/test_guards.py"
 
 MUTANTS = [
     Mutant(
+        "check-pairs",
+        "waves/checks/arrangements.py",
+        "sum(samples) in whole.pairings",
+        "False",
+        "tests/waves/microbatches/test_lucky_matches.py"
+        "::test_a_search_for_pairs_that_finds_none_at_first_keeps_the_batch_whole",
+    ),
+    Mutant(
         "check-gradient-comparison",
         CHECK,
         "_Error(overall, max(overall, of_parameter), name)",

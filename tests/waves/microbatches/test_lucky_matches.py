@@ -46,6 +46,20 @@ def test_reordering_within_each_sample_is_split(reorder):
     assert engine.runtime.num_checks == num_checks == 2
 
 
+@pytest.mark.parametrize(("others", "path"), [(None, "whole skipping"), (torch.arange(3), "split skipping")])
+def test_a_search_for_pairs_that_finds_none_at_first_keeps_the_batch_whole(others, path):
+    def loss(model, batch):
+        scores, sources = pooled(model, batch), batch["sources"]
+        first, second = (sources[:, None] == (sources if others is None else others)).triu(1).nonzero().T
+        of_pairs = F.mse_loss(scores[first], scores[second]) if len(first) else 0
+        return F.cross_entropy(scores, batch["classes"]) + of_pairs
+
+    model = Text()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, {**texts(), "sources": 5 + torch.arange(12)}, path=path)
+    assert ("a pairwise comparison across the samples" in engine.schedule.reason) == (others is None)
+
+
 def frames(shorter):
     mask = (torch.arange(100) < torch.arange(40, 101, 4)[:, None] - shorter).long()
     return {"frames": torch.randn(16, 100, 8) * mask[..., None], "attention_mask": mask, "labels": torch.arange(16) % 4}

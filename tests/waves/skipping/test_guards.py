@@ -113,13 +113,13 @@ def test_a_check_without_a_gradient_allows_nothing():
         assert_plain(engine, model, loss, switched(True), path="whole")
 
 
-@pytest.mark.parametrize(("num_before", "longest"), [(RECHECK, 14), (1, 50)], ids=["regular", "wider"])
+@pytest.mark.parametrize(("num_before", "longest"), [(64, 14), (2, 50)], ids=["regular", "wider"])
 def test_a_later_audit_withdraws_the_pass_and_warns(num_before, longest):
     model = Text(depth=1)
     with wavelet.Wavelet(model, None, reading_padding_when_on, audit="auto", **WHOLE) as engine:
         for _ in range(num_before):
             assert_plain(engine, model, reading_padding_when_on, switched(False), path="whole skipping")
-        with pytest.warns(wavelet.ScheduleWarning, match=f"at batch {num_before}, .* without the feature 'tokens'"):
+        with pytest.warns(wavelet.ScheduleWarning, match=f"at batch {num_before}, .* 'tokens'. Results since .* 0"):
             assert_plain(engine, model, reading_padding_when_on, switched(True, longest=longest), path="whole")
 
 

@@ -7,9 +7,11 @@ shows what those dimensions hold:
    although a tie or a factor of zero may hide that for now.
 2. A size that shrinks with trimming holds the sequence. Whether a strided window reaches beyond its end depends on the
    length, so a match on some lengths says nothing about others.
+3. Comparing each sample with each other one looks for pairs, such as duplicates. The checked samples may have none,
+   and microbatches would tear later ones apart.
 
 For example, three samples and their parts of one and two sort vectors of 3, 1 and 2 rewards, which is rule 1. A router
-takes the best of 8 experts in all three forwards, which is neither.
+takes the best of 8 experts in all three forwards, which is none of these.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from torch.nn import functional as F
 _WINDOW = "convolution or pooling"
 _ALONG_ONE_DIM = ("sort", "topk", "kthvalue", "median", "nanmedian")
 _ALONG_SOME_DIMS = ("flip", "roll")
+_COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
 _POOLS = ("avg_pool2d", "avg_pool3d", "max_pool1d", "max_pool2d", "max_pool2d_with_indices", "max_pool3d_with_indices")
 _FUNCTION_NAMES = {
     "sort": ("sort", "argsort", "msort", "quantile", "nanquantile"),
@@ -57,12 +60,14 @@ class Arrangements:
         kinds: of all of them, as in `KIND_OF_FUNCTION`.
         reorderings: for each kind, the sizes along which it has moved real numbers or drawn a permutation.
         windows: the dimensions of convolutions, poolings and explicit padding, in the order of their calls.
+        pairings: the sizes of the comparisons of a column with an equally long row.
     """
 
     def __init__(self) -> None:
         self.kinds: set[str] = set()
         self.reorderings: dict[str, list[int]] = defaultdict(list)
         self.windows: list[_Extent] = []
+        self.pairings: set[int] = set()
 
     def add(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Note an ATen operator, given the arguments that differ from their defaults."""
@@ -78,10 +83,15 @@ class Arrangements:
             self.windows += _window_extents(name, arguments)
         elif name == "constant_pad_nd" and arguments["self"].is_floating_point():
             self.windows += _padded_extents(arguments["self"], arguments["pad"])
+        elif name in _COMPARISONS and _are_column_and_row(arguments["self"], arguments["other"]):
+            self.pairings.add(arguments["self"].numel())
 
 
 def reordering_of_samples(whole: Arrangements, parts: Sequence[Arrangements], samples: Sequence[int]) -> str:
-    """Return the kind of an operator that breaks rule 1, or an empty string. The parts have so many ``samples``."""
+    """Return the kind of an operator that breaks rule 1 or 3, or an empty string. ``samples`` are the parts'."""
+    of_parts = (count in part.pairings for part, count in zip(parts, samples, strict=True) if count > 1)
+    if sum(samples) in whole.pairings and all(of_parts):
+        return "a pairwise comparison"
     for kind, sizes in whole.reorderings.items():
         sizes_of_parts = [part.reorderings.get(kind, []) for part in parts]
         if any(len(part_sizes) != len(sizes) for part_sizes in sizes_of_parts):  # a loop over the samples
@@ -102,6 +112,13 @@ def strides_over_padding(whole: Arrangements, trimmed: Arrangements) -> bool:
             if extent.is_strided and reaches_beyond_end:
                 return True
     return False
+
+
+def _are_column_and_row(first: Tensor, second: Any) -> bool:
+    if not isinstance(second, Tensor) or first.is_nested or second.is_nested:
+        return False
+    size = first.numel()
+    return {tuple(first.shape), tuple(second.shape)} in ({(size, 1), (size,)}, {(size, 1), (1, size)})
 
 
 def _reordered_sizes(name: str, arguments: Mapping[str, Any]) -> list[int]:

@@ -1,6 +1,7 @@
 """The audit catches a wrong result of any feature before it counts, and gives up only that feature."""
 
 import copy
+import random
 from contextlib import ExitStack
 from unittest import mock
 
@@ -225,7 +226,7 @@ def test_what_it_has_given_up_stays_off_after_resuming():
     with wavelet.Wavelet(model, optimizer, loss, audit=1) as engine:
         assert_plain(engine, model, loss, texts(), path="split skipping")
         now["weight"] = 0.5  # which no verification sees
-        with pytest.warns(wavelet.ScheduleWarning, match="'microbatches'. Results since the audit of batch 0"):
+        with pytest.warns(wavelet.ScheduleWarning, match=r"without the feature 'microbatches'\.$"):
             assert_plain(engine, model, loss, texts(), path="whole")
         state = copy.deepcopy(engine.state_dict())
     with wavelet.Wavelet(model, optimizer, loss, audit=100) as engine:
@@ -252,7 +253,7 @@ def test_after_a_mismatch_only_a_pass_lets_a_feature_stay():
 def test_outputs_are_compared_at_real_tokens():
     def loss(model, batch):
         scores = logits(model, batch)
-        size = len(scores) if depends_on_batch else 1
+        size = len(scores) ** depends_on_batch  # without a new line
         return {"loss": F.cross_entropy(scores[:, 0], batch["classes"]), "scores": scores.detach() * size}
 
     model, depends_on_batch = Text(), False
@@ -262,6 +263,17 @@ def test_outputs_are_compared_at_real_tokens():
         with pytest.warns(wavelet.ScheduleWarning, match="the output 'scores'"):
             step, plain = assert_plain(engine, model, loss, texts(), path="whole")
     torch.testing.assert_close(step.outputs["scores"], plain["scores"])
+
+
+def test_a_loss_that_changes_a_little_with_each_call_does_not_pass_for_rounding():
+    def loss(model, images):
+        return of_images(model, images) * draw.uniform(1, 1.005)
+
+    draw = random.Random(0)
+    with wavelet.Wavelet(convolutions(), None, loss, channels_last=False) as engine:
+        engine.backward(torch.randn(4, 3, 8, 8))
+    assert engine.runtime.num_checks == 1
+    assert engine.schedule.audit is None
 
 
 class Kink(nn.Module):

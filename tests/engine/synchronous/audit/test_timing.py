@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import Text, assert_plain, classify, pooled, texts
+from tests.texts import Text, assert_plain, classify, logits, pooled, texts
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.waves.microbatches import verification
 
@@ -74,6 +74,7 @@ def centered(features):
 
 LATER = {  # none of these adds a kind of node to the graph
     "a statistic of the batch": (centered, "whole skipping"),
+    "a branch that no microbatch takes": (lambda rows: centered(rows) if len(rows) > 8 else rows, "whole skipping"),
     "a harmless line": (lambda features: features - 0.0, SPLIT),
 }
 
@@ -114,6 +115,32 @@ def test_another_module_of_a_known_class_outside_the_model_is_new():
     with wavelet.Wavelet(model, None, loss) as engine:
         for step, path in enumerate((SPLIT, "whole skipping")):  # noqa: B007
             assert_plain(engine, model, loss, texts(), path=path)
+
+
+def test_a_module_that_replaces_one_of_its_class_is_new():
+    def loss(model, batch):
+        scores = pooled(model, batch)
+        return F.cross_entropy(scores, model.softmax(3 * scores.detach()))
+
+    model = Text(depth=1)
+    model.softmax = nn.Softmax(1)
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, texts(), path=SPLIT)
+        model.softmax = nn.Softmax(0)
+        assert_plain(engine, model, loss, texts(), path="whole skipping")
+
+
+def test_a_kernel_that_an_audited_batch_had_given_up_is_audited_when_it_comes_back():
+    def loss(model, batch):
+        weights = batch["attention_mask"] + (step > 0)
+        return (logits(model, batch) * weights[..., None]).square().sum()
+
+    model, found = Text(depth=1, dropout=1e-12), []
+    with wavelet.Wavelet(model, None, loss, trim=False, skip=True, audit=2) as engine:
+        for step in (0, 0, 1, 1):  # noqa: B007
+            engine.backward(texts())
+            found.append((engine.schedule.audit.batch, "fast dropout" in engine.schedule.rewritten))
+    assert found == [(0, True), (0, True), (2, False), (3, True)]
 
 
 def test_a_module_that_is_called_for_the_first_time_is_audited_but_another_expert_is_not():

@@ -107,6 +107,7 @@ class BatchAudit:
         self._suspect: Refusal | None = None  # the feature that was given up last after a mismatch
         self._waiting: list[Refusal] = []  # the kernels that were given up for want of an audit
         self._passed: Audit | None = None
+        self._tried: set[Feature] = set()  # the features of all of its attempts
         self._has_new_program = False
         self._obstacle = ""  # why the audit was inconclusive
 
@@ -119,6 +120,7 @@ class BatchAudit:
         if not self._is_audited(choice):
             return None
         self._record = record = self._auditor.record_for(self._context.kind)
+        self._tried.update(self._features_of(choice))
         if not self._is_due(record, choice):
             return None
         if not self._obstacle:
@@ -249,6 +251,7 @@ class BatchAudit:
             if record.timing.num_batches == 0 and period is None:
                 record.note_first_weights(novelty.fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
+            record.note_left_out(self._tried.difference(self._features_of(choice)))
         elif self._obstacle:
             logger.info("Batch %d is not audited, because %s.", self._context.number, self._obstacle)
             record.note_inconclusive(period)
@@ -294,8 +297,10 @@ class BatchAudit:
 
 
 def _warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit) -> None:
-    warn(
+    message = (
         f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
-        f"{refusal.feature.value!r}. Results since the audit of batch {passed.batch} may differ from the plain loop's.",
-        ScheduleWarning,
+        f"{refusal.feature.value!r}."
     )
+    if batch_number > passed.batch + 1:
+        message += f" Results since the audit of batch {passed.batch} may differ from the plain loop's."
+    warn(message, ScheduleWarning)

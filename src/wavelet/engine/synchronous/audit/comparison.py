@@ -187,10 +187,16 @@ class BatchComparison:
             }
             if not left:
                 name = max(errors, key=errors.__getitem__)
-                if errors[name] > limit:
+                if errors[name] > limit or self._is_random():
                     raise Inconclusive(f"the plain loop's own {name} changes too much from one run to the next")
                 break
         return left
+
+    def _is_random(self) -> bool:
+        """Whether the plain loop's results differ even without other rounding."""
+        with _inconclusive_if_it_raises():
+            again = self._run_plainly(self._batch)
+        return max(self._errors_of(again.outcome).values()) > self._tolerance()
 
 
 @contextmanager

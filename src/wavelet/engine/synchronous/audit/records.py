@@ -7,7 +7,7 @@ from typing import Any
 
 from wavelet.waves.checks.history import GROWTH, CheckSchedule
 from wavelet.waves.program import Program
-from wavelet.waves.refusal import Refusal, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit
 
 _FIRST_REGULAR = 64
@@ -74,6 +74,10 @@ class AuditRecord:
         self.timing.note_decided()
         num_batches = self.timing.num_batches
         self.timing.wait(period or max(_FIRST_REGULAR, GROWTH * num_batches) - num_batches)
+
+    def note_left_out(self, features: set[Feature]) -> None:
+        """Have features audited when they come back, since the batch gave them up before its audit passed."""
+        self.traits -= {feature.value for feature in features}
 
     def note_inconclusive(self, period: int | None) -> None:
         """Try again soon, but at growing distances."""
