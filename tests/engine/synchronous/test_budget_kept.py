@@ -117,7 +117,7 @@ def test_groups_of_neighbours_that_the_check_cannot_take_together_are_not_torn_a
         return F.cross_entropy(own + 9 * same @ own / same.sum(1, keepdim=True), batch["classes"])
 
     model = nn.Sequential(Encoder())
-    batch = {**texts(0, 240, longest=40, padding="none"), "dialogue": torch.arange(240) // 2}
+    batch = {**texts(0, 240, longest=40, padding="none"), "dialogue": (torch.arange(240) // 2).char()}
     with wavelet.Wavelet(model, None, loss, budget=2 * MIB, skip=False) as engine:
         assert_plain(engine, model, loss, batch, path="inside")
     assert "with the samples that share a microbatch" in engine.schedule.reason
