@@ -178,7 +178,8 @@ class _Recorder:
         """Return the worst status, with a line for each test that has not passed."""
         if not self._outcomes:
             return Outcome(BROKEN, f"pytest ran no test, and printed:\n{_LOG.read_text(errors='replace')}")
-        outcomes = {test: self._outcomes.get(test, Outcome(BROKEN, "it did not run")) for test in tests}
+        have_run = {*self._outcomes, *(case.partition("[")[0] for case in self._outcomes)}  # a test names all its cases
+        outcomes = self._outcomes | {test: Outcome(BROKEN, "it did not run") for test in tests if test not in have_run}
         worst = max((outcome.status for outcome in outcomes.values()), key=(PASSED, FAILED, BROKEN).index)
         lines = [f"{test}: {outcome.message}" for test, outcome in outcomes.items() if outcome.status != PASSED]
         return Outcome(worst, "\n".join(lines))

@@ -110,8 +110,8 @@ MUTANTS = [
     Mutant(
         "audit-large-rounding",
         "engine/synchronous/audit/comparison.py",
-        "if errors[name] > limit:",
-        "if False:",
+        "errors[name] > limit",
+        "False",
         f"{FAULTS}::test_a_difference_that_other_rounding_makes_too_is_no_fault",
     ),
     Mutant(
