@@ -60,6 +60,17 @@ def free_tensor(model):
     return term, lambda: center
 
 
+def counter(model):
+    """It changes neither the graph nor a result that an audit compares."""
+
+    def term(inputs, scores):
+        count.add_(1)
+        return 0
+
+    count = torch.zeros(())
+    return term, lambda: count
+
+
 def list_in_a_dict(model):
     def term(inputs, scores):
         model.history["sizes"].append(len(scores))
@@ -94,7 +105,8 @@ def train(make, is_plain):
 
 
 @pytest.mark.parametrize(
-    "make", [assigned_teacher, averaged_model, queue_outside_the_model, free_tensor, list_in_a_dict, own_generator]
+    "make",
+    [assigned_teacher, averaged_model, queue_outside_the_model, free_tensor, counter, list_in_a_dict, own_generator],
 )
 def test_it_is_changed_once_for_each_batch(make):
     torch.testing.assert_close(train(make, is_plain=False), train(make, is_plain=True))
