@@ -30,6 +30,7 @@ from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.building import find_compiler
 from wavelet.tools.cli import doctor
 from wavelet.waves.graph import Graph
+from wavelet.waves.microbatches import cost
 from wavelet.waves.refusal import Feature
 from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.dropout import Mask
@@ -127,14 +128,17 @@ def test_the_switches(options):
     assert FAST not in engine.schedule.rewritten
 
 
-def test_the_cost_model_expects_more_of_skipping():
-    def time_per_token(fast_attention):
-        with wavelet.Wavelet(Transformer(), None, next_token, **WHOLE, fast_attention=fast_attention) as engine:
+def test_the_cost_model_makes_fewer_microbatches_since_skipped_padding_costs_less(monkeypatch):
+    def num_microbatches(fast_attention):
+        with wavelet.Wavelet(
+            Transformer(), None, next_token, waves=1, microbatches="auto", fast_attention=fast_attention
+        ) as engine:
             engine.backward(long_texts())
-            (verdict,) = engine.runtime.chooser.fast_paths.verdicts.values()
-        return verdict.per_token
+        assert engine.schedule.computed < 1
+        return engine.schedule.microbatches
 
-    assert 0.7 < time_per_token(True) / time_per_token(False) < 1
+    monkeypatch.setattr(cost.Cost, "overhead", lambda *_, **__: 100)  # in elements of the batch
+    assert num_microbatches(True) < num_microbatches(False)
 
 
 def test_packed_texts_get_it_although_nothing_is_skipped():

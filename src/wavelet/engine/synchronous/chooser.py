@@ -176,7 +176,11 @@ class Chooser:
     def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
         """Split a batch against which nothing speaks but, perhaps, the gradient check."""
         assert isinstance(context.rows, Rows)
-        request = replace(request, skipping=self.fast_paths.time_per_token(context, retry))
+        request = replace(
+            request,
+            skipping=self.fast_paths.time_per_token(context, retry),
+            skipped=self.fast_paths.time_per_skipped_token(context),
+        )
         with self._model.without_ddp():
             split = self.splitter.split(context.rows, verdict, request)
         if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):

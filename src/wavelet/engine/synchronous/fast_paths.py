@@ -15,11 +15,13 @@ from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.loss import is_autocast
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.compiling import has_compiled_parts
+from wavelet.waves.microbatches import cost
 from wavelet.waves.microbatches.microbatch import elements_of
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.observer import allows_function_mode
 from wavelet.waves.refusal import Code, Feature, Refusal
+from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import LEAST_COMPUTED
 from wavelet.waves.skipping.kernels import KERNELS
@@ -80,6 +82,12 @@ class FastPaths:
         if not self.wants_skipping() or self.obstacle(context, retry):
             return None
         return 0.0 if verdict is None else verdict.per_token
+
+    def time_per_skipped_token(self, context: BatchContext) -> float:
+        """Return it relative to that of a real token. It is lower if a check has seen the fast attention at work."""
+        verdict = self.verdicts.get(context.kind)
+        has_kernel = verdict is not None and FastAttention.added_operators <= verdict.added
+        return cost.SKIPPED_IN_ATTENTION_TOO if has_kernel and self._options.tuning.fast_attention else cost.SKIPPED
 
     def check(self, context: BatchContext, split: Split, retry: Retry) -> None:
         """Run the check for skipping now."""

@@ -53,7 +53,7 @@ AS_FAST = 1.05
 """How much faster an option must be predicted to be for each doubling of its microbatches' size."""
 SKIPPED = 0.25
 """What a skipped token still costs, in attention and in copies, relative to one that is computed."""
-_SKIPPED_IN_ATTENTION_TOO = 0.1
+SKIPPED_IN_ATTENTION_TOO = 0.1
 """The same where the fast attention leaves it out, so that only the copies and the element-wise operators remain."""
 
 _BACKWARD_TEMPORARIES = 3
@@ -137,12 +137,6 @@ def is_large(work: float, threads: int) -> bool:
 def is_tiny(parameters: int, elements: int) -> bool:
     """Whether a batch is too small for waves even if every parameter met every element of it."""
     return not is_large(_WORK_PER_PRODUCT * parameters * elements, 1)
-
-
-def time_with_fast_attention(padding: float) -> float:
-    """Return the part of the time predicted by `SKIPPED` that is left, for a batch with this share of padding."""
-    real = 1 - padding
-    return (real + _SKIPPED_IN_ATTENTION_TOO * padding) / (real + SKIPPED * padding)
 
 
 def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:

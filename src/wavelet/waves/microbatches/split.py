@@ -117,6 +117,7 @@ class SplitRequest:
         skipping: the time of a real token if the model skips, relative to that if it does not; None if it cannot.
         is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
         batch_number: for warnings.
+        skipped: the time of a skipped token, relative to that of a real one.
     """
 
     count: int | None
@@ -131,6 +132,7 @@ class SplitRequest:
     skipping: float | None = None
     is_on_gpu: bool = False
     batch_number: int = 0
+    skipped: float = cost.SKIPPED
 
     def is_worthwhile(self, rows: Rows, evidence: Evidence) -> bool:
         """Whether the batch would be split at all."""
@@ -192,7 +194,7 @@ class SplitRequest:
         if self.skipping is None:
             return plain.groups, True
         overhead = measured.overhead(self.threads, skips=True) / elements_per_token
-        skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=cost.SKIPPED)
+        skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=self.skipped)
         # Skipping prefers fewer and so larger microbatches, and must pay for that memory with speed.
         doublings = math.log2(len(plain.groups) / len(skipped.groups))
         if doublings <= 0 or plain.time > cost.AS_FAST ** max(1, doublings) * self.skipping * skipped.time:

@@ -90,7 +90,7 @@ class FastAttention(Kernel):
             return None
         if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
             return None
-        if not is_bounded and not _is_large(call):
+        if not is_bounded and not _is_large(call, is_trial=self._ledger.is_trial):
             return None
 
         mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
@@ -163,11 +163,11 @@ def _in_four_dimensions(mask: Tensor) -> Tensor:
     return mask if mask.dim() == 4 else mask[(None,) * (4 - mask.dim())]
 
 
-def _is_large(call: Arguments) -> bool:
-    """Whether the call's work pays for the Python code around it."""
+def _is_large(call: Arguments, *, is_trial: bool) -> bool:
+    """Whether the call's work pays for the Python code around it. A check's few samples stand for a whole batch."""
     num_samples, num_heads, num_queries, size = call.query.shape
     work_per_sample = _WORK_PER_SCORE_AND_FEATURE * num_heads * num_queries * call.key.size(2) * size
-    if num_queries < _MIN_QUERIES or num_samples * work_per_sample < cost.MIN_WORK:
+    if num_queries < _MIN_QUERIES or (num_samples * work_per_sample < cost.MIN_WORK and not is_trial):
         return False
     return native_attention() is not None or work_per_sample >= _MIN_PORTABLE_WORK * cost.MIN_WORK
 

@@ -303,8 +303,6 @@ def _note_match(path: FastPath, plain: _Run, skipped: _Run, *, has_tried_prefixe
     per_token = (products.computed - products.repeated) / max(1, products.total - products.at_padding)
     if DROPOUT in used:
         per_token *= _WITH_DROPOUT
-    if FastAttention.feature in used:
-        per_token *= cost.time_with_fast_attention(products.at_padding / max(1, products.total))
     added = (skipped.operators - plain.operators) | _ALWAYS_ADDED
     if CHUNKS in used:
         added |= _ADDED_BY_CHUNKS
