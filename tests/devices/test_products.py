@@ -65,6 +65,13 @@ def test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs(tr
     torch.testing.assert_close(derivatives(found), derivatives(wanted))
 
 
+def test_the_backward_uses_the_forwards_weight_although_its_data_was_replaced():
+    layer, inputs = nn.Linear(4, 4).requires_grad_(False), torch.randn(3, 4, requires_grad=True)
+    results = FrozenProduct.apply(inputs, layer.weight, layer.bias, True), layer(inputs)
+    layer.weight.data = torch.zeros(4, 4)
+    torch.testing.assert_close(*(torch.autograd.grad(result.sum(), inputs) for result in results))
+
+
 def test_a_weight_that_is_written_before_the_backward_raises_as_with_torch():
     weight = torch.randn(4, 4)
     result = FrozenProduct.apply(torch.randn(3, 4, requires_grad=True), weight, None, True)

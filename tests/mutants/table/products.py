@@ -20,7 +20,7 @@ MUTANTS = [
     Mutant(
         "products-written-weight",
         FUNCTION,
-        "version_of(weight) != ctx.version",
+        "version_of(ctx.factor) != ctx.version",
         "False",
         "tests/devices/test_products.py::test_a_weight_that_is_written_before_the_backward_raises_as_with_torch",
     ),

@@ -18,21 +18,19 @@ class FrozenProduct(SelfContainedFunction):
     @staticmethod
     def forward(ctx: Any, inputs: Tensor, weight: Tensor, bias: Tensor | None, transposes: bool) -> Tensor:
         # With ``save_for_backward``, a checkpointed block would recompute its last layer only to save the weight again.
-        ctx.weight = weight
+        ctx.factor = weight.t() if transposes else weight  # as in torch, the view outlasts an assignment to ``.data``
         ctx.version = version_of(weight)
-        ctx.transposes = transposes
-        result = _multiply(inputs, weight.t() if transposes else weight)
+        result = _multiply(inputs, ctx.factor)
         return result if bias is None else result.add_(bias)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        weight = ctx.weight
-        if version_of(weight) != ctx.version:
+        if version_of(ctx.factor) != ctx.version:
             raise RuntimeError(
                 "a frozen weight that the backward needs has been modified by an inplace operation since the forward. "
                 "Change it after the backward."
             )
-        return _multiply(gradient, weight if ctx.transposes else weight.t()), None, None, None
+        return _multiply(gradient, ctx.factor.t()), None, None, None
 
 
 def _multiply(left: Tensor, right: Tensor) -> Tensor:
