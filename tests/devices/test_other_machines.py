@@ -16,9 +16,10 @@ from wavelet.devices import allocator, make_own_device, move
 from wavelet.devices.cuda import Cuda
 
 
-@pytest.mark.quick_cases("4", "64")
+@pytest.mark.quick_cases("4-False", "64-True")
+@pytest.mark.parametrize("fast_attention", [False, True])
 @pytest.mark.parametrize("threads", [4, 16, 64])
-def test_padding_is_skipped_with_any_number_of_threads(threads):
+def test_padding_is_skipped_with_any_number_of_threads(threads, fast_attention):
     """It has the width of MiniLM, and lengths like those of Banking77."""
     torch.manual_seed(0)
     config = transformers.BertConfig(vocab_size=99, hidden_size=384, intermediate_size=1536, num_hidden_layers=2)
@@ -32,9 +33,10 @@ def test_padding_is_skipped_with_any_number_of_threads(threads):
     with (
         mock.patch("torch.get_num_threads", return_value=threads),
         mock.patch("torch.set_num_threads"),
-        wavelet.Wavelet(model, None, loss) as engine,
+        wavelet.Wavelet(model, None, loss, fast_attention=fast_attention) as engine,
     ):
-        assert_plain(engine, model, loss, batch, path="whole skipping" if threads == 64 else "split skipping")
+        stays_whole = threads == 64 or fast_attention  # which leaves microbatches little padding to save
+        assert_plain(engine, model, loss, batch, path="whole skipping" if stays_whole else "split skipping")
     assert engine.schedule.trimmed
     assert engine.schedule.computed < 0.7
 
