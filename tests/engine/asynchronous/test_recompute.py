@@ -297,7 +297,8 @@ def test_checkpointing_that_a_plan_under_autocast_does_not_know_is_refused():
     found = wavelet.profile(model, loss, data, autocast=torch.bfloat16)
     model.again = True
     last = found.num_blocks  # a forward waits before this block alone, whatever the processor's kernels take
-    plan = replace(wavelet.plan(found, "1x", 2), interlock=Interlock(((0,),) * (last - 1) + ((last,),)))
+    plan = wavelet.plan(found, "1x", 2, update="predicted")  # without a rule, the engine would make other gates
+    plan = replace(plan, interlock=Interlock(((0,),) * (last - 1) + ((last,),)))
     engine = wavelet.Wavelet(model, adam(model.parameters()), held_up, autocast=torch.bfloat16, plan=plan)
     engine.runtime._device.forwards_wait = False  # or no forward would run beside a recomputation
     with engine, pytest.raises(ValueError, match=r"recomputes .* under autocast"):
