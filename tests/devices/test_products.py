@@ -1,4 +1,4 @@
-"""The product for frozen weights, against torch's in float64."""
+"""The product for linear layers, against torch's in float64."""
 
 import random
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from wavelet.devices.products.function import FrozenProduct
+from wavelet.devices.products.function import FastProduct
 from wavelet.devices.products.native import native_product
 
 
@@ -61,20 +61,20 @@ def test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs(tr
     layer = nn.Linear(20, 20).requires_grad_(False)
     inputs, directions = torch.randn(9, 20, requires_grad=True), torch.randn(2, 9, 20)
     wanted = layer(inputs) if transposes else torch.addmm(layer.bias, inputs, layer.weight)
-    found = FrozenProduct.apply(inputs, layer.weight, layer.bias, transposes)
+    found = FastProduct.apply(inputs, layer.weight, layer.bias, transposes)
     torch.testing.assert_close(derivatives(found), derivatives(wanted))
 
 
 def test_the_backward_uses_the_forwards_weight_although_its_data_was_replaced():
     layer, inputs = nn.Linear(4, 4).requires_grad_(False), torch.randn(3, 4, requires_grad=True)
-    results = FrozenProduct.apply(inputs, layer.weight, layer.bias, True), layer(inputs)
+    results = FastProduct.apply(inputs, layer.weight, layer.bias, True), layer(inputs)
     layer.weight.data = torch.zeros(4, 4)
     torch.testing.assert_close(*(torch.autograd.grad(result.sum(), inputs) for result in results))
 
 
 def test_a_weight_that_is_written_before_the_backward_raises_as_with_torch():
     weight = torch.randn(4, 4)
-    result = FrozenProduct.apply(torch.randn(3, 4, requires_grad=True), weight, None, True)
+    result = FastProduct.apply(torch.randn(3, 4, requires_grad=True), weight, None, True)
     weight.mul_(2)
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         result.sum().backward()

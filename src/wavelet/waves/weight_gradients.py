@@ -3,7 +3,7 @@
 Autograd makes a temporary as large as the weight for each microbatch and then adds it. Here a matrix product adds
 straight into ``.grad``, an embedding adds only its rows, and either wave can do the work. The model is not patched.
 
-The products stay with torch's own kernels. oneDNN's are faster for some microbatches on AMD processors, but it keeps
+A product takes the kernel of its forward. oneDNN's is faster than torch's own on AMD processors too, but it keeps
 compiled code for every new shape, which no budget would bound.
 """
 
@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import has_gradient_hooks, has_hooks, saved
+from wavelet.devices.products.function import add_sum_over_tokens, sum_over_tokens
 from wavelet.waves.graph import Graph
 
 _CONTINUES = "wavelet: continues a product"
@@ -48,26 +49,45 @@ class WeightGradient(ABC):
 class Product(WeightGradient):
     """A linear layer; ``transposed`` says whether the node multiplies by the transpose of the weight."""
 
+    _multiply: Callable[..., Tensor] = staticmethod(Tensor.mm)
+    _add_product: Callable[..., Any] = staticmethod(Tensor.addmm_)
+
     def __init__(self, node: Any, leaves: list[Any], *, transposed: bool) -> None:
         super().__init__(node, leaves)
         self._transposed = transposed
-        self._input = "self" if type(node).__name__ == "MmBackward0" else "mat1"
 
     def bind(self, gradient: Tensor) -> Callable[[], None]:
-        return partial(self._add, gradient, saved(self.node, self._input))
+        return partial(self._add, gradient, self._inputs())
 
     def flops(self) -> int:
-        return 2 * len(saved(self.node, self._input)) * self.parameters[0].numel()
+        return 2 * len(self._inputs()) * self.parameters[0].numel()
+
+    def _inputs(self) -> Any:
+        return saved(self.node, "self" if type(self.node).__name__ == "MmBackward0" else "mat1")
 
     def _add(self, gradient: Tensor, inputs: Tensor) -> None:
         weight, *biases = self.parameters
         left, right = (gradient.t(), inputs) if self._transposed else (inputs.t(), gradient)
         if weight.grad is None or weight.grad.is_sparse:
-            _accumulate(weight, left.mm(right))
+            _accumulate(weight, self._multiply(left, right))
         else:
-            weight.grad.addmm_(left, right)
+            self._add_product(weight.grad, left, right)
         for bias in biases:
             _accumulate(bias, gradient.sum_to_size(bias.shape).clone())
+
+
+class KernelProduct(Product):
+    """A linear layer that `wavelet.devices.products` has computed."""
+
+    _multiply = staticmethod(sum_over_tokens)
+    _add_product = staticmethod(add_sum_over_tokens)
+
+    def bind(self, gradient: Tensor) -> Callable[[], None]:
+        self.node.skips_parameters = True  # autograd tells only its own nodes which results it does not need
+        return super().bind(gradient)
+
+    def _inputs(self) -> Any:
+        return self.node.saved_tensors[0]
 
 
 class Convolution(WeightGradient):
@@ -156,6 +176,14 @@ def _product(node: Any, graph: Graph) -> WeightGradient | None:
     return Product(node, [weight, *(bias for bias in biases if bias in graph.leaves)], transposed=transposed)
 
 
+def _kernel_product(node: Any, graph: Graph) -> WeightGradient | None:
+    *biases, _, weight = (below for below, _ in node.next_functions)
+    leaves = [weight, *(bias for bias in biases if bias is not None)]  # the node skips both or neither
+    if not all(leaf in graph.leaves for leaf in leaves):
+        return None
+    return KernelProduct(node, leaves, transposed=node.transposes)
+
+
 def _convolution(node: Any, graph: Graph) -> WeightGradient | None:
     _, weight, bias = (below for below, _ in node.next_functions)
     leaves = [weight] if bias is None else [weight, bias]  # one kernel computes both
@@ -171,6 +199,7 @@ def _lookup(node: Any, graph: Graph) -> WeightGradient | None:
 _READERS = {
     "AddmmBackward0": _product,
     "MmBackward0": _product,
+    "FastProductBackward": _kernel_product,
     "ConvolutionBackward0": _convolution,
     "EmbeddingBackward0": _lookup,
 }

@@ -1,1 +1,1 @@
-"""A matrix product for frozen weights, on processors for which torch has no good one."""
+"""A matrix product for linear layers, on processors for which torch has no good one."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import increment_version
 
 from wavelet.devices.building import BuildFailed, load_kernel
 
@@ -17,8 +18,9 @@ _SOURCE = Path(__file__).with_name("products.cpp")
 
 class _Call(ctypes.Structure):
     _fields_ = (
-        *((name, ctypes.c_void_p) for name in ("left", "right", "result", "workspace")),
-        *((name, ctypes.c_int64) for name in ("rows", "columns", "depth", "is_transposed", "num_threads")),
+        *((name, ctypes.c_void_p) for name in ("left", "right", "addend", "result", "workspace")),
+        *((name, ctypes.c_int64) for name in ("rows", "columns", "depth")),
+        *((name, ctypes.c_int64) for name in ("is_left_transposed", "is_right_transposed", "num_threads")),
         ("run_on_threads", ctypes.c_void_p),
     )
 
@@ -32,24 +34,43 @@ class NativeProduct:
 
     def __init__(self) -> None:
         self._kernel = load_kernel(_SOURCE, "wavelet_product")
-        self._workspace_size: int = self._kernel.workspace_size()
 
-    def multiply(self, left: Tensor, right: Tensor) -> Tensor:
-        """Return ``left @ right`` without a graph, for float32 matrices in main memory that are not empty."""
-        rows, depth = left.shape
-        assert depth == right.size(0), "the kernel would read beyond the matrices"
-        left = left.contiguous()
-        is_transposed = right.stride() == (1, depth)
-        if not is_transposed:
-            right = right.contiguous()
-        columns = right.size(1)
-        num_threads = torch.get_num_threads()
-        result = left.new_empty(rows, columns)
-        workspace = left.new_empty(num_threads, self._workspace_size)  # torch allocates it, so that budgets count it
-        addresses = (tensor.data_ptr() for tensor in (left, right, result, workspace))
-        call = _Call(*addresses, rows, columns, depth, is_transposed, num_threads, self._kernel.run_on_threads)
-        self._kernel.run(ctypes.byref(call))
+    def multiply(self, left: Tensor, right: Tensor, bias: Tensor | None = None) -> Tensor:
+        """Return ``left @ right + bias`` without a graph, for float32 matrices in main memory that are not empty."""
+        assert bias is None or bias.shape == right.shape[1:], "the kernel would read beyond the bias"
+        result = left.new_empty(len(left), right.size(1))
+        self._run(left, right, None if bias is None else bias.contiguous(), result)
         return result
+
+    def add_product(self, total: Tensor, left: Tensor, right: Tensor) -> None:
+        """Add ``left @ right`` to a contiguous matrix in place."""
+        assert (total.is_contiguous(), total.shape) == (True, (len(left), right.size(1))), "it would write beyond it"
+        self._run(left, right, total, total)
+        increment_version(total)
+
+    def _run(self, left: Tensor, right: Tensor, addend: Tensor | None, result: Tensor) -> None:
+        rows, depth = left.shape
+        assert depth == len(right), "the kernel would read beyond the matrices"
+        left, is_left_transposed = _without_gaps(left)
+        right, is_right_transposed = _without_gaps(right)
+        num_threads = torch.get_num_threads()
+        call = _Call(
+            *(left.data_ptr(), right.data_ptr(), None if addend is None else addend.data_ptr(), result.data_ptr()),
+            None,
+            *(rows, right.size(1), depth, is_left_transposed, is_right_transposed),
+            *(num_threads, self._kernel.run_on_threads),
+        )
+        # Torch allocates it, so that budgets count it.
+        workspace = left.new_empty(num_threads, self._kernel.workspace_size(ctypes.byref(call)))
+        call.workspace = workspace.data_ptr()
+        self._kernel.run(ctypes.byref(call))
+
+
+def _without_gaps(matrix: Tensor) -> tuple[Tensor, bool]:
+    """Return a matrix or its copy, and whether that lies in memory column by column."""
+    if not matrix.is_contiguous() and matrix.stride() == (1, len(matrix)):
+        return matrix, True
+    return matrix.contiguous(), False
 
 
 @functools.cache
@@ -58,7 +79,7 @@ def native_product() -> NativeProduct | None:
     try:
         return NativeProduct()
     except BuildFailed as error:
-        logging.getLogger("wavelet").info("Frozen layers use torch's products, because %s.", str(error))
+        logging.getLogger("wavelet").info("Linear layers use torch's products, because %s.", str(error))
         return None
 
 

@@ -3,7 +3,8 @@
 // 1. The sum over the inner dimension is taken in runs, and the weight's columns in panels. One run of one panel is
 //    copied into the workspace, where it stays in the second cache while all tokens pass by it.
 // 2. Meanwhile the next panel is prefetched, so that the arithmetic hides the time of reading the weight.
-// 3. Each element of the result adds its terms in one fixed order. So it depends neither on the number of threads nor
+// 3. A weight's gradient has a transposed left factor. That is copied too, one block of its rows at a time.
+// 4. Each element of the result adds its terms in one fixed order. So it depends neither on the number of threads nor
 //    on the other tokens.
 //
 // The interface is plain C, so this needs no header of torch's and runs without the GIL. It allocates nothing.
@@ -16,13 +17,14 @@
 // The signature of GOMP_parallel. With that of torch's own OpenMP runtime, the work runs on the calling wave's threads.
 using RunOnThreads = void (*)(void (*work)(void*), void* argument, unsigned num_threads, unsigned flags);
 
-// result = left x right. All are contiguous. native.py repeats this structure field by field.
+// result = left x right + addend. All are contiguous. native.py repeats this structure field by field.
 struct Call {
-  const float* left;   // rows x depth
-  const float* right;  // depth x columns, or columns x depth if it `is_transposed`
-  float* result;       // rows x columns
-  float* workspace;    // wavelet_product_workspace() floats for each thread
-  int64_t rows, columns, depth, is_transposed, num_threads;
+  const float* left;    // rows x depth, or depth x rows if it is transposed
+  const float* right;   // depth x columns, or columns x depth if it is transposed
+  const float* addend;  // null, the result itself, or one row for all
+  float* result;        // rows x columns
+  float* workspace;     // wavelet_product_workspace() floats for each thread
+  int64_t rows, columns, depth, is_left_transposed, is_right_transposed, num_threads;
   RunOnThreads run_on_threads;
 };
 
@@ -39,10 +41,16 @@ constexpr int kTileVectors = 4;
 constexpr int64_t kPanelColumns = kTileVectors * kLanes;
 // Shorter runs load and store the result more often, and longer ones round more coarsely.
 constexpr int64_t kMaxRun = 384;
+// A block and a panel take two thirds of the second cache. Smaller blocks copy each panel more often.
+constexpr int64_t kBlockRows = 384;
+
+constexpr int64_t workspace_size(bool is_left_transposed) {
+  return kMaxRun * (kPanelColumns + (is_left_transposed ? kBlockRows : 0));
+}
 
 constexpr int64_t divide_up(int64_t count, int64_t unit) { return (count + unit - 1) / unit; }
 
-// A rectangle of the right factor as it lies in memory.
+// A rectangle of a factor as it lies in memory.
 struct Panel {
   const float* data = nullptr;
   int64_t num_rows = 0, width = 0, stride = 0;
@@ -50,7 +58,7 @@ struct Panel {
 
 Panel panel_at(const Call& call, int64_t first_term, int64_t num_terms, int64_t first_column) {
   const int64_t num_columns = std::min(kPanelColumns, call.columns - first_column);
-  if (call.is_transposed) {
+  if (call.is_right_transposed) {
     return {call.right + first_column * call.depth + first_term, num_columns, num_terms, call.depth};
   }
   return {call.right + first_term * call.columns + first_column, num_terms, num_columns, call.columns};
@@ -62,6 +70,7 @@ void copy(Panel panel, float* target) {
   }
 }
 
+template <int64_t kTargetStride>
 inline void transpose_four_by_four(const float* source, int64_t stride, float* target) {
   const auto row = [&](int index) { return *reinterpret_cast<const Four*>(source + index * stride); };
   const auto zip_first = [](Four x, Four y) { return Four{x[0], y[0], x[1], y[1]}; };
@@ -69,11 +78,12 @@ inline void transpose_four_by_four(const float* source, int64_t stride, float* t
   const Four even_first = zip_first(row(0), row(2)), even_last = zip_last(row(0), row(2));
   const Four odd_first = zip_first(row(1), row(3)), odd_last = zip_last(row(1), row(3));
   *reinterpret_cast<Four*>(target) = zip_first(even_first, odd_first);
-  *reinterpret_cast<Four*>(target + kPanelColumns) = zip_last(even_first, odd_first);
-  *reinterpret_cast<Four*>(target + 2 * kPanelColumns) = zip_first(even_last, odd_last);
-  *reinterpret_cast<Four*>(target + 3 * kPanelColumns) = zip_last(even_last, odd_last);
+  *reinterpret_cast<Four*>(target + kTargetStride) = zip_last(even_first, odd_first);
+  *reinterpret_cast<Four*>(target + 2 * kTargetStride) = zip_first(even_last, odd_last);
+  *reinterpret_cast<Four*>(target + 3 * kTargetStride) = zip_last(even_last, odd_last);
 }
 
+template <int64_t kTargetStride>
 void copy_transposed(Panel panel, float* target) {
   const int64_t rows_in_fours = panel.num_rows / 4 * 4, columns_in_fours = panel.width / 4 * 4;
   // In strips of one line's width, so that each line that is read or written is used up at once.
@@ -81,15 +91,29 @@ void copy_transposed(Panel panel, float* target) {
     for (int64_t row = 0; row < rows_in_fours; row += 4) {
       for (int64_t column = strip; column < std::min(strip + kLanes, columns_in_fours); column += 4) {
         const float* source = panel.data + row * panel.stride + column;
-        transpose_four_by_four(source, panel.stride, target + column * kPanelColumns + row);
+        transpose_four_by_four<kTargetStride>(source, panel.stride, target + column * kTargetStride + row);
       }
     }
   }
   for (int64_t row = 0; row < panel.num_rows; row++) {
     for (int64_t column = row < rows_in_fours ? columns_in_fours : 0; column < panel.width; column++) {
-      target[column * kPanelColumns + row] = panel.data[row * panel.stride + column];
+      target[column * kTargetStride + row] = panel.data[row * panel.stride + column];
     }
   }
+}
+
+// Returns one run of some rows of the left factor, which is first copied to `workspace` if it is transposed.
+Panel block_at(const Call& call, int64_t first_row, int64_t num_rows, int64_t first_term, int64_t num_terms,
+               float* workspace) {
+  if (!call.is_left_transposed) {
+    return {call.left + first_row * call.depth + first_term, num_rows, num_terms, call.depth};
+  }
+  for (int64_t term = 0; term < num_terms; term += kLanes) {  // the hardware prefetches only a few rows at once
+    const float* source = call.left + (first_term + term) * call.rows + first_row;
+    const int64_t count = std::min<int64_t>(kLanes, num_terms - term);
+    copy_transposed<kMaxRun>({source, count, num_rows, call.rows}, workspace + term);
+  }
+  return {workspace, num_rows, num_terms, kMaxRun};
 }
 
 // Walks through a panel line by line.
@@ -115,23 +139,30 @@ class Prefetcher {
 
 // The part of the product that one tile adds in one run.
 struct Tile {
-  int64_t first_row, first_column, first_term, num_terms;
+  Panel left;
+  int64_t first_row, first_column, first_term;
 };
 
+// Returns what a tile's sums for one row of the result are added to, or null.
+inline const float* addend_of(const Call& call, Tile tile, const float* result) {
+  if (tile.first_term || call.addend == call.result) return result;
+  return call.addend ? call.addend + tile.first_column : nullptr;
+}
+
 inline void multiply_tile(const Call& call, Tile tile, const float* panel, Prefetcher& next) {
-  const int64_t num_rows = std::min<int64_t>(kTileRows, call.rows - tile.first_row);
+  const int64_t num_rows = tile.left.num_rows;
   const int64_t num_columns = std::min(kPanelColumns, call.columns - tile.first_column);
   const float* left[kTileRows];
   float* result[kTileRows];
   for (int64_t row = 0; row < kTileRows; row++) {
-    const int64_t existing = tile.first_row + std::min(row, num_rows - 1);  // the last tile repeats its last row
-    left[row] = call.left + existing * call.depth + tile.first_term;
-    result[row] = call.result + existing * call.columns + tile.first_column;
+    const int64_t existing = std::min(row, num_rows - 1);  // the last tile repeats its last row
+    left[row] = tile.left.data + existing * tile.left.stride;
+    result[row] = call.result + (tile.first_row + existing) * call.columns + tile.first_column;
     for (int64_t column = 0; column < num_columns; column += kLanes) __builtin_prefetch(result[row] + column);
   }
 
   Floats sums[kTileRows][kTileVectors] = {};
-  for (int64_t term = 0; term < tile.num_terms; term++) {
+  for (int64_t term = 0; term < tile.left.width; term++) {
     if (term % 2 == 0) next.fetch_line();  // more often would use up the buffers for pending loads
     const Floats* right = reinterpret_cast<const Floats*>(panel + term * kPanelColumns);
 #pragma GCC unroll 6
@@ -147,20 +178,25 @@ inline void multiply_tile(const Call& call, Tile tile, const float* panel, Prefe
     // The last panel may be narrower than a tile, whose row then takes a detour.
     const bool is_narrow = num_columns < kPanelColumns;
     float detour[kPanelColumns];
-    if (is_narrow) std::fill(std::copy_n(result[row], num_columns, detour), detour + kPanelColumns, 0.f);
+    const float* addend = addend_of(call, tile, result[row]);
+    if (is_narrow && addend) {
+      std::fill(std::copy_n(addend, num_columns, detour), detour + kPanelColumns, 0.f);
+      addend = detour;
+    }
+    const Floats* before = reinterpret_cast<const Floats*>(addend);
     Floats* target = reinterpret_cast<Floats*>(is_narrow ? detour : result[row]);
 #pragma GCC unroll 4
     for (int vector = 0; vector < kTileVectors; vector++) {
-      target[vector] = tile.first_term ? target[vector] + sums[row][vector] : sums[row][vector];
+      target[vector] = before ? before[vector] + sums[row][vector] : sums[row][vector];
     }
     if (is_narrow) std::copy_n(detour, num_columns, result[row]);
   }
 }
 
-// Computes one of `num_threads` equal shares of the tiles, which are numbered panel by panel.
-void multiply_share(const Call& call, int64_t share) {
-  float* workspace = call.workspace + share * kMaxRun * kPanelColumns;
-  const int64_t tiles_per_panel = divide_up(call.rows, kTileRows);
+// Computes one of `num_threads` equal shares of the tiles of some rows, which are numbered panel by panel.
+void multiply_share(const Call& call, int64_t share, int64_t first_row, int64_t num_rows) {
+  float* workspace = call.workspace + share * workspace_size(call.is_left_transposed);
+  const int64_t tiles_per_panel = divide_up(num_rows, kTileRows);
   const int64_t num_tiles = tiles_per_panel * divide_up(call.columns, kPanelColumns);
   const int64_t begin = num_tiles * share / call.num_threads, end = num_tiles * (share + 1) / call.num_threads;
   const int64_t run = divide_up(call.depth, divide_up(call.depth, kMaxRun));  // all about equally long
@@ -171,16 +207,20 @@ void multiply_share(const Call& call, int64_t share) {
   };
 
   for (int64_t term = 0; term < call.depth; term += run) {
+    const Panel block = block_at(call, first_row, num_rows, term, terms_from(term), workspace + workspace_size(false));
     for (int64_t tile = begin; tile < end;) {
       const int64_t column = column_of(tile);
       // The columns beyond the last are computed too, and leftovers there could be denormal numbers, which are slow.
       if (column + kPanelColumns > call.columns) std::fill_n(workspace, run * kPanelColumns, 0.f);
-      (call.is_transposed ? copy_transposed : copy)(panel_of(term, tile), workspace);
+      (call.is_right_transposed ? copy_transposed<kPanelColumns> : copy)(panel_of(term, tile), workspace);
 
       const int64_t panel_end = std::min(end, (tile / tiles_per_panel + 1) * tiles_per_panel);
       Prefetcher next(panel_end < end ? panel_of(term, panel_end) : panel_of(term + run, begin));
       for (; tile < panel_end; tile++) {
-        multiply_tile(call, {tile % tiles_per_panel * kTileRows, column, term, terms_from(term)}, workspace, next);
+        const int64_t row = tile % tiles_per_panel * kTileRows;
+        const int64_t tile_rows = std::min<int64_t>(kTileRows, num_rows - row);
+        const Panel left{block.data + row * block.stride, tile_rows, block.width, block.stride};
+        multiply_tile(call, {left, first_row + row, column, term}, workspace, next);
       }
     }
   }
@@ -194,13 +234,19 @@ struct Queue {
 // OpenMP may start fewer threads than were asked for, so each takes shares until none is left.
 void work(void* argument) {
   Queue& queue = *static_cast<Queue*>(argument);
-  for (int64_t share; (share = queue.num_started_shares++) < queue.call.num_threads;) multiply_share(queue.call, share);
+  const Call& call = queue.call;
+  const int64_t block_rows = call.is_left_transposed ? kBlockRows : call.rows;
+  for (int64_t share; (share = queue.num_started_shares++) < call.num_threads;) {
+    for (int64_t row = 0; row < call.rows; row += block_rows) {
+      multiply_share(call, share, row, std::min(block_rows, call.rows - row));
+    }
+  }
 }
 
 }  // namespace
 
 // Returns how many floats each thread needs.
-extern "C" int64_t wavelet_product_workspace() { return kMaxRun * kPanelColumns; }
+extern "C" int64_t wavelet_product_workspace(const Call* call) { return workspace_size(call->is_left_transposed); }
 
 // No size of the call may be zero.
 extern "C" void wavelet_product(const Call* call) {

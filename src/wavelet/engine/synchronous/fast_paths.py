@@ -6,8 +6,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from torch import nn
-
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
@@ -207,7 +205,7 @@ class FastPaths:
             return None
         if self._model.communicates and split.verdict is None:  # only a checked forward can leave out DDP or FSDP
             return None
-        if not allows_function_mode(self._all_modules()):  # and no check would show the difference
+        if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
             return None
         if context.elements < _LARGER_THAN_IDLE * verdict.idle:
             return None
@@ -218,11 +216,6 @@ class FastPaths:
         if not parts or self._against_fast_path(context):
             return None
         return FastPath(verdict, parts)
-
-    def _all_modules(self) -> list[nn.Module]:
-        """Return those of the model, and those outside it that the loss is known to call."""
-        outside = (module for outermost in self._model.others.values() for module in outermost.modules())
-        return [*self._model.modules, *outside]
 
     def _kernels(self, *, beside_skipping: bool) -> set[Feature]:
         """Return the features of the kernels that are switched on and suit the model."""

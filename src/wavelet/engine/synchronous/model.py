@@ -95,6 +95,11 @@ class Model:
         """Whether the optimizer has other parameters than at the last `refresh`."""
         return self.is_lazy or self._optimized != self._optimized_ids()
 
+    def all_modules(self) -> list[nn.Module]:
+        """Return those of the model, and those outside it that the loss is known to call."""
+        outside = (module for outermost in self.others.values() for module in outermost.modules())
+        return [*self.modules, *outside]
+
     def note_outside(self, module: nn.Module) -> None:
         """Remember that the loss calls a module outside the model."""
         self.others[id(module)] = module

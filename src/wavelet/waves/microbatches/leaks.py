@@ -27,7 +27,7 @@ from wavelet.waves.microbatches.rows import fields_of
 
 READS_PADDING = "the loss depends on the padding"
 _VIEWS = ("ViewBackward0", "UnsafeViewBackward0")
-_PRODUCTS = ("AddmmBackward0", "MmBackward0")
+_PRODUCTS = ("AddmmBackward0", "MmBackward0", "FastProductBackward")
 
 
 class Leaks:

@@ -68,6 +68,7 @@ class FastPath:
             self.parts,
             is_trial=self.is_trial,
             fills_in_range=self.fills_in_range,
+            is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout and not self.is_trial,
         )
@@ -121,7 +122,7 @@ class FastPath:
         self, batch: Any, activations: Sequence[tuple[Tensor, Tensor]], *, measuring: bool
     ) -> Iterator[None]:
         """Surround a module's microbatch, given the activations among its arguments, each with its real tokens."""
-        ledger = Ledger(self.parts) if measuring else self.ledger
+        ledger = Ledger(self.parts, is_bounded=self.is_bounded) if measuring else self.ledger
         mode = self._skipping(ledger, batch, measuring=measuring)
         for activation, real in activations:
             mode.adopt(activation, Layout(real | measuring, 0, packs=measuring, device=activation.device))
@@ -187,7 +188,7 @@ class FastPath:
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.padding_ids)
-        return Skipping(ledger, padding, is_bounded=self.is_bounded, is_on_gpu=self.is_on_gpu)
+        return Skipping(ledger, padding, is_on_gpu=self.is_on_gpu)
 
     def _require_unseen_inputs(self) -> None:
         """Fail if the user can still read the gradient of an input whose prefixes are shared.

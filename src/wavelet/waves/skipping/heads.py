@@ -20,7 +20,7 @@ from torch.nn import functional as F
 
 from wavelet.waves.skipping.deferred import TokenRows
 from wavelet.waves.skipping.ledger import CHUNKS
-from wavelet.waves.skipping.products import frozen_product
+from wavelet.waves.skipping.products import fast_product
 from wavelet.waves.weight_gradients import continues_product
 
 MIN_CLASSES = 8192
@@ -113,7 +113,7 @@ def _with_early_gradient(head: TokenRows, rows: Tensor, inputs: Tensor, labels: 
     of_labels = log_probabilities.gather(1, labels)
     # The gradient by the logits is one_hot - p, built in place. expm1 keeps 1 - p accurate where p is close to 1.
     of_logits = log_probabilities.exp_().neg_().scatter_(1, labels, -of_labels.expm1())
-    gradients = frozen_product(head.ledger, torch.mm, (of_logits, weight), {})
+    gradients = fast_product(head.ledger, torch.mm, (of_logits, weight), {})
     if gradients is None:
         gradients = of_logits @ weight
     # The second term is zero, but gives the inputs those gradients in the backward.

@@ -47,6 +47,7 @@ class Ledger:
         parts: those that may be used.
         is_trial: whether this is a check, which fills the padding with values that stand out.
         fills_in_range: whether those stay within the range of the real tokens' values.
+        is_bounded: whether a forward must take no more memory than one that was measured.
         is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
         has_dropout: whether the fast dropout drops anything.
 
@@ -67,12 +68,14 @@ class Ledger:
         *,
         is_trial: bool = False,
         fills_in_range: bool = False,
+        is_bounded: bool = False,
         is_lenient: bool = False,
         has_dropout: bool = True,
     ) -> None:
         self.parts = parts
         self.is_trial = is_trial
         self.fills_in_range = fills_in_range
+        self.is_bounded = is_bounded
         self.is_lenient = is_lenient
         self.has_dropout = has_dropout
         self.used: set[Feature] = set()

@@ -75,7 +75,6 @@ class Rewriting(TorchFunctionMode):
         self.ledger = ledger
         self._kernels = [kernel(ledger) for kernel in KERNELS if kernel.feature in ledger.parts]
         self._fast_attention = next((kernel for kernel in self._kernels if isinstance(kernel, FastAttention)), None)
-        self._is_bounded = False  # whether the forward must take no more memory than one that was measured
         self._root = BlockScope()
         self._scope = self._root
         self._has_blocks = False  # whether a checkpointed block has run, so that there are several scopes
@@ -421,7 +420,7 @@ class Rewriting(TorchFunctionMode):
         if self._fast_attention is not None:
             layout = self._layout(args[0])
             result = self._fast_attention.attend(
-                plain_args, plain_kwargs, layout, self._mask, is_bounded=self._is_bounded
+                plain_args, plain_kwargs, layout, self._mask, is_bounded=self.ledger.is_bounded
             )
         if result is None and self._is_fast(args[0]):
             result = attention(self._mask, *plain_args, **plain_kwargs)

@@ -43,7 +43,7 @@ from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECT
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
-from wavelet.waves.skipping.products import frozen_product
+from wavelet.waves.skipping.products import fast_product
 from wavelet.waves.skipping.reads import PaddingReads
 from wavelet.waves.skipping.scope import PackedTensor
 
@@ -71,14 +71,12 @@ class Skipping(Rewriting):
     Args:
         ledger: of the attempt.
         padding: of the batch; None to pack and compute every token.
-        is_bounded: whether to fail rather than take more memory than that would.
         is_on_gpu: whether the model is.
     """
 
-    def __init__(self, ledger: Ledger, padding: Padding | None, *, is_bounded: bool, is_on_gpu: bool) -> None:
+    def __init__(self, ledger: Ledger, padding: Padding | None, *, is_on_gpu: bool) -> None:
         super().__init__(ledger)
         self._padding = padding
-        self._is_bounded = is_bounded
         self._is_on_gpu = is_on_gpu
         self._mirror = Mirror(ledger)
         self._reads = PaddingReads(ledger, self._mirror, self._layout)
@@ -216,7 +214,7 @@ class Skipping(Rewriting):
         def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
             by_index = dict(zip(token_args, operands, strict=True))
             all_args = [by_index.get(index, arg) for index, arg in enumerate(other_args)]
-            result = frozen_product(ledger, func, all_args, kwargs) if func in _LINEAR else None
+            result = fast_product(ledger, func, all_args, kwargs) if func in _LINEAR else None
             return func(*all_args, **kwargs) if result is None else result
 
         operands = [self._rows(args[index], layout) for index in token_args]
@@ -449,7 +447,7 @@ class Skipping(Rewriting):
         rows = self._rows_to_select(scores)
         wanted = send(layout.packed_row[labelled], layout.device)
         labels = send(targets[labelled], layout.device)
-        losses = chunked_cross_entropy(rows, wanted, labels, kwargs, always=self._is_bounded)
+        losses = chunked_cross_entropy(rows, wanted, labels, kwargs, always=self.ledger.is_bounded)
         if losses is None:
             losses = func(rows.get(wanted), labels, **computed(kwargs))
         if not losses.dim():
@@ -481,7 +479,7 @@ class Skipping(Rewriting):
     def _are_real(self, layout: Layout, positions: Tensor) -> bool:
         """Whether none of these flat positions is padding, for which the packed matrix has only a neighbour's row."""
         are_real = bool(layout.real[positions].all())
-        if self._is_bounded and not are_real:  # torch's operator needs the dense tensor, which was not measured
+        if self.ledger.is_bounded and not are_real:  # torch's operator needs the dense tensor, which was not measured
             self.ledger.stop(Code.READS_PADDING, READS_PADDING)
         return are_real
 

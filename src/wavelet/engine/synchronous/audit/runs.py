@@ -6,7 +6,7 @@ A collective is answered with this rank's own values. So under FSDP2 its shard s
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
 from wavelet.devices import Device, move
 from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.audit.dropout import WithoutMasks
 from wavelet.engine.synchronous.audit.logits import reusing_gradients
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
@@ -33,6 +34,7 @@ from wavelet.waves.checks.projection import Projection, projected, projector
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
+from wavelet.waves.observer import allows_function_mode
 from wavelet.waves.refusal import Code, Refused
 
 
@@ -69,7 +71,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
         state.add_named_by(workspace.options.loss)
         num_named = len(state.called)
         first_node = next_node_number()
-        with activations.of_activations(), state.tracing_once() if traces else nullcontext():
+        with activations.of_activations(), _without_masks(model), state.tracing_once() if traces else nullcontext():
             loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
         sandbox.end_forward()
         for module in state.called[num_named:]:
@@ -136,6 +138,10 @@ def _traceless(
         if has_other_ranks():
             stack.enter_context(LocalCollectives())
         yield sandbox, state
+
+
+def _without_masks(model: Model) -> AbstractContextManager[Any]:
+    return WithoutMasks() if allows_function_mode(model.all_modules()) else nullcontext()
 
 
 @contextmanager
