@@ -61,20 +61,20 @@ def test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs(tr
     layer = nn.Linear(20, 20).requires_grad_(False)
     inputs, directions = torch.randn(9, 20, requires_grad=True), torch.randn(2, 9, 20)
     wanted = layer(inputs) if transposes else torch.addmm(layer.bias, inputs, layer.weight)
-    found = FastProduct.apply(inputs, layer.weight, layer.bias, transposes)
+    found = FastProduct.apply(layer.bias, inputs, layer.weight, transposes)
     torch.testing.assert_close(derivatives(found), derivatives(wanted))
 
 
 def test_the_backward_uses_the_forwards_weight_although_its_data_was_replaced():
     layer, inputs = nn.Linear(4, 4).requires_grad_(False), torch.randn(3, 4, requires_grad=True)
-    results = FastProduct.apply(inputs, layer.weight, layer.bias, True), layer(inputs)
+    results = FastProduct.apply(layer.bias, inputs, layer.weight, True), layer(inputs)
     layer.weight.data = torch.zeros(4, 4)
     torch.testing.assert_close(*(torch.autograd.grad(result.sum(), inputs) for result in results))
 
 
 def test_a_weight_that_is_written_before_the_backward_raises_as_with_torch():
     weight = torch.randn(4, 4)
-    result = FastProduct.apply(torch.randn(3, 4, requires_grad=True), weight, None, True)
+    result = FastProduct.apply(None, torch.randn(3, 4, requires_grad=True), weight, True)
     weight.mul_(2)
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         result.sum().backward()

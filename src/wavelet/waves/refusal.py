@@ -35,6 +35,7 @@ class Feature(_Named):
     TOKENS = "tokens"
     PREFIXES = "shared prefixes"
     FUSED_HEADS = "fused heads"
+    QUANTIZED = "quantized layers"
     SELECTION = "selected tokens"
     CHUNKS = "chunked loss"
     DROPOUT = "fast dropout"

@@ -15,6 +15,8 @@ without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
 without_dispatch_modes = _python_dispatch._disable_current_modes
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
+GROUPED_PRODUCT = torch._grouped_mm
+"""``F.grouped_mm`` calls it. Its ``offs`` say at which row each group ends."""
 _BYTE = torch.zeros((), dtype=torch.int8, device="cpu")
 _NO_MEMORY = "an extension reads the memory of a tensor that is not computed yet"
 _GUARDS_CONSTANT_POINTERS = hasattr(torch._C, "_set_storage_data_ptr_access_error_msg")
@@ -111,6 +113,12 @@ def safe_softmax(scores: Tensor) -> Tensor:
 def is_higher_order(operator: Any) -> bool:
     """Return whether an operator takes functions as arguments, as ``torch.cond`` does. It has no schema."""
     return isinstance(operator, torch._ops.HigherOrderOperator)
+
+
+def is_custom_operator(operator: Any) -> bool:
+    """Return whether something is an operator of ``torch.ops`` that a library has registered."""
+    is_operator = isinstance(operator, (torch._ops.OpOverload, torch._ops.OpOverloadPacket))
+    return is_operator and not str(operator).startswith("aten.")
 
 
 def unknown_higher_order(error: object) -> str:

@@ -24,7 +24,8 @@ from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import LEAST_COMPUTED
 from wavelet.waves.skipping.kernels import KERNELS
 from wavelet.waves.skipping.layouts import Padding
-from wavelet.waves.skipping.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PREFIXES, SELECTION, TOKENS
+from wavelet.waves.skipping.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PREFIXES, QUANTIZED, SELECTION, TOKENS
+from wavelet.waves.skipping.masks import modules_with_masks
 from wavelet.waves.skipping.skipper import Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
 
@@ -120,6 +121,8 @@ class FastPaths:
             parts.add(DROPOUT)
         if tuning.chunk_loss:
             parts.add(CHUNKS)
+        if not sharded:  # it may fail on one rank alone
+            parts.add(QUANTIZED)
         # These read values on the host, take memory that depends on them, and may fail on one rank alone.
         if self._is_cpu and not self._has_budget and not sharded:
             parts |= {PREFIXES, FUSED_HEADS}
@@ -130,6 +133,7 @@ class FastPaths:
             sharded,
             is_bounded=self._has_budget,
             is_on_gpu=not self._is_cpu,
+            masked=() if sharded else modules_with_masks(self._model.all_modules()),  # FSDP's hooks must come last
         )
         evidence = split.verdict.evidence if split is not None and split.verdict is not None else None
         return SkipRequest(context.batch, context.rows, path, evidence, context.number)

@@ -201,15 +201,18 @@ def _sides_to_try(rows: Rows, verdict: Verdict, request: SplitRequest) -> tuple[
 
 
 def _first_match(check: Check, rows: Rows, verdict: Verdict, request: SplitRequest) -> Evidence:
-    """Try with all sides trimmed, then with the first, and then with none. Raises the last refusal if all fail."""
+    """Try with all sides trimmed, then with none, and if that passes with the first. Raises if none passes."""
     sides, untrimmed = _sides_to_try(rows, verdict, request)
-    for num_trimmed in sorted({len(sides), min(1, len(sides)), 0}, reverse=True):
-        outcome = _try_sides(check, rows, verdict, request, sides[:num_trimmed], untrimmed)
-        if isinstance(outcome, Evidence):
-            return outcome
-        refusal = outcome
-        untrimmed = untrimmed or refusal.of(Feature.TRIM)
-    raise Refused(*refusal)
+    outcome = _try_sides(check, rows, verdict, request, sides, untrimmed)
+    if isinstance(outcome, Refusal) and sides:
+        untrimmed = untrimmed or outcome.of(Feature.TRIM)
+        outcome = _try_sides(check, rows, verdict, request, [], untrimmed)
+        if isinstance(outcome, Evidence) and len(sides) > 1:
+            with_first = _try_sides(check, rows, verdict, request, sides[:1], untrimmed)
+            outcome = with_first if isinstance(with_first, Evidence) else outcome
+    if isinstance(outcome, Refusal):
+        raise Refused(*outcome)
+    return outcome
 
 
 def _try_sides(

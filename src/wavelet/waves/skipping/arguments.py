@@ -58,6 +58,11 @@ def is_full_slice(item: Any) -> bool:
     return isinstance(item, (slice, type(Ellipsis))) and item in _FULL_SLICES
 
 
+def copies_when_indexing(item: Any) -> bool:
+    """Whether one item of an index makes torch return a copy. A tensor of a single integer gives a view."""
+    return isinstance(item, Tensor) and item.dim() > 0
+
+
 def index_of_tokens(index: tuple[Any, ...], are_full: list[bool], num_dims: int) -> tuple[Any, ...] | None:
     """Return the part of an index that selects tokens; None unless it is known to keep all of their features.
 

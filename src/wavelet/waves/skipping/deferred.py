@@ -174,6 +174,17 @@ class TokenRows:
 
         return cls(ledger, layout, gather, (), [flat], flat[:0].clone())
 
+    @classmethod
+    def of_packed(cls, ledger: Ledger, layout: Layout, packed: Tensor, *, work: int = 0) -> TokenRows:
+        """Take a packed matrix that has been computed at once, with ``work`` multiplications for each row."""
+        ledger.count_layer(work * layout.size, at_padding=work * len(layout.skipped))
+        ledger.count_computed(work * len(packed))
+
+        def select(wanted: Tensor | None) -> Tensor:
+            return packed if wanted is None else packed.index_select(0, wanted)
+
+        return cls(ledger, layout, select, (), [packed], packed[:0].clone())
+
     def get(self, wanted: Tensor | None) -> Tensor:
         """Return some rows of the packed matrix; all for None.
 

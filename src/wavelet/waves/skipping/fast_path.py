@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -49,6 +49,7 @@ class FastPath:
         is_on_gpu: whether the model is.
         has_dropout: False gives the fast dropout masks that keep everything, as a check has them anyway.
         fills_in_range: as for the `Ledger`.
+        masked: the modules whose masks may show padding that the loss has made.
     """
 
     verdict: SkipVerdict
@@ -62,6 +63,7 @@ class FastPath:
     is_on_gpu: bool = False
     has_dropout: bool = True
     fills_in_range: bool = False
+    masked: Sequence[nn.Module] = ()
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(
@@ -105,8 +107,9 @@ class FastPath:
         A forward that is ``measuring`` packs and computes every token, which takes the most memory.
         """
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
+        reading_masks = mode.reading_masks(self.masked) if isinstance(mode, Skipping) else nullcontext()
         try:
-            with mode.forward(self.sharded, self.gates):
+            with reading_masks, mode.forward(self.sharded, self.gates):
                 yield
         except Exception as error:
             is_own_answer = isinstance(error, Refused) or is_own_fault(error)

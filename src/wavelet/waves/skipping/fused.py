@@ -98,7 +98,7 @@ class FusedCall:
             return arg[rows] if has_tokens else arg
 
         self._context.verify()
-        with self._context.modes():
+        with self._context.modes(), self._ledger.not_counting():  # the mode may see the products inside it
             return self._call(*map(selected, self._args))
 
 

@@ -25,7 +25,7 @@ from wavelet.devices.host import describes_samples, on_host, send
 from wavelet.waves.microbatches.padding import Side, find_sides
 from wavelet.waves.microbatches.rows import fields_of
 
-_MASK = "attention_mask"
+MASK = "attention_mask"
 MIN_SHARED = 0.05
 """The share of the real tokens below which verifying that prefixes are equal costs more than sharing them saves."""
 
@@ -123,6 +123,7 @@ class Padding:
         self._fills: dict[tuple[float, bool], bool] = {}
         self._ids: list[Tensor] = []
         self._unpadded_fields: list[Tensor] = []  # those of the encodings that have no padding at all
+        self._given: tuple[Tensor, Tensor] | None = None  # the ids of the module that is running, and the real ones
         encodings = _encodings(batch)
         self._has_several_encodings = sum(any(map(_may_be_ids, fields.values())) for fields in encodings) > 1
         for fields in encodings:
@@ -152,6 +153,15 @@ class Padding:
                 if len(layout.shared) >= min_shared * int(real.sum()):
                     return layout
         return Layout(real, vocabulary, packs=packs, device=device, ids=ids)
+
+    def note_call(self, ids: Tensor, real: Tensor) -> None:
+        """Note the ids that a module is called with, and which of them its mask shows."""
+        self._ids.append(ids)
+        self._given = None if real.all() else (ids, real)
+
+    def end_call(self) -> None:
+        """Forget that mask, since another module may look up the same ids without it."""
+        self._given = None
 
     def real_share(self) -> float:
         """Return the share of the padded fields' positions that hold real tokens."""
@@ -190,10 +200,14 @@ class Padding:
 
     def _real_tokens(self, ids: Tensor) -> Tensor | None:
         """Return which of some ids are no padding; None if the batch does not tell."""
+        masks = [real for field, real in self._padded_fields if ids.equal(field)]
+        if not masks and self._given is not None:
+            given_ids, real = self._given
+            if ids.equal(given_ids):
+                return real
         # Fields of several encodings may be equal, as token types are. A token is padding only if it is so in all.
         if any(map(ids.equal, self._unpadded_fields)):
             return None
-        masks = [real for field, real in self._padded_fields if ids.equal(field)]
         if masks:
             # The model may have made such ids itself, as zeros, for an encoding that has no such field.
             may_be_made_up = not _may_be_ids(ids) and self._has_several_encodings
@@ -246,7 +260,7 @@ def _encodings(batch: Any) -> list[dict[str, Tensor]]:
     fields = {
         name: on_host(field) for name, field in fields_of(batch).items() if field.is_cpu or describes_samples(field)
     }
-    prefixes = [name.removesuffix(_MASK) for name in fields if name.endswith(_MASK)]
+    prefixes = [name.removesuffix(MASK) for name in fields if name.endswith(_MASK)]
     prefixes.sort(key=len, reverse=True)  # the longest one that matches wins
     groups: dict[str | None, dict[str, Tensor]] = {}
     for name, field in fields.items():

@@ -12,9 +12,10 @@ from wavelet.devices.host import Alarms
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 
 TOKENS = Feature.TOKENS
-"""Skipping as such. The next four parts need it."""
+"""Skipping as such. The next five parts need it."""
 PREFIXES = Feature.PREFIXES
 FUSED_HEADS = Feature.FUSED_HEADS
+QUANTIZED = Feature.QUANTIZED
 SELECTION = Feature.SELECTION
 CHUNKS = Feature.CHUNKS
 DROPOUT = Feature.DROPOUT
@@ -95,6 +96,11 @@ class Ledger:
     def count_computed(self, multiplications: int) -> None:
         """Count those that were made."""
         self.products.computed += multiplications
+
+    def count_unskipped(self, multiplications: int) -> None:
+        """Count those of a layer that has run as in the plain loop."""
+        self.count_layer(multiplications)
+        self.count_computed(multiplications)
 
     def count_repeated(self, multiplications: int) -> None:
         """Count those that have turned out to be made twice."""

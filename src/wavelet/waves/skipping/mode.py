@@ -50,6 +50,7 @@ from wavelet.waves.skipping.kernel import Handler
 from wavelet.waves.skipping.kernels import KERNELS, protect_custom_backwards
 from wavelet.waves.skipping.layouts import Layout
 from wavelet.waves.skipping.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
+from wavelet.waves.skipping.quantized import is_quantized_operator
 from wavelet.waves.skipping.scope import BlockScope
 
 GRADIENT_HOOKS = {Tensor.register_hook, Tensor.retain_grad}
@@ -108,7 +109,9 @@ class Rewriting(TorchFunctionMode):
         observer.report(func, args, kwargs)
         if not self._layouts and func not in self._handlers:
             return self._call(func, args, kwargs)
-        if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as quantized weights
+        if is_quantized_operator(func, args):
+            return self._quantized_operator(func, args, kwargs)
+        if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as a sharded weight
             return self._dense(func, args, kwargs, has_deferred=Deferred in types)
         with without_subclass_overrides():
             if func in METADATA:
@@ -207,7 +210,10 @@ class Rewriting(TorchFunctionMode):
         if result is not None:
             return result
         result = of_kernel(func, *computed((args, kwargs)))
-        return None if result is None else self._pass_on(func, args, kwargs, result)
+        if result is None:
+            return None
+        self._count(func, args, result)
+        return self._pass_on(func, args, kwargs, result)
 
     def _finish(self) -> None:
         """End the forward. Deferred tensors that hooks have kept are computed now, before the weights change."""
@@ -318,6 +324,13 @@ class Rewriting(TorchFunctionMode):
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Call torch with ordinary tensors."""
         return delegate(func, *args, **kwargs)
+
+    def _count(self, func: Any, args: Any, result: Any) -> None:
+        """Note an operator that has computed all tokens."""
+
+    def _quantized_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Run a linear layer with a quantized weight."""
+        return self._dense(func, args, kwargs)
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
         """Give an operator's result its layout, and return it."""

@@ -15,20 +15,24 @@ rows of ``hidden``, which is (2, 5, 16), and runs both layers and the activation
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.interception import without_modes
-from wavelet._utils._torch.tensors import base_of, tree_leaves, version_of
+from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.refusal import Code
+from wavelet.waves.skipping import counting, experts, masks, quantized
 from wavelet.waves.skipping.arguments import (
+    copies_when_indexing,
     is_full_slice,
     may_move_samples,
     operators_named,
@@ -39,7 +43,7 @@ from wavelet.waves.skipping.dropout import Mask
 from wavelet.waves.skipping.fused import FusedCall, PerToken
 from wavelet.waves.skipping.heads import chunked_cross_entropy
 from wavelet.waves.skipping.layouts import MIN_SHARED, Layout, Padding
-from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, SELECTION, Ledger
+from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
@@ -52,7 +56,7 @@ TOKEN_WISE = operators_named(
     *("sqrt", "rsqrt", "square", "pow", "__pow__", "clone", "hardswish", "logsigmoid"),
 )
 """Operators whose result for a token depends on that token's row of their first argument alone."""
-_LINEAR = F.linear, torch.addmm
+_LINEAR = {F.linear, torch.addmm, *counting.MATRIX_PRODUCTS}
 _ADDITIONS = operators_named("add", "sub", "__rsub__")
 _ARITHMETIC = _ADDITIONS | operators_named("mul", "div", "__truediv__")
 _NORMS = {F.layer_norm, F.rms_norm}
@@ -92,13 +96,27 @@ class Skipping(Rewriting):
             **dict.fromkeys(_LINEAR, self._linear),
             **dict.fromkeys(_RANKINGS | _COUNTS, self._ranking),
             **dict.fromkeys(_GATHERS, self._reads.verify_gather),
+            GROUPED_PRODUCT: self._grouped_product,
             F.embedding: self._lookup,
             F.cross_entropy: self._cross_entropy,
             Tensor.__getitem__: self._select,
         }
 
+    @contextmanager
+    def reading_masks(self, modules: Sequence[nn.Module]) -> Iterator[None]:
+        """Surround a forward that may call these modules with padding of its own making."""
+        padding = self._padding
+        with ExitStack() as stack:
+            if padding is not None:
+                for module in modules:
+                    stack.enter_context(module.register_forward_pre_hook(self._read_mask, with_kwargs=True))
+                    stack.enter_context(module.register_forward_hook(lambda *_: padding.end_call()))
+            yield
+
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
-        """Apply a custom function, or postpone it if it looks like a fused head."""
+        """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
+        if quantized.has_packed_weight(args):
+            return self._quantized_layer(partial(super().apply, call, function), args, kwargs)
         may_postpone = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()
         if may_postpone and args and not kwargs and self._layout(args[0]) is not None:
             args = self._plain(args)
@@ -106,6 +124,60 @@ class Skipping(Rewriting):
             if outputs is not None:
                 return outputs
         return super().apply(call, function, args, kwargs)
+
+    def _read_mask(self, module: nn.Module, args: Any, kwargs: Any) -> None:
+        assert self._padding is not None
+        if self._scope is not self._root:  # the recomputation of a block would not find the same padding
+            return
+        with without_modes():
+            given = masks.masked_tokens(module, args, kwargs)
+            mask = None if given is None else self._mirror.guess(given.mask)
+            real = None if mask is None else masks.real_tokens_of(mask)
+            if given is None or real is None:
+                return
+            if given.tokens.is_floating_point():
+                self._adopt_embeddings(given.tokens, real)
+            elif (ids := self._mirror.guess(given.tokens)) is not None:
+                self._padding.note_call(ids, real)
+
+    def _adopt_embeddings(self, embeddings: Tensor, real: Tensor) -> None:
+        """Give a new layout to embeddings that have been joined with others, or looked up before their mask was known."""
+        known = self._layout(embeddings)
+        if known is None or real.all() or (known.fits(embeddings.shape) and len(known.live) < known.size):
+            return
+        if not self.ledger.is_bounded:  # the measurement has packed no such tensor
+            _, vocabulary = known.priority
+            self.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
+
+    def _quantized_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
+        return self._quantized_layer(partial(self._dense, func), args, kwargs)
+
+    def _quantized_layer(self, call: Callable[[Any, Any], Any], args: Any, kwargs: Any) -> Any:
+        """Return ``call(args, kwargs)``, which computes only the real tokens if that is possible."""
+        inputs, *others = args
+
+        def layer(tokens: Tensor) -> Any:
+            return call((tokens, *others), kwargs)
+
+        layout = self._layout(inputs)
+        has_other_tokens = any(map(self._layout, (*others, *kwargs.values())))
+        may_pack = QUANTIZED in self.ledger.parts and self._is_in_reach() and not has_other_tokens
+        if not may_pack or layout is None or layout.is_full or not layout.fits(inputs.shape):
+            return quantized.on_all_tokens(self.ledger, layer, self._plain(inputs))
+        with without_modes():
+            rows = self._rows(computed(inputs, self._computed_unless_in_scope), layout)
+        outputs = quantized.on_real_tokens(self.ledger, layer, rows, inputs.dim())
+        with without_modes():
+            return self._deferred(outputs, inputs)
+
+    def _grouped_product(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Handle the product of all experts with their tokens."""
+        inputs = args[0]
+        layout = self._layout(inputs)
+        if not isinstance(layout, experts.RoutedLayout) or not experts.is_grouped_by_rows(args, kwargs):
+            return None
+        rows = experts.grouped_product(func, self._rows(inputs, layout), computed(args[1]), kwargs)
+        return self._deferred(rows, inputs)
 
     def _postpone_fused_head(self, call: Callable[..., Any], args: Any) -> Any:
         """Return lazy outputs for a call; None if it is no fused head."""
@@ -128,9 +200,13 @@ class Skipping(Rewriting):
         super()._finish()
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
-        if self._is_on_gpu:
-            return self._mirror.call(func, args, kwargs)
-        return delegate(func, *args, **kwargs)
+        result = self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)
+        self._count(func, args, result)
+        return result
+
+    def _count(self, func: Any, args: Any, result: Any) -> None:
+        if func in counting.PRODUCTS:
+            self.ledger.count_unskipped(counting.multiplications(func, args, result))
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
         layouts = [layout for layout in map(self._layout, args) if layout is not None]
@@ -141,6 +217,8 @@ class Skipping(Rewriting):
             layout = max(layouts, key=lambda candidate: candidate.priority)
         else:
             layout = layouts[0]
+        if isinstance(layout, experts.RoutedLayout):
+            layout = layout.after(func, args, result)
         if self._shares_prefixes:
             layout = self._unshared_if_samples_differ(layout, args, kwargs, result)
         # In a square grid a tensor with the sequence first has the same shape as one with the samples first.
@@ -269,7 +347,9 @@ class Skipping(Rewriting):
         return MIN_SHARED
 
     def _linear(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Handle ``F.linear(inputs, weight, bias)`` and ``torch.addmm(bias, inputs, weight)``."""
+        """Handle ``F.linear(inputs, weight, bias)``, ``torch.addmm(bias, inputs, weight)`` and ``inputs @ weight``."""
+        if func in counting.MATRIX_PRODUCTS and not counting.is_weight(args[-1]):
+            return None
         is_addmm = func is torch.addmm
         input_index = 1 if is_addmm else 0
         weight_index = input_index + 1
@@ -282,9 +362,6 @@ class Skipping(Rewriting):
         layout = self._layout(inputs)
         if layout is not None and layout.fits(inputs.shape) and self._layout(weight) is None:
             return self._defer(func, args, kwargs, [input_index], layout)
-        work = inputs.shape[:-1].numel() * weight.numel()
-        self.ledger.count_layer(work)
-        self.ledger.count_computed(work)
         return None
 
     def _token_wise(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -388,11 +465,7 @@ class Skipping(Rewriting):
             return None
         self.ledger.used.add(DROPOUT)
         dropped = F.dropout(rows.get(None), rate)
-
-        def compute(wanted: Tensor | None) -> Tensor:
-            return dropped if wanted is None else dropped.index_select(0, wanted)
-
-        return self._deferred(TokenRows(self.ledger, rows.layout, compute, (), [dropped], rows.like * 1), values)
+        return self._deferred(TokenRows.of_packed(self.ledger, rows.layout, dropped), values)
 
     def _select(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``x[:, 0]``, ``x[rows, positions]`` and ``x[mask]``."""
@@ -402,6 +475,10 @@ class Skipping(Rewriting):
         for item in index:
             if type(item) is Tensor and item.dtype == torch.bool:
                 self._require_no_filler(item)  # a mask that comes from activations may select made-up padding
+        # The experts' memory would depend on the routing, and the host would have to wait for a GPU's.
+        may_route = not (self.ledger.is_bounded or self._is_on_gpu)
+        if may_route and (routed := experts.routed_layout(values, index, self._layout(values))):
+            return self._mark(self._dense(func, args, kwargs), routed)
         if type(values) is not Deferred:
             self._reads.verify_index(values, index)
             return None
@@ -420,7 +497,8 @@ class Skipping(Rewriting):
         wanted = send(layout.packed_row[positions].flatten(), layout.device)
         selection = self._rows_to_select(values).get(wanted).view(*positions.shape, values.size(-1))
         selection = selection.clone()  # its version then counts only the writes to it, which `_finish` looks for
-        self._selections.append((values.source, selection))
+        if not any(map(copies_when_indexing, index)):
+            self._selections.append((values.source, selection))
         return selection
 
     def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:

@@ -175,7 +175,8 @@ class Skipper(Checker):
         verdict.note_reference(norm, plain.loss, plain.workload)
 
         path, skipped = self._first_match(probe, samples, request, plain, parts)
-        _note_match(path, plain, skipped, has_tried_prefixes=bool(sharing))
+        shows_padding = Padding(request.batch, path.padding_ids).real_share() < 1
+        _note_match(path, plain, skipped, has_tried_prefixes=bool(sharing), shows_padding=shows_padding)
         with request.together():
             products = path.ledger.products
             # Narrowed samples have less padding than their batch, so any padding in them is enough.
@@ -291,7 +292,7 @@ def _require_same(probe: Probe, plain: _Run, skipped: _Run, path: FastPath, samp
             raise Mismatch(Code.OUTPUT, f"the output {name!r} depends on the padding", TOKENS, Scope.FOREVER)
 
 
-def _note_match(path: FastPath, plain: _Run, skipped: _Run, *, has_tried_prefixes: bool) -> None:
+def _note_match(path: FastPath, plain: _Run, skipped: _Run, *, has_tried_prefixes: bool, shows_padding: bool) -> None:
     """Tell the verdict which parts are worth using, what they save, and which nodes they add."""
     verdict, used, products = path.verdict, path.ledger.used, path.ledger.products
     if has_tried_prefixes and PREFIXES not in {*used, *verdict.confirmed, *verdict.refused}:
@@ -300,7 +301,9 @@ def _note_match(path: FastPath, plain: _Run, skipped: _Run, *, has_tried_prefixe
     if products.repeated > _MAX_REPEATED * products.total:
         verdict.refuse_parts([Refusal(Code.TOO_LITTLE_TO_SKIP, "all tokens are needed later", SELECTION)])
 
-    per_token = (products.computed - products.repeated) / max(1, products.total - products.at_padding)
+    # The cost model takes padding that the loss makes for real tokens, so skipping it must make those cheaper.
+    at_known_padding = products.at_padding if shows_padding else 0
+    per_token = (products.computed - products.repeated) / max(1, products.total - at_known_padding)
     if DROPOUT in used:
         per_token *= _WITH_DROPOUT
     added = (skipped.operators - plain.operators) | _ALWAYS_ADDED
@@ -331,8 +334,9 @@ def _checked_samples(request: SkipRequest, sharing: list[int]) -> Any:
     rows, path, split = request.rows, request.path, request.split
     if isinstance(rows, Refusal):
         return request.batch
-    # Two samples are enough if they are known to be independent.
-    count = 2 if split or (path.is_on_gpu and rows.size < _MIN_GPU_BATCH) else 4
+    # Two samples are enough if they are known to be independent, and their lengths are known before the loss runs.
+    is_pair_enough = split is not None and any(field.dim() > 1 for field in fields_of(request.batch).values())
+    count = 2 if is_pair_enough or (path.is_on_gpu and rows.size < _MIN_GPU_BATCH) else 4
     if rows.size <= count:
         return request.batch
 

@@ -9,9 +9,9 @@ from typing import Any
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
-from wavelet.waves.skipping.ledger import FUSED_HEADS, PREFIXES, TOKENS
+from wavelet.waves.skipping.ledger import FUSED_HEADS, PREFIXES, QUANTIZED, TOKENS
 
-GUESSES = frozenset({PREFIXES, FUSED_HEADS})
+GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 """The parts that are used only after a check has seen them at work."""
 _MAX_FAILURES = 3
 """After so many failed batches in a row, skipping waits for its regular check, since each failure wastes an attempt."""

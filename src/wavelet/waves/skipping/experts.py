@@ -1,0 +1,75 @@
+"""Following tokens into a mixture of experts, so that those skip the padding too.
+
+1. ``hidden[index]`` on flattened tokens gives its result a layout of its own, which knows the rows that are padding.
+2. An expert's linear layers skip by it as all others do. A grouped product runs on the packed rows, with new offsets.
+3. That layout ends at the first operator that may move rows, whose result has the layout of the original tokens again.
+
+For example, of the tokens 0 to 3 the last is padding. Two experts get the rows [0, 3, 1, 2, 3] with the offsets [2, 5].
+They compute the rows [0, 1, 2] with the offsets [1, 3].
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice, operators_named
+from wavelet.waves.skipping.deferred import TokenRows
+from wavelet.waves.skipping.layouts import Layout
+
+_MOVE_ROWS = operators_named(
+    *("index_select", "gather", "take_along_dim", "flip", "roll"),
+    *(
+        name + suffix
+        for name in ("index_add", "index_copy", "index_put", "scatter", "scatter_add")
+        for suffix in ("", "_")
+    ),
+)
+_LOWEST_PRIORITY = False, -1
+"""Where the experts' results are added to the original tokens, the layout of those holds."""
+
+
+class RoutedLayout(Layout):
+    """The tokens at some flat positions of another layout, which is its ``origin``."""
+
+    def __init__(self, origin: Layout, positions: Tensor) -> None:
+        super().__init__(origin.real[positions][None], 0, priority=_LOWEST_PRIORITY)
+        self.origin = origin.unshared or origin
+
+    def after(self, func: Any, args: Any, result: Any) -> Layout:
+        """Return the layout of what an operator has made of these rows."""
+        first = result[0] if type(result) in (tuple, list) and result else result
+        if not isinstance(first, Tensor) or not self.fits(first.shape) or func in _MOVE_ROWS:
+            return self.origin
+        if func is Tensor.__getitem__ and not (type(args[1]) is tuple and is_full_slice(args[1][0])):
+            return self.origin
+        return self
+
+
+def routed_layout(values: Tensor, index: tuple[Any, ...], layout: Layout | None) -> RoutedLayout | None:
+    """Return the layout of ``values[index]`` if that lists flattened tokens, of which only some are padding."""
+    if layout is None or isinstance(layout, RoutedLayout) or values.shape[:-1] != (layout.size,):
+        return None
+    of_tokens = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
+    positions = of_tokens[0] if of_tokens else None
+    if type(positions) is not Tensor or positions.dim() != 1 or positions.dtype != torch.int64:
+        return None
+    real = layout.real[positions]
+    return RoutedLayout(layout, positions) if real.any() and not real.all() else None
+
+
+def is_grouped_by_rows(args: Any, kwargs: dict[str, Any]) -> bool:
+    """Whether a grouped product multiplies each run of a matrix's rows with one expert's weight, and adds nothing."""
+    given = {name for name, value in kwargs.items() if value is not None}
+    return len(args) == 2 and (args[0].dim(), args[1].dim()) == (2, 3) and given - {"out_dtype"} == {"offs"}
+
+
+def grouped_product(func: Any, rows: TokenRows, weights: Tensor, options: dict[str, Any]) -> TokenRows:
+    """Compute such a product for the real tokens."""
+    num_real_before = F.pad(rows.layout.real.cumsum(0), (1, 0))
+    offsets = num_real_before[options["offs"]].to(options["offs"].dtype)
+    outputs = func(rows.get(None), weights, **{**options, "offs": offsets})
+    return TokenRows.of_packed(rows.ledger, rows.layout, outputs, work=weights.shape[1:].numel())
