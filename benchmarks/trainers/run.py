@@ -37,6 +37,9 @@ from wavelet.tools.report.machine import machine, peak_resident_bytes, versions
 
 MINILM, SMOLLM = "sentence-transformers/all-MiniLM-L6-v2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 GPT2, T5 = "distilbert/distilgpt2", "google-t5/t5-small"
+RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
+COMPLETION_TOKENS = 40
+"""Most questions of GSM8K are at least this long."""
 BANKING, GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
 
 
@@ -192,16 +195,55 @@ def reward(side: TrainerSide) -> None:
 
 
 def grpo(side: TrainerSide) -> None:
+    """Eight completions of one question of GSM8K, none longer than that. The time of generating them is left out."""
+    from datasets import Dataset
     from trl import GRPOConfig, GRPOTrainer
+
+    class Updates(GRPOTrainer):
+        def _generate_and_score_completions(self, inputs: Any) -> Any:
+            started = time.perf_counter()
+            completions = super()._generate_and_score_completions(inputs)
+            side.started += time.perf_counter() - started
+            return completions
 
     def brevity(completions: list[str], **_: Any) -> list[float]:
         return [-float(len(each)) for each in completions]
 
-    model, tokenizer = pretrained("CausalLM", GPT2)
-    given = {"model": model, "train_dataset": preferences(side).select_columns("prompt"), "processing_class": tokenizer}
-    side.train(
-        GRPOTrainer, partial(GRPOConfig, num_generations=4, max_completion_length=8), 4, reward_funcs=brevity, **given
-    )
+    model, tokenizer = pretrained("CausalLM", SMOLLM)
+    prompts = [f"{row['question']}\nAnswer:" for row in side.rows(GSM8K)]
+    prompts = [prompt for prompt in prompts if len(tokenizer.encode(prompt)) >= COMPLETION_TOKENS]
+    given = {"model": model, "train_dataset": Dataset.from_dict({"prompt": prompts}), "processing_class": tokenizer}
+    config = partial(GRPOConfig, num_generations=8, max_completion_length=COMPLETION_TOKENS)
+    side.train(Updates, config, 8, reward_funcs=brevity, **given)
+
+
+def qlora(side: TrainerSide) -> None:
+    """The weights have four bits, which needs bitsandbytes."""
+    from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
+
+    four_bits = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    model, tokenizer = pretrained("CausalLM", SMOLLM, quantization_config=four_bits, device_map="cpu")
+    model = get_peft_model(prepare_model_for_kbit_training(model), LoraConfig(task_type="CAUSAL_LM"))
+    data = [tokenizer(row["question"]) for row in side.rows(GSM8K)]
+    collator = transformers.DataCollatorForLanguageModeling(tokenizer, mlm=False)
+    given = {"model": model, "train_dataset": data, "data_collator": collator}
+    side.train(transformers.Trainer, transformers.TrainingArguments, 8, **given)
+
+
+def cross_encoder(side: TrainerSide) -> None:
+    """Questions of GSM8K, of which every other has its own answer."""
+    import sentence_transformers as st
+    from datasets import Dataset
+    from sentence_transformers.cross_encoder.losses import BinaryCrossEntropyLoss
+
+    rows = side.rows(GSM8K)
+    pairs = [
+        {"query": row["question"], "passage": rows[index - index % 2]["answer"], "label": 1.0 - index % 2}
+        for index, row in enumerate(rows)
+    ]
+    model = st.CrossEncoder(RERANKER, device="cpu")
+    given = {"model": model, "train_dataset": Dataset.from_list(pairs), "loss": BinaryCrossEntropyLoss(model)}
+    side.train(st.CrossEncoderTrainer, st.CrossEncoderTrainingArguments, 16, **given)
 
 
 def contrastive(side: TrainerSide) -> None:
@@ -275,7 +317,9 @@ CASES: dict[str, tuple[str, Callable[[TrainerSide], None], int]] = {
     "sft-packing-long": ("SFTTrainer with LoRA, packed to 2,048 tokens", long_sft, 1),
     "dpo": ("DPOTrainer, DistilGPT-2", dpo, 1),
     "reward": ("RewardTrainer, MiniLM", reward, 1),
-    "grpo": ("GRPOTrainer, DistilGPT-2", grpo, 1),
+    "grpo": ("GRPOTrainer's update, SmolLM2-135M", grpo, 1),
+    "qlora": ("Trainer with QLoRA, SmolLM2-135M", qlora, 1),
+    "cross-encoder": ("CrossEncoderTrainer, MiniLM", cross_encoder, 1),
     "contrastive": ("sentence-transformers, MiniLM", contrastive, 1),
 }
 """The title, the training function and the steps per round of each case."""

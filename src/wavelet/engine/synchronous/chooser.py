@@ -180,6 +180,7 @@ class Chooser:
             request,
             skipping=self.fast_paths.time_per_token(context, retry),
             skipped=self.fast_paths.time_per_skipped_token(context),
+            prefixes=self.fast_paths.shared_prefixes(context),
         )
         with self._model.without_ddp():
             split = self.splitter.split(context.rows, verdict, request)

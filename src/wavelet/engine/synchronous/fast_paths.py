@@ -13,7 +13,7 @@ from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.loss import is_autocast
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.compiling import has_compiled_parts
-from wavelet.waves.microbatches import cost
+from wavelet.waves.microbatches import cost, sharing
 from wavelet.waves.microbatches.microbatch import elements_of
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
@@ -87,6 +87,13 @@ class FastPaths:
         verdict = self.verdicts.get(context.kind)
         has_kernel = verdict is not None and FastAttention.added_operators <= verdict.added
         return cost.SKIPPED_IN_ATTENTION_TOO if has_kernel and self._options.tuning.fast_attention else cost.SKIPPED
+
+    def shared_prefixes(self, context: BatchContext) -> sharing.Tokens | None:
+        """Return a batch's tokens if they have common prefixes, and a check has allowed to compute those once."""
+        verdict = self.verdicts.get(context.kind)
+        if verdict is None or PREFIXES not in verdict.allowed(verdict.confirmed):
+            return None
+        return Padding(context.batch, context.padding_ids).sharing_tokens()
 
     def check(self, context: BatchContext, split: Split, retry: Retry) -> None:
         """Run the check for skipping now."""

@@ -161,6 +161,12 @@ class Grouping(NamedTuple):
     time: float
 
 
+def time_of(tokens: float, count: int, overhead: float, *, overlaps: bool) -> float:
+    """Predict the time of so many tokens in ``count`` microbatches, in tokens."""
+    time = tokens + count * overhead
+    return time * (1 + _ONE_WAVE / count) if overlaps else time
+
+
 def best_groups(
     lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool, padding: float = 1.0
 ) -> Grouping:
@@ -173,10 +179,7 @@ def best_groups(
         count = len(groups)
         if overlaps and count > 1 and count % 2 == 1:
             continue  # an odd number leaves one wave more work
-        time = tokens + count * overhead
-        if overlaps:
-            time *= 1 + _ONE_WAVE / count
-        options.append(Grouping(groups, time))
+        options.append(Grouping(groups, time_of(tokens, count, overhead, overlaps=overlaps)))
 
     computes_padding = padding == 1
     if overlaps and computes_padding and len(options) > 2:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from wavelet.exchange.counts import REPORTED
-from wavelet.waves.microbatches import cost
+from wavelet.waves.microbatches import cost, sharing
 from wavelet.waves.microbatches.check import CheckLimit
 from wavelet.waves.microbatches.microbatch import Microbatch, elements_of
 from wavelet.waves.microbatches.padding import Side, sample_lengths
@@ -118,6 +118,7 @@ class SplitRequest:
         is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
         batch_number: for warnings.
         skipped: the time of a skipped token, relative to that of a real one.
+        prefixes: the batch's tokens, if its samples have common prefixes that skipping computes once.
     """
 
     count: int | None
@@ -133,6 +134,7 @@ class SplitRequest:
     is_on_gpu: bool = False
     batch_number: int = 0
     skipped: float = cost.SKIPPED
+    prefixes: sharing.Tokens | None = None
 
     def is_worthwhile(self, rows: Rows, evidence: Evidence) -> bool:
         """Whether the batch would be split at all."""
@@ -195,6 +197,10 @@ class SplitRequest:
             return plain.groups, True
         overhead = measured.overhead(self.threads, skips=True) / elements_per_token
         skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=self.skipped)
+        if self.prefixes is not None and len(self.prefixes) == rows.size:  # a check may take a part of the batch
+            skipped = sharing.best_groups(
+                skipped.groups, self.prefixes, lengths, overhead, overlaps=overlaps, padding=self.skipped
+            )
         # Skipping prefers fewer and so larger microbatches, and must pay for that memory with speed.
         doublings = math.log2(len(plain.groups) / len(skipped.groups))
         if doublings <= 0 or plain.time > cost.AS_FAST ** max(1, doublings) * self.skipping * skipped.time:

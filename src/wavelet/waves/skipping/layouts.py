@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from wavelet.devices.host import describes_samples, on_host, send
+from wavelet.waves.microbatches import sharing
 from wavelet.waves.microbatches.padding import Side, find_sides
 from wavelet.waves.microbatches.rows import fields_of
 
@@ -172,16 +173,25 @@ class Padding:
 
     def sharing_rows(self) -> list[int]:
         """Return the two rows with the longest common prefix, if the batch has enough to share; otherwise none."""
-        if not self._ids:
-            return []
-        ids = self._ids[0]
-        layout = self.layout_of(ids, 0, min_shared=MIN_SHARED)
-        if not len(layout.shared):
+        layout = self._sharing_layout()
+        if layout is None:
             return []
         # For each shared token, this holds the row that computes it and the row that repeats it.
-        pairs = torch.stack([layout.sources, layout.shared], 1) // ids.size(1)
+        pairs = torch.stack([layout.sources, layout.shared], 1) // layout.grid[1]
         is_of_longest = pairs[:, 1] == pairs[:, 1].mode().values
         return pairs[is_of_longest][-1].tolist()
+
+    def sharing_tokens(self) -> sharing.Tokens | None:
+        """Return the token ids if the batch has enough to share."""
+        layout = self._sharing_layout()
+        return None if layout is None else torch.where(layout.real.view(layout.grid), self._ids[0], -1).numpy()
+
+    def _sharing_layout(self) -> Layout | None:
+        """Return that of the first ids, which are the prompts if the loss joins several fields."""
+        if not self._ids:
+            return None
+        layout = self.layout_of(self._ids[0], 0, min_shared=MIN_SHARED)
+        return layout if len(layout.shared) else None
 
     def _add(self, side: Side, fields: Mapping[str, Tensor]) -> None:
         """Note the integer matrices that one side pads, and the ids that it pads them with."""
@@ -242,10 +252,7 @@ def _may_be_ids(field: Tensor) -> bool:
 def _first_with_prefix(ids: Tensor, real: Tensor) -> Tensor:
     """Return, for each token, the flat position of the token that stands for all that end the same prefix."""
     keys = torch.where(real, ids, -1).numpy()
-    # In lexicographic order, no earlier row shares a longer prefix with a row than the one right before it.
-    order = numpy.lexsort(keys.T[::-1])
-    is_equal = keys[order[1:]] == keys[order[:-1]]
-    common_lengths = is_equal.cumprod(1).sum(1)  # equal tokens after a difference are no prefix
+    order, common_lengths = sharing.in_order(keys)
     first = numpy.arange(keys.size).reshape(keys.shape)
     for previous_row, row, length in zip(order, order[1:], common_lengths, strict=False):
         first[row, :length] = first[previous_row, :length]
@@ -260,7 +267,7 @@ def _encodings(batch: Any) -> list[dict[str, Tensor]]:
     fields = {
         name: on_host(field) for name, field in fields_of(batch).items() if field.is_cpu or describes_samples(field)
     }
-    prefixes = [name.removesuffix(MASK) for name in fields if name.endswith(_MASK)]
+    prefixes = [name.removesuffix(MASK) for name in fields if name.endswith(MASK)]
     prefixes.sort(key=len, reverse=True)  # the longest one that matches wins
     groups: dict[str | None, dict[str, Tensor]] = {}
     for name, field in fields.items():

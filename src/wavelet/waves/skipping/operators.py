@@ -141,7 +141,7 @@ class Skipping(Rewriting):
                 self._padding.note_call(ids, real)
 
     def _adopt_embeddings(self, embeddings: Tensor, real: Tensor) -> None:
-        """Give a new layout to embeddings that have been joined with others, or looked up before their mask was known."""
+        """Give a new layout to embeddings that were joined with others, or looked up before their mask was known."""
         known = self._layout(embeddings)
         if known is None or real.all() or (known.fits(embeddings.shape) and len(known.live) < known.size):
             return
