@@ -29,8 +29,17 @@ PYTEST_OPTIONS := --numprocesses 3 --dist load --maxschedchunk 1 --durations 20
 test: .venv/ready  ## every mechanism and every regression test
 	$(BIN)/pytest $(PYTEST_OPTIONS) --quick
 
-test-all: .venv/ready  ## also the remaining model families, seeds and rank combinations
+test-all: test-quantized  ## also the remaining model families, seeds and rank combinations
 	$(BIN)/pytest $(PYTEST_OPTIONS)
+
+# They have a folder of their own, since transformers and peft would import them in every process of the other tests.
+.venv/quantized: .venv/ready
+	$(BIN)/pip install --quiet --no-deps --upgrade --target $@ bitsandbytes==0.51.0 torchao==0.18.0
+	touch $@
+
+.PHONY: test-quantized
+test-quantized: .venv/quantized  ## skipping in the layers of bitsandbytes and torchao
+	PYTHONPATH=$< HF_HUB_OFFLINE=1 $(BIN)/pytest tests/waves/skipping/test_quantized.py
 
 CORE_TESTS := tests/test_imports.py tests/waves/test_executor.py tests/engine/synchronous/test_shared_model.py \
 	$(addprefix tests/waves/microbatches/test_,same_gradient.py sampled_check.py) \

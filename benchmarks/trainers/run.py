@@ -38,8 +38,8 @@ from wavelet.tools.report.machine import machine, peak_resident_bytes, versions
 MINILM, SMOLLM = "sentence-transformers/all-MiniLM-L6-v2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 GPT2, T5 = "distilbert/distilgpt2", "google-t5/t5-small"
 RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
-COMPLETION_TOKENS = 40
-"""Most questions of GSM8K are at least this long."""
+COMPLETION_TOKENS = 48
+"""About the length of the shortest question of GSM8K in the chat template."""
 BANKING, GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
 
 
@@ -210,8 +210,7 @@ def grpo(side: TrainerSide) -> None:
         return [-float(len(each)) for each in completions]
 
     model, tokenizer = pretrained("CausalLM", SMOLLM)
-    prompts = [f"{row['question']}\nAnswer:" for row in side.rows(GSM8K)]
-    prompts = [prompt for prompt in prompts if len(tokenizer.encode(prompt)) >= COMPLETION_TOKENS]
+    prompts = [[{"role": "user", "content": row["question"]}] for row in side.rows(GSM8K)]
     given = {"model": model, "train_dataset": Dataset.from_dict({"prompt": prompts}), "processing_class": tokenizer}
     config = partial(GRPOConfig, num_generations=8, max_completion_length=COMPLETION_TOKENS)
     side.train(Updates, config, 8, reward_funcs=brevity, **given)

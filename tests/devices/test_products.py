@@ -34,7 +34,7 @@ def matrix(draw, rows, columns):
 def test_any_shape_and_strides_give_the_product_with_the_same_bits_on_any_number_of_threads(multiply):
     draw = random.Random(0)
     for _ in range(200):
-        rows = draw.choice([1, 5, 6, 7, 12, draw.randint(1, 70)])
+        rows = draw.choice([1, 5, 6, 7, 12, 385, draw.randint(1, 70), draw.randint(1, 900)])
         columns = draw.choice([1, 63, 64, 65, 128, draw.randint(1, 300)])
         depth = draw.choice([1, 3, 16, 384, 385, draw.randint(1, 1200)])
         left, right = matrix(draw, rows, depth), matrix(draw, depth, columns)
@@ -44,6 +44,12 @@ def test_any_shape_and_strides_give_the_product_with_the_same_bits_on_any_number
         torch.set_num_threads(draw.randint(2, 5))
         assert torch.equal(multiply(left, right), found)
 
+        bias, before = torch.randn(2 * columns)[::2], torch.randn(rows, columns)
+        total = before.clone()
+        native_product().add_product(total, left, right)
+        with_addends = multiply(left, right, bias), total
+        torch.testing.assert_close(with_addends, (found + bias, found + before), atol=1e-4, rtol=1e-5)
+
 
 def test_nan_reaches_only_its_own_row_and_column(multiply):
     left, right = torch.randn(13, 400), torch.randn(400, 70)
@@ -51,14 +57,16 @@ def test_nan_reaches_only_its_own_row_and_column(multiply):
     assert torch.equal(multiply(left, right).isnan(), (left @ right).isnan())
 
 
+@pytest.mark.parametrize("trains", [False, True])
 @pytest.mark.parametrize("transposes", [False, True])
-def test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs(transposes):
+def test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs(transposes, trains):
     def derivatives(result):
-        (batched,) = torch.autograd.grad(result, inputs, directions, retain_graph=True, is_grads_batched=True)
-        (first,) = torch.autograd.grad(result.tanh().sum(), inputs, create_graph=True)
-        return result, batched, first, torch.autograd.grad(first.square().sum(), inputs)
+        leaves = [inputs, *layer.parameters()] if trains else [inputs]
+        batched = torch.autograd.grad(result, leaves, directions, retain_graph=True, is_grads_batched=True)
+        first = torch.autograd.grad(result.tanh().sum(), leaves, create_graph=True)
+        return result, batched, first, torch.autograd.grad(sum(each.square().mean() for each in first), leaves)
 
-    layer = nn.Linear(20, 20).requires_grad_(False)
+    layer = nn.Linear(20, 20).requires_grad_(trains)
     inputs, directions = torch.randn(9, 20, requires_grad=True), torch.randn(2, 9, 20)
     wanted = layer(inputs) if transposes else torch.addmm(layer.bias, inputs, layer.weight)
     found = FastProduct.apply(layer.bias, inputs, layer.weight, transposes)
@@ -78,3 +86,13 @@ def test_a_weight_that_is_written_before_the_backward_raises_as_with_torch():
     weight.mul_(2)
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         result.sum().backward()
+
+
+def test_a_layer_that_gets_no_gradient_passes_none_on():
+    class Stop(torch.autograd.Function):
+        forward = staticmethod(lambda _, values: values.clone())
+        backward = staticmethod(lambda *_: None)
+
+    layer = nn.Linear(4, 4)
+    Stop.apply(FastProduct.apply(layer.bias, torch.randn(3, 4), layer.weight, True)).sum().backward()
+    assert layer.weight.grad is None

@@ -129,21 +129,24 @@ def test_audits_change_neither_the_training_nor_the_metrics(tmp_path):
     assert all(each.microbatches > 1 for each in schedules)
 
 
-def test_grpo(tmp_path):
+@pytest.mark.parametrize("name", ["GRPO", "RLOO"])
+def test_the_completions_of_a_prompt_share_it(tmp_path, name):
     def reward(completions, **_):
         return [float(each.count("1")) for each in completions]
 
     schedules = compare(
         tmp_path,
-        "GRPO",
+        name,
         rows(4, "prompt"),
         lambda: {"reward_funcs": reward},
         num_generations=4,
         max_completion_length=5,
         num_iterations=2,
+        beta=0.0,  # which needs no reference model
         epsilon=1e-4,  # so that tokens are clipped in each second step, which the logged ratios show
     )
-    assert all(each.microbatches > 1 for each in schedules)
+    assert all("shared prefixes" in each.rewritten for each in schedules)
+    assert name == "RLOO" or all(each.microbatches > 1 for each in schedules)
 
 
 @pytest.mark.parametrize(
@@ -169,3 +172,18 @@ def test_sentence_transformers(tmp_path, loss, splits):
 
     schedules = assert_trains_alike(sentence_transformers.SentenceTransformerTrainer, make)
     assert {each.microbatches > 1 for each in schedules} == {splits}
+
+
+def test_a_cross_encoder_skips_the_padding_that_its_loss_makes(tmp_path):
+    transformers.set_seed(0)
+    config = transformers.BertConfig(**SIZES, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0, num_labels=1)
+    transformers.BertForSequenceClassification(config).save_pretrained(tmp_path)
+    tokenizer().save_pretrained(tmp_path)
+
+    def make(kind):
+        model = sentence_transformers.CrossEncoder(str(tmp_path), device="cpu", local_files_only=True)
+        arguments = sentence_transformers.CrossEncoderTrainingArguments(str(tmp_path), **ARGUMENTS)
+        return kind(model=model, args=arguments, train_dataset=rows(16, "one", "other", label=[1.0] * 16))
+
+    schedules = assert_trains_alike(sentence_transformers.CrossEncoderTrainer, make, {"microbatches": 2})
+    assert all(each.trimmed and each.computed < 1 for each in schedules)

@@ -67,7 +67,7 @@ class Wavelet:
             ``fast_dropout``.
         fast_attention: whether attention on a CPU leaves out hidden keys and skipped queries, and keeps no scores for
             its backward; the default is as for ``fast_dropout``.
-        fast_products: whether frozen linear layers use a faster matrix product, on AMD processors with AVX-512; the
+        fast_products: whether large linear layers use a faster matrix product, on AMD processors with AVX-512; the
             default is as for ``fast_dropout``.
         audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
             for growing intervals. With either, a batch is also audited if its program or its kind of data is new. None

@@ -179,7 +179,7 @@ def _product(node: Any, graph: Graph) -> WeightGradient | None:
 def _kernel_product(node: Any, graph: Graph) -> WeightGradient | None:
     *biases, _, weight = (below for below, _ in node.next_functions)
     leaves = [weight, *(bias for bias in biases if bias is not None)]  # the node skips both or neither
-    if not all(leaf in graph.leaves for leaf in leaves):
+    if any(leaf not in graph.leaves for leaf in leaves):
         return None
     return KernelProduct(node, leaves, transposed=node.transposes)
 

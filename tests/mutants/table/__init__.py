@@ -9,6 +9,7 @@ from . import (
     products,
     skipping_check,
     skipping_operators,
+    skipping_reach,
     splitting_batches,
     splitting_check,
 )
@@ -19,6 +20,7 @@ __all__ = ["EXEMPTIONS", "MUTANTS"]
 MUTANTS = [
     *skipping_check.MUTANTS,
     *skipping_operators.MUTANTS,
+    *skipping_reach.MUTANTS,
     *splitting_check.MUTANTS,
     *splitting_batches.MUTANTS,
     *engine.MUTANTS,

@@ -111,7 +111,7 @@ MUTANTS = [
     Mutant(
         "fast-path-torchs-encoder",
         "engine/synchronous/fast_paths.py",
-        "not allows_function_mode(self._all_modules())",
+        "not allows_function_mode(self._model.all_modules())",
         "False",
         f"{OBSERVER_TESTS}::test_torchs_own_encoder_still_returns_zeros_at_the_padding[options1]",
     ),

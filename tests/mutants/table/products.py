@@ -1,4 +1,4 @@
-"""The guards of the fast product for frozen layers."""
+"""The guards of the fast product."""
 
 from ..mutant import Mutant
 
@@ -10,13 +10,26 @@ DERIVATIVES = (
 )
 
 MUTANTS = [
-    Mutant("products-trained-weight", KERNEL, " or weight.requires_grad", "", LEFT_TO_TORCH),
-    Mutant("products-trained-bias", KERNEL, " and not bias.requires_grad", "", LEFT_TO_TORCH),
+    Mutant(
+        "products-budget",
+        KERNEL,
+        "if ledger.is_bounded:",
+        "if False:",
+        "tests/waves/skipping/test_products.py::test_under_a_budget_trained_layers_stay_with_torch",
+    ),
+    Mutant(
+        "products-no-gradient",
+        FUNCTION,
+        "set_materialize_grads(False)",
+        "set_materialize_grads(True)",
+        "tests/devices/test_products.py::test_a_layer_that_gets_no_gradient_passes_none_on",
+    ),
+    Mutant("products-second-derivative-by-weight", FUNCTION, "factor = ctx.weight", "pass", DERIVATIVES),
     Mutant("products-named-arguments", KERNEL, " or kwargs:", ":", LEFT_TO_TORCH),
     Mutant("products-autocast", KERNEL, ' or torch.is_autocast_enabled("cpu")', "", LEFT_TO_TORCH),
     Mutant("products-dtype", KERNEL, " and tensor.dtype == torch.float32", "", LEFT_TO_TORCH),
-    Mutant("products-second-derivative", FUNCTION, " or torch.is_grad_enabled()", "", DERIVATIVES),
-    Mutant("products-batched-gradients", FUNCTION, " or not is_plain_memory(left)", "", DERIVATIVES),
+    Mutant("products-second-derivative", FUNCTION, " and not torch.is_grad_enabled()", "", DERIVATIVES),
+    Mutant("products-batched-gradients", FUNCTION, "is_plain_memory(matrix) and ", "", DERIVATIVES),
     Mutant(
         "products-written-weight",
         FUNCTION,

@@ -413,7 +413,7 @@ MUTANTS = [
     ),
     Mutant(
         "layouts-interrupted-prefix",
-        LAYOUTS,
+        "waves/microbatches/sharing.py",
         ".cumprod(1)",
         "",
         f"{PREFIX_GUARDS}::test_equal_tokens_after_a_difference_are_no_prefix",

@@ -283,7 +283,7 @@ MUTANTS = [
     Mutant(
         "splitter-no-match",
         SPLITTER,
-        "raise Refused(*refusal)",
+        "raise Refused(*outcome)",
         'return replace(verdict.evidence, weightings=["samples"])',
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
     ),

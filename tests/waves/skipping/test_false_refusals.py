@@ -71,3 +71,14 @@ def test_a_router_may_rank_within_groups_of_experts_but_not_across_tokens(dim, p
         return masked_mean(ranked.reshape(*scores.shape[:2], -1).square(), batch)
 
     assert ("as a router does" in run(loss, path)) == (dim == 0)
+
+
+@pytest.mark.parametrize(("by_mask", "path"), [(True, "whole skipping"), (False, "whole")])
+def test_real_tokens_may_be_edited_in_place_unless_a_view_of_them_is_held(by_mask, path):
+    def loss(model, batch):
+        scores = logits(model, batch)
+        where = batch["ids"] > 10 if by_mask else (slice(None), torch.tensor(0))
+        scores[where] = scores[where] + scores[where].tanh()
+        return masked_mean(scores.square(), batch)
+
+    run(loss, path)

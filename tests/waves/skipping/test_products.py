@@ -1,4 +1,6 @@
-"""Frozen linear layers get the fast product, and all other calls get torch's."""
+"""Linear layers get the fast product, and all other calls get torch's."""
+
+from unittest import mock
 
 import pytest
 import torch
@@ -6,9 +8,9 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import Text, assert_plain, classify, logits, texts
+from tests.texts import WORDS, Text, assert_plain, classify, logits, pooled, texts
 from tests.torch_versions import IS_OLDEST
-from wavelet.devices.products import native
+from wavelet.devices.products import function, native
 from wavelet.waves.refusal import Feature
 from wavelet.waves.skipping import heads, products
 from wavelet.waves.skipping.ledger import Ledger
@@ -21,6 +23,8 @@ def on_any_processor_and_size(monkeypatch):
     monkeypatch.setattr(native, "is_faster_than_torch", lambda: True)
     monkeypatch.setattr(products, "MIN_FEATURES", 1)
     monkeypatch.setattr(products, "MIN_TOKENS", 2)
+    monkeypatch.setattr(products, "MIN_TRAINED_WORK", 0)
+    monkeypatch.setattr(function, "MIN_SUMMED_TOKENS", 0)
 
 
 def mostly_frozen(**options):
@@ -53,9 +57,9 @@ def test_a_frozen_head_in_chunks_uses_it_for_its_gradient_too(monkeypatch):
     def loss(model, batch):
         return F.cross_entropy(logits(model, batch).flatten(0, 1), batch["labels"].flatten())
 
-    def multiply(kernel, left, right):
+    def multiply(kernel, left, right, bias=None):
         shapes.add(right.shape)
-        return original(kernel, left, right)
+        return original(kernel, left, right, bias)
 
     model, shapes, original = mostly_frozen(), set(), native.NativeProduct.multiply
     monkeypatch.setattr(heads, "MIN_CLASSES", 1)
@@ -95,8 +99,6 @@ def test_addmm_and_an_activation_in_place():
 def test_what_it_would_get_wrong_is_left_to_torch():
     inputs, weight = torch.randn(5, 4), frozen(4, 4)
     assert product(F.linear, inputs, weight) is not None
-    assert product(F.linear, inputs, frozen(4, 4).requires_grad_()) is None
-    assert product(F.linear, inputs, weight, frozen(4).requires_grad_()) is None
     assert product(F.linear, inputs, weight, bias=frozen(4)) is None
     assert product(F.linear, inputs, frozen(4, 3)) is None
     assert product(F.linear, inputs.double(), frozen(4, 4, dtype=torch.float64)) is None
@@ -107,8 +109,39 @@ def test_what_it_would_get_wrong_is_left_to_torch():
 
 
 def test_the_audit_catches_a_wrong_product(monkeypatch):
-    monkeypatch.setattr(native.NativeProduct, "multiply", lambda _, left, right: 1.01 * left @ right)
+    original = native.NativeProduct.multiply
+    monkeypatch.setattr(native.NativeProduct, "multiply", lambda *args: 1.01 * original(*args))
     model = mostly_frozen()
     with wavelet.Wavelet(model, None, classify, skip=False, audit="auto") as engine:
         assert_plain(engine, model, classify, texts(), path="split trimmed")
     assert "fast products is off because an audit has found" in engine.schedule.reason
+
+
+@pytest.mark.parametrize("reentrant", [None, False])
+@pytest.mark.parametrize(("options", "path"), [({}, "split skipping"), ({"skip": False}, "split trimmed")])
+def test_trained_layers_compute_each_weight_gradient_once(options, path, reentrant, monkeypatch):
+    model = Text(reentrant=reentrant)
+    by_autograd = mock.Mock(wraps=function.sum_over_tokens)
+    with wavelet.Wavelet(model, None, classify, **options) as engine:
+        assert_plain(engine, model, classify, texts(), path=path)
+        monkeypatch.setattr(function, "sum_over_tokens", by_autograd)
+        assert_plain(engine, model, classify, texts(), path=path)
+    assert "fast products" in engine.schedule.rewritten
+    assert IS_OLDEST or by_autograd.called == (reentrant is not None)
+
+
+def test_a_bias_that_is_computed_gets_its_gradient():
+    def loss(model, batch):
+        return F.linear(pooled(model, batch), model.last.weight, model.last.bias.exp()).square().mean()
+
+    model = Text()
+    model.last = nn.Linear(WORDS, 4)
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+
+
+def test_under_a_budget_trained_layers_stay_with_torch():
+    model = Text()
+    with wavelet.Wavelet(model, None, classify, budget="8MiB") as engine:
+        assert_plain(engine, model, classify, texts(), path="split skipping")
+    assert "fast products" not in engine.schedule.rewritten

@@ -7,6 +7,9 @@ from typing import Any
 
 from torch import Tensor
 
+_UNPACKING = 3
+"""How many times as long it takes to read a quantized weight as to read a float. That is for 4 bits in bitsandbytes."""
+
 
 @dataclass
 class OperatorCounts:
@@ -29,6 +32,11 @@ class OperatorCounts:
     product_flops: int = 0
     other_flops: int = 0
     weights: int = 0
+
+    def add_quantized(self, inputs: Tensor, outputs: Tensor) -> None:
+        """Count the product inside an operator that takes a quantized weight."""
+        self.product_flops += 2 * outputs.numel() * inputs.size(-1)
+        self.weights += _UNPACKING * outputs.shape[-1:].numel() * inputs.size(-1)
 
     def add(self, name: str, args: Any, made: list[Tensor]) -> None:
         """Count an operator, given the tensors that it has allocated."""

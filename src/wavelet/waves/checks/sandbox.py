@@ -35,6 +35,7 @@ from wavelet._utils._torch.tensors import (
     unknown_higher_order,
 )
 from wavelet._utils.blame import delegate
+from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.checks.arrangements import Arrangements
 from wavelet.waves.checks.counts import OperatorCounts
 from wavelet.waves.checks.dropout import DropoutMasks
@@ -105,6 +106,7 @@ class _Operator(NamedTuple):
     written: list[str]
     allocates: bool
     communicates: bool
+    is_custom: bool
     is_view: bool
     reshapes: bool
 
@@ -123,6 +125,7 @@ def _describe(func: Any) -> _Operator:
         ],
         allocates=allocates,
         communicates="c10d" in func.namespace,
+        is_custom=func.namespace != "aten",
         is_view=func.is_view and not allocates,
         reshapes=torch.Tag.inplace_view in func.tags,
     )
@@ -285,6 +288,8 @@ class Sandbox(EagerDispatchMode):
         written = _tensors_in(result) if operator.written else []
         self._follow_rounding(operator.name, arguments, made, written)
         self.counts.add(operator.name, args, made)
+        if operator.is_custom and made and has_packed_weight(args):
+            self.counts.add_quantized(args[0], made[0])
         self.arrangements.add(operator.name, arguments)
         if operator.name == "_to_copy" and isinstance(args[0], nn.Parameter) and made[0].dtype in _HALVES:
             self.casts_weights = True

@@ -62,7 +62,8 @@ class Schedule:
         reason: why this schedule was chosen.
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
         rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"fast products"``, ``"chunked loss"``,
-            ``"channels-last"``, ``"shared prefixes"`` and ``"fused heads"`` have changed an operator.
+            ``"channels-last"``, ``"shared prefixes"``, ``"fused heads"`` and ``"quantized layers"`` have changed an
+            operator.
         audit: the last one that this kind of batch has passed, if any has. What runs as in the plain loop needs none.
     """
 

@@ -18,9 +18,6 @@ from torch import Tensor, nn
 
 from wavelet.waves.skipping.layouts import MASK
 
-_TOKENS = "input_ids", "inputs_embeds"
-"""A forward that has neither of these arguments is taken to get its tokens first."""
-
 
 class MaskedTokens(NamedTuple):
     """The ids or the embeddings that a module is called with, and the mask beside them."""
@@ -42,12 +39,13 @@ def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Maske
     mask = arguments.get(MASK)
     if type(mask) is not Tensor or mask.dim() != 2 or not mask.numel():
         return None
-    for name in (*_TOKENS, names[0]):
+    for name in ("inputs_embeds", "input_ids", names[0]):  # ids under another name come first
         tokens = arguments.get(name)
         if type(tokens) is not Tensor or tokens is mask or tokens.is_nested:
             continue
-        grid = tokens.shape[:-1] if tokens.is_floating_point() else tokens.shape
-        if grid == mask.shape:
+        are_embeddings = name == "inputs_embeds"
+        grid = tokens.shape[:-1] if are_embeddings else tokens.shape
+        if grid == mask.shape and tokens.is_floating_point() == are_embeddings:
             return MaskedTokens(tokens, mask)
     return None
 

@@ -39,6 +39,7 @@ from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
 from wavelet._utils._torch.wrappers import may_return_lazily
 from wavelet._utils.blame import delegate
+from wavelet.devices.quantized import is_quantized_operator
 from wavelet.waves import observer
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.microbatches import cost
@@ -50,7 +51,6 @@ from wavelet.waves.skipping.kernel import Handler
 from wavelet.waves.skipping.kernels import KERNELS, protect_custom_backwards
 from wavelet.waves.skipping.layouts import Layout
 from wavelet.waves.skipping.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
-from wavelet.waves.skipping.quantized import is_quantized_operator
 from wavelet.waves.skipping.scope import BlockScope
 
 GRADIENT_HOOKS = {Tensor.register_hook, Tensor.retain_grad}

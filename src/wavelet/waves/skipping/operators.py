@@ -14,6 +14,7 @@ rows of ``hidden``, which is (2, 5, 16), and runs both layers and the activation
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -28,6 +29,7 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
+from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping import counting, experts, masks, quantized
@@ -115,7 +117,7 @@ class Skipping(Rewriting):
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
         """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
-        if quantized.has_packed_weight(args):
+        if has_packed_weight(args):
             return self._quantized_layer(partial(super().apply, call, function), args, kwargs)
         may_postpone = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()
         if may_postpone and args and not kwargs and self._layout(args[0]) is not None:
@@ -143,10 +145,10 @@ class Skipping(Rewriting):
     def _adopt_embeddings(self, embeddings: Tensor, real: Tensor) -> None:
         """Give a new layout to embeddings that were joined with others, or looked up before their mask was known."""
         known = self._layout(embeddings)
-        if known is None or real.all() or (known.fits(embeddings.shape) and len(known.live) < known.size):
+        if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
             return
         if not self.ledger.is_bounded:  # the measurement has packed no such tensor
-            _, vocabulary = known.priority
+            vocabulary = sys.maxsize  # so that this layout holds where positions are added
             self.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
 
     def _quantized_operator(self, func: Any, args: Any, kwargs: Any) -> Any:

@@ -181,3 +181,12 @@ def test_saved_tensor_hooks_of_the_users_own_apply_to_the_plain_loop_too(all_spi
     with shrinking, wavelet.Wavelet(model, None, of_images) as engine:
         engine.backward(images)
     assert engine.schedule.rewritten == ("channels-last",)
+
+
+@pytest.mark.parametrize("reentrant", [None, False, True])
+def test_a_model_with_dropout_is_audited_also_where_its_masks_are_recomputed(reentrant):
+    model = Text(dropout=0.3, reentrant=reentrant)
+    with wavelet.Wavelet(model, None, classify) as engine:
+        engine.backward(texts())
+    assert engine.schedule.audit.share == 1
+    assert "fast dropout" in engine.schedule.rewritten

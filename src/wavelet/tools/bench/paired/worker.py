@@ -138,7 +138,10 @@ def _choose_threads(loop: Loop, batch: Any) -> None:
         return min([once, *(_timed(loop, [batch])[0] for _ in range(repeats))])
 
     cores = available_cores()
-    torch.set_num_threads(min(sorted({1, max(1, cores // 2), cores, torch.get_num_threads()}), key=seconds))
+    fastest = min(sorted({1, max(1, cores // 2), cores, torch.get_num_threads()}), key=seconds)
+    if fastest != cores:  # it must win again, since one slow step with all threads would handicap the whole run
+        fastest = min((cores, fastest), key=seconds)
+    torch.set_num_threads(fastest)
 
 
 def _checks_of_run(loop: Loop, job: Job) -> float:

@@ -1,0 +1,42 @@
+"""Mutants of skipping in experts and quantized layers, and of reading the model's mask."""
+
+from ..mutant import Mutant
+
+EXPERTS = "waves/skipping/experts.py"
+OPERATORS = "waves/skipping/operators.py"
+
+ROUTED = "tests/waves/skipping/test_experts.py::test_only_real_tokens_are_computed"
+MASKS = "tests/waves/skipping/test_masks.py"
+
+MUTANTS = [
+    Mutant("reach-scattered-rows", EXPERTS, " or func in _MOVE_ROWS", "", f"{ROUTED}[scattered_back]"),
+    Mutant("reach-indexed-rows", EXPERTS, "func is Tensor.__getitem__", "False", f"{ROUTED}[indexed_back]"),
+    Mutant(
+        "reach-mask-after-call",
+        OPERATORS,
+        "padding.end_call()",
+        "None",
+        f"{MASKS}::test_the_mask_does_not_hold_for_a_lookup_after_the_call",
+    ),
+    Mutant(
+        "reach-mask-in-block",
+        OPERATORS,
+        "if self._scope is not self._root:",
+        "if False:",
+        f"{MASKS}::test_a_call_inside_a_checkpointed_block_computes_its_padding",
+    ),
+    Mutant(
+        "reach-quantized-result",
+        "waves/skipping/quantized.py",
+        "raise Refused",
+        "Refused",
+        "tests/waves/skipping/test_quantized.py::test_a_function_with_another_kind_of_result_computes_all_tokens",
+    ),
+    Mutant(
+        "reach-index-of-a-view",
+        "waves/skipping/arguments.py",
+        " and item.dim() > 0",
+        "",
+        "tests/waves/skipping/test_false_refusals.py::test_real_tokens_may_be_edited_in_place_unless_a_view_of_them_is_held",
+    ),
+]

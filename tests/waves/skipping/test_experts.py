@@ -1,0 +1,91 @@
+"""The experts of a mixture skip the padding, however they get their tokens, and ``computed`` counts their products."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+import wavelet
+from tests.texts import WORDS, assert_plain, classify, texts
+from tests.torch_versions import IS_OLDEST
+
+WIDTH, EXPERTS = 16, 4
+
+
+def in_a_loop(weights, tokens, choices, gates):
+    total = torch.zeros_like(tokens)
+    for expert, weight in enumerate(weights):
+        (rows,) = torch.where(choices == expert)
+        total.index_add_(0, rows, F.linear(F.linear(tokens[rows], weight).tanh(), weight) * gates[rows])
+    return total
+
+
+def sorted_products(weights, tokens, choices):
+    if IS_OLDEST:
+        pytest.skip("this torch has no grouped product on a CPU")
+    order = choices.argsort()
+    offsets = choices.bincount(minlength=EXPERTS).cumsum(0).int()
+    hidden = F.grouped_mm(tokens[order], weights, offs=offsets)[..., :WIDTH].tanh()
+    return F.grouped_mm(hidden, weights, offs=offsets), order
+
+
+def indexed_back(weights, tokens, choices, gates):
+    outputs, order = sorted_products(weights, tokens, choices)
+    return outputs[order.argsort()] * gates
+
+
+def scattered_back(weights, tokens, choices, gates):
+    outputs, order = sorted_products(weights, tokens, choices)
+    return torch.zeros(tokens.shape).index_copy(0, order, outputs) * gates
+
+
+class Mixture(nn.Module):
+    """Each token has one expert, so the sorted tokens have the shape of the original ones."""
+
+    def __init__(self, experts):
+        super().__init__()
+        torch.manual_seed(0)
+        self.words, self.router = nn.Embedding(WORDS, WIDTH), nn.Linear(WIDTH, EXPERTS)
+        self.weights = nn.Parameter(torch.randn(EXPERTS, WIDTH, WIDTH) / 4)
+        self.head = nn.Parameter(torch.randn(WORDS, WIDTH))
+        self.experts = experts
+
+    def forward(self, ids, _mask):
+        tokens = self.words(ids).view(-1, WIDTH)
+        gates, choices = self.router(tokens).softmax(-1).topk(1)
+        return (self.experts(self.weights, tokens, choices[:, 0], gates) @ self.head.T).view(*ids.shape, -1)
+
+
+def recomputed(*args):
+    return checkpoint(indexed_back, *args, use_reentrant=False)
+
+
+@pytest.mark.parametrize("experts", [in_a_loop, indexed_back, scattered_back, recomputed])
+def test_only_real_tokens_are_computed(experts):
+    model, batch = Mixture(experts), texts()
+    classify(model, batch)  # this may skip the test
+    with wavelet.Wavelet(model, None, classify, microbatches=1, skip=True) as engine:
+        assert_plain(engine, model, classify, batch, path="whole skipping")
+    assert engine.schedule.computed == pytest.approx(batch["attention_mask"].float().mean().item())
+
+
+def test_under_a_budget_the_experts_compute_all_tokens_and_count_as_such():
+    model, batch = Mixture(indexed_back), texts()
+    classify(model, batch)
+    with wavelet.Wavelet(model, None, classify, microbatches=1, skip=True, budget="8MiB") as engine:
+        assert_plain(engine, model, classify, batch, path="whole skipping")
+    real = batch["attention_mask"].float().mean().item()
+    assert engine.schedule.computed == pytest.approx(
+        (real * (EXPERTS + WORDS) + 2 * WIDTH) / (EXPERTS + WORDS + 2 * WIDTH)
+    )
+
+
+def test_experts_that_mix_their_tokens_skip_nothing():
+    def centered(*args):
+        outputs = in_a_loop(*args)
+        return outputs - outputs.mean(0)
+
+    model = Mixture(centered)
+    with wavelet.Wavelet(model, None, classify, microbatches=1, skip=True) as engine:
+        assert_plain(engine, model, classify, texts(), path="whole")

@@ -1,0 +1,126 @@
+"""Padding that the loss makes is found from the mask that the model gets."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.checkpoint import checkpoint
+
+import wavelet
+from tests.texts import WORDS, Layer, assert_plain, texts
+
+
+class Decoder(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.words, self.layer, self.head = nn.Embedding(WORDS, 16), Layer(16, 0.0), nn.Linear(16, WORDS)
+        self.prompt = nn.Parameter(torch.randn(3, 16))
+
+    def forward(self, input_ids=None, attention_mask=None, inputs_embeds=None):
+        hidden = self.words(input_ids) if inputs_embeds is None else inputs_embeds
+        allowed = attention_mask.bool()[:, None].expand(-1, hidden.size(1), -1).tril()
+        return self.head(self.layer(hidden, allowed))
+
+
+def score(outputs, mask):
+    return (outputs.logsumexp(-1) * mask).sum(1).mean()
+
+
+SENTENCES = ["the quick brown fox jumps over the lazy dog"[start:][: 3 + 7 * start % 20] for start in range(12)]
+
+
+def tokenized(sentences):
+    ids = pad_sequence([torch.tensor([1 + ord(letter) % 22 for letter in text]) for text in sentences], True)
+    return ids, ids > 0
+
+
+def of_sentences(model, sentences):
+    ids, mask = tokenized(sentences)
+    return score(model(ids, mask), mask)
+
+
+def completions(num_prompts):
+    prompts, answers = texts(1, num_prompts, longest=30, padding="left"), texts(2, 12, longest=6)
+    rows = torch.arange(12) % num_prompts
+    return {
+        **{"prompt_ids": prompts["ids"][rows], "prompt_mask": prompts["attention_mask"][rows]},
+        **{"completion_ids": answers["ids"], "completion_mask": answers["attention_mask"]},
+    }
+
+
+def joined(batch):
+    return (torch.cat([batch[f"prompt_{name}"], batch[f"completion_{name}"]], 1) for name in ("ids", "mask"))
+
+
+def of_completions(model, batch):
+    ids, mask = joined(batch)
+    return score(model(input_ids=ids, attention_mask=mask), mask)
+
+
+def with_trained_prompt(model, batch):
+    mask = F.pad(batch["attention_mask"], (3, 0), value=1)
+    embeddings = torch.cat([model.prompt.expand(len(mask), -1, -1), model.words(batch["ids"])], 1)
+    return score(model(inputs_embeds=embeddings, attention_mask=mask), mask)
+
+
+def run(loss, batch, path):
+    model = Decoder()
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        assert_plain(engine, model, loss, batch, path=path)
+    assert not model._forward_pre_hooks
+    return engine.schedule
+
+
+@pytest.mark.parametrize(
+    ("loss", "batch", "mask"),
+    [
+        (of_sentences, SENTENCES, tokenized(SENTENCES)[1]),
+        (of_completions, completions(12), [*joined(completions(12))][1]),
+        (with_trained_prompt, texts(), F.pad(texts()["attention_mask"], (3, 0), value=1)),
+    ],
+)
+def test_only_the_tokens_of_the_mask_are_computed(loss, batch, mask):
+    assert run(loss, batch, "whole skipping").computed == pytest.approx(mask.float().mean().item())
+
+
+def test_a_batch_of_strings_is_split_and_skips():
+    def loss(model, sentences):
+        return model(*tokenized(sentences))[:, 2].logsumexp(-1).mean()
+
+    model = Decoder()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, SENTENCES, path="split skipping")
+
+
+def test_each_prompt_is_computed_once_for_all_of_its_completions():
+    model, batch, prompts = Decoder(), completions(2), []
+
+    def loss(model, batch):
+        prompts.append(len(batch["prompt_ids"].unique(dim=0)))
+        return of_completions(model, batch)
+
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, of_completions, batch, path="split skipping")
+    assert "shared prefixes" in engine.schedule.rewritten
+    assert prompts[-engine.schedule.microbatches :] == [1, 1]
+
+
+def test_a_loss_that_reads_such_padding_skips_nothing():
+    schedule = run(lambda model, batch: score(model(*tokenized(batch)), 1), SENTENCES, "whole")
+    assert "depends on the padding" in schedule.reason
+
+
+def test_the_mask_does_not_hold_for_a_lookup_after_the_call():
+    def loss(model, batch):
+        return of_sentences(model, batch) + score(model.head(model.words(tokenized(batch)[0])), 1)
+
+    run(loss, SENTENCES, "whole skipping")
+
+
+def test_a_call_inside_a_checkpointed_block_computes_its_padding():
+    def loss(model, batch):
+        return of_sentences(model, batch) + checkpoint(of_sentences, model, batch, use_reentrant=False)
+
+    run(loss, SENTENCES, "whole skipping")
