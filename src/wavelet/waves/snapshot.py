@@ -337,16 +337,16 @@ def _changes_in(container: _Container) -> Iterator[Change]:
         if _are_identical(live.values(), copy.values()):
             return
         for key in {**copy, **live}:
-            if not _is_same(live.get(key), copy.get(key)):
+            if not is_same(live.get(key), copy.get(key)):
                 yield Change(f"{name}.{key}".replace("_buffers.", ""), is_buffer=name.endswith("_buffers"))
     elif isinstance(live, set):
         if live != copy:
             yield Change(name, is_buffer=False)
-    elif len(live) != len(copy) or not all(map(_is_same, live, copy)):
+    elif len(live) != len(copy) or not all(map(is_same, live, copy)):
         yield Change(name, is_buffer=False)
 
 
-def _is_same(now: Any, before: Any) -> bool:
+def is_same(now: Any, before: Any) -> bool:
     """Whether a value is the same object, or an equal number, string or shape that a forward has assigned again."""
     if now is before:
         return True

@@ -1,6 +1,7 @@
 """The mutants, with a module for each area of the default path."""
 
 from . import (
+    assignments,
     attention,
     audit,
     engine,
@@ -25,6 +26,7 @@ MUTANTS = [
     *inside.MUTANTS,
     *observing.MUTANTS,
     *audit.MUTANTS,
+    *assignments.MUTANTS,
     *attention.MUTANTS,
     *products.MUTANTS,
 ]

@@ -61,7 +61,7 @@ class FastPaths:
         self._options = options
         self._is_cpu = isinstance(device, Cpu)
         self._has_budget = options.request is not None
-        self.skipper = Skipper(model.module, options.loss, device, model.others)
+        self.skipper = Skipper(model.module, options.loss, device, model.others, allows_bookkeeping=True)
         self.verdicts: dict[str, SkipVerdict] = {}
 
     def wants_skipping(self) -> bool:

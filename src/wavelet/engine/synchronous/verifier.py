@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 
 from torch import Tensor
 
@@ -12,6 +14,7 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choice import BatchChoice
 from wavelet.engine.synchronous.inside.modules import ADDED_OPERATORS
 from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.whole_verification import WholeVerification
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.verification import Verification
@@ -31,7 +34,11 @@ class Verifier:
         self._choice = choice
         self._new_program: Refusal | None = None
         self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
-        self._verification = Verification(
+        make_verification: Callable[..., Verification] = Verification
+        fast = choice.fast
+        if fast is not None and fast.skips and choice.split.is_whole and not fast.sharded:  # FSDP assigns by itself
+            make_verification = partial(WholeVerification, fast.ledger)
+        self._verification = make_verification(
             model.module,
             list(model.others.values()),
             choice.split.verdict,
@@ -55,6 +62,8 @@ class Verifier:
                 with fast.verifying():
                     self._verification.require_same_parameters()
                     self._verification.require_same_buffers(fast.ledger.note)
+                    if isinstance(self._verification, WholeVerification):
+                        self._verification.require_plain_attributes()
             added = frozenset() if choice.inside is None else ADDED_OPERATORS
             fast.before_backward(graph, is_whole=choice.split.is_whole, added=added)
         if not choice.is_checked_split:

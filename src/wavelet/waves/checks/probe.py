@@ -11,7 +11,8 @@ The rules:
 
 1. Each forward and backward runs in a `Sandbox`, uncompiled, and with the gradients set aside.
 2. A forward is refused if it has a side effect, changes a module, or reaches a graph that is older than itself.
-   Comparing it would mean nothing, since the second run would not start where the first did.
+   Comparing it would mean nothing, since the second run would not start where the first did. Only the check for
+   skipping lets a forward assign bookkeeping, such as positions or a dtype, and takes that back before the next one.
 3. A gradient is kept as a projection: a weight of shape (3072, 768) becomes 3,072 numbers.
 4. The tolerance follows the precision in which the forwards have computed.
 """
@@ -21,7 +22,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -30,6 +31,7 @@ from torch import Tensor, nn
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device
+from wavelet.waves.checks.assignments import Assignments
 from wavelet.waves.checks.module_state import ModuleState, rehearsal
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
 from wavelet.waves.checks.sandbox import Sandbox
@@ -82,20 +84,29 @@ class Probe:
         self._model = model
         self._device = device.device
         self._is_sharded = is_sharded
+        self._assignments: Assignments | None = None
         self.state = state
         self.tolerance = TOLERANCE if self._device.type == "cpu" else TOLERANCE_ON_GPU
         self.output_tolerance = self.tolerance
 
+    def allow_bookkeeping(self) -> None:
+        """Make the exception to rule 2 for the model's own modules."""
+        self._assignments = Assignments(self._model.modules())
+
     def forward(self, run: Callable[[], tuple[Tensor, _Extra]]) -> Probed[_Extra]:
         """Call ``run``, which returns a loss and anything else. Raises `Refused` if it breaks rule 2."""
+        assignments = self._assignments
+        if assignments is not None:
+            assignments.undo_bookkeeping()  # not earlier, since a backward that recomputes may read it
         sandbox = Sandbox(self._model, lets_fsdp_work=self._is_sharded)
         first_node = next_node_number()
         clear_cached_weights()
-        with sandbox:
+        with sandbox, nullcontext() if assignments is None else assignments.recording():
             loss, extra = run()
         sandbox.end_forward()
 
-        changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
+        with nullcontext() if assignments is None else assignments.without_bookkeeping():
+            changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
         if changed:  # perhaps only at the first call, which sets something up
             raise Refused(Code.CHANGES_STATE, f"the forward changes {changed!r}", scope=Scope.UNTIL_RETRY)
         graph = Graph(loss)
@@ -176,6 +187,7 @@ class Checker:
     Args:
         model, loss, device: the engine's.
         others: where to note the modules outside the model that the loss calls, by their ids.
+        allows_bookkeeping: whether each batch verifies its `Assignments`, so that a check need not refuse them all.
 
     Attributes:
         checking: whether the loss function is being called for a check.
@@ -188,11 +200,14 @@ class Checker:
         loss: Callable[[nn.Module, Any], Any],
         device: Device,
         others: MutableMapping[int, nn.Module],
+        *,
+        allows_bookkeeping: bool = False,
     ) -> None:
         self._model = model
         self._loss = loss
         self._device = device
         self._others = others
+        self._allows_bookkeeping = allows_bookkeeping
         self.checking = False
         self.num_checks = 0
         self.seconds = 0.0
@@ -207,6 +222,8 @@ class Checker:
                 probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
                 without_autocast(self._device.device),
             ):
+                if self._allows_bookkeeping and not is_sharded:
+                    probe.allow_bookkeeping()
                 try:
                     yield probe
                 finally:
