@@ -97,7 +97,7 @@ def test_bookkeeping_is_no_obstacle_to_skipping(loss):
 def test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops(loss, on_from):
     schedules = schedules_of(loss, on_from=on_from, microbatches=1, skip=True)
     assert list(map(path_of, schedules)) == ["whole skipping"] * on_from + ["whole"] * (3 - on_from)
-    assert "the forward changes 'kept'" in schedules[on_from].reason
+    assert "all tokens are computed because the forward" in schedules[on_from].reason
 
 
 def test_a_module_outside_the_model_may_assign_nothing():
