@@ -11,6 +11,7 @@ nav:
   - The guarantee: guarantee.md
   - Schedules: schedules.md
   - Skipping tokens: skipping.md
+  - Models: models.md
   - Memory budgets: memory.md
   - GPUs: gpus.md
   - Trainers: trainers.md

@@ -1,0 +1,1 @@
+"""Compares Wavelet with the plain loop on every architecture of transformers."""
