@@ -199,7 +199,7 @@ def test_a_batch_that_reads_its_padding_is_repeated(precision, wraps):
                 skipped = (found, wanted) if size == 16 else skipped  # noqa: F821
     finally:
         dist.destroy_process_group()
-    assert "depends on the padding" in engine.schedule.reason
+    assert "the result needs activations that would be skipped" in engine.schedule.reason
     assert_few_waits(*skipped)
     assert skipped[0].peak <= skipped[1].peak
 

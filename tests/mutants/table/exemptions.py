@@ -22,7 +22,7 @@ EXEMPTIONS = [
     Exemption(SKIPPER, "raise Refused(Code.TOO_LITTLE_TO_SKIP", SAVES_TIME),
     Exemption(
         "waves/skipping/operators.py",
-        "self.ledger.stop(Code.READS_PADDING, READS_PADDING)",
+        "self.ledger.stop(Code.READS_PADDING, NEEDS_SKIPPED)",
         "It keeps the budget. Without it torch computes the operator, and the backward verifies the padding.",
     ),
     Exemption(

@@ -188,7 +188,7 @@ MUTANTS = [
     Mutant(
         "reads-failure",
         "waves/skipping/reads.py",
-        "self._ledger.note(Code.READS_PADDING, READS_PADDING)",
+        "self._ledger.note(Code.READS_PADDING, NEEDS_SKIPPED)",
         "pass",
         f"{READS_TESTS}::test_attention_that_begins_to_see_the_padding_computes_all_tokens[causal]",
     ),

@@ -162,7 +162,7 @@ MUTANTS = [
     Mutant(
         "deferred-gradient-at-padding",
         DEFERRED,
-        "partial(ledger.note, Code.READS_PADDING, READS_PADDING)",
+        "partial(ledger.note, Code.READS_PADDING, NEEDS_SKIPPED)",
         "lambda: None",
         f"{SKIPPING_TESTS}::test_a_loss_that_begins_to_read_padding_is_repeated_with_all_tokens",
     ),

@@ -89,3 +89,12 @@ def test_experts_that_mix_their_tokens_skip_nothing():
     model = Mixture(centered)
     with wavelet.Wavelet(model, None, classify, microbatches=1, skip=True) as engine:
         assert_plain(engine, model, classify, texts(), path="whole")
+
+
+@pytest.mark.parametrize("equation", ["ti,eoi->to", "...i, eoi -> ...o"])
+def test_experts_in_an_einsum_count_as_computed(equation):
+    model, batch = Mixture(lambda weights, tokens, _, gates: torch.einsum(equation, tokens, weights) * gates), texts()
+    with wavelet.Wavelet(model, None, classify, microbatches=1, skip=True) as engine:
+        assert_plain(engine, model, classify, batch, path="whole skipping")
+    real, skipping, dense = batch["attention_mask"].float().mean().item(), EXPERTS + WORDS, EXPERTS * WIDTH
+    assert engine.schedule.computed == pytest.approx((real * skipping + dense) / (skipping + dense))

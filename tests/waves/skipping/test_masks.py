@@ -109,7 +109,7 @@ def test_each_prompt_is_computed_once_for_all_of_its_completions():
 
 def test_a_loss_that_reads_such_padding_skips_nothing():
     schedule = run(lambda model, batch: score(model(*tokenized(batch)), 1), SENTENCES, "whole")
-    assert "depends on the padding" in schedule.reason
+    assert "the result needs activations that would be skipped" in schedule.reason
 
 
 def test_the_mask_does_not_hold_for_a_lookup_after_the_call():

@@ -37,7 +37,7 @@ def test_selecting_a_padded_position_computes_all_tokens(how):
         assert_plain(engine, model, loss, texts(), path="whole skipping")
         position = 10
         assert_plain(engine, model, loss, texts(), path="whole")
-    assert "the loss depends on the padding" in engine.schedule.reason
+    assert "the result needs activations that would be skipped" in engine.schedule.reason
 
 
 def test_one_samples_padded_position_computes_all_tokens():

@@ -153,7 +153,7 @@ IGNORE_PADDING = [
     pooling(lambda x, mask: (x * mask[..., None].expand_as(x)).sum(1)),
     with_teacher,
 ]
-READS = "the loss depends on the padding"
+READS = "the result needs activations that would be skipped"
 AT_THE_END, ALWAYS = ("right", "fixed"), ("right", "fixed", "left")
 OTHERS = [  # each with the paddings at which nothing may be skipped, and the reason
     (first_token, ("left",), READS),
@@ -225,7 +225,7 @@ def test_a_loss_that_begins_to_read_padding_is_repeated_with_all_tokens():
         for weight in (0.0, 1.0, 1.0):
             engine.backward(texts())
             loss(plain, texts()).backward()
-            assert ("the loss depends on the padding" in engine.schedule.reason) == bool(weight)
+            assert ("the result needs activations that would be skipped" in engine.schedule.reason) == bool(weight)
     assert_close(gradients(model), gradients(plain))
 
 

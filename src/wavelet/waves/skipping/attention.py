@@ -134,6 +134,7 @@ class FastAttention(Kernel):
     def _guarded(self, output: Tensor, layout: Layout) -> Tensor:
         """Make sure that a loss which reads the output of a skipped query is noticed."""
         assert output.grad_fn is not None
+        self._ledger.note_padding()
         output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
         if not self._ledger.is_trial:
             return output

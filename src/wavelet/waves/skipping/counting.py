@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
@@ -13,11 +14,13 @@ from wavelet.waves.skipping.arguments import operators_named
 
 MATRIX_PRODUCTS = operators_named("matmul", "__matmul__", "mm", "bmm")
 """These multiply activations with each other too, as in attention."""
-PRODUCTS = {F.linear, torch.addmm, GROUPED_PRODUCT, F.multi_head_attention_forward, *MATRIX_PRODUCTS}
+PRODUCTS = {F.linear, torch.addmm, torch.einsum, GROUPED_PRODUCT, F.multi_head_attention_forward, *MATRIX_PRODUCTS}
 
 
 def multiplications(func: Any, args: Any, result: Any) -> int:
     """Return those that one of the `PRODUCTS` has made with weights."""
+    if func is torch.einsum:
+        return _of_einsum(*args)
     if len(args) < 2 or (func in MATRIX_PRODUCTS and not any(map(is_weight, args))):
         return 0
     if func is F.multi_head_attention_forward:
@@ -26,6 +29,19 @@ def multiplications(func: Any, args: Any, result: Any) -> int:
         return int((2 * query.numel() + key.numel() + value.numel()) * query.size(-1))
     left = args[1] if func is torch.addmm else args[0]
     return int(result.numel() * left.size(-1))
+
+
+def _of_einsum(equation: Any, *operands: Any) -> int:
+    if not isinstance(equation, str) or len(operands) != 2 or not any(map(is_weight, operands)):
+        return 0
+    sizes: dict[str, int] = {}
+    terms = equation.replace(" ", "").partition("->")[0].split(",")
+    for term, operand in zip(terms, operands, strict=True):
+        before, _, after = term.partition("...")
+        end = operand.dim() - len(after)
+        sizes.update(zip(before + after, operand.shape[: len(before)] + operand.shape[end:], strict=True))
+        sizes["..."] = max(sizes.get("...", 1), operand.shape[len(before) : end].numel())
+    return math.prod(sizes.values())
 
 
 def is_weight(value: Any) -> bool:

@@ -35,10 +35,9 @@ from wavelet._utils._torch.tensors import (
 )
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
-from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import PREFIXES, TOKENS, Ledger
+from wavelet.waves.skipping.ledger import NEEDS_SKIPPED, PREFIXES, TOKENS, Ledger
 
 _MAX_DEPTH = 48
 """How many operators may wait behind each other. Each takes a few Python frames, and Python limits recursion."""
@@ -245,7 +244,7 @@ class TokenRows:
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
                 is_read = has_nonzero(gradients[0].index_select(0, layout.on_device.skipped))
-                ledger.alarms.add(is_read, partial(ledger.note, Code.READS_PADDING, READS_PADDING))
+                ledger.alarms.add(is_read, partial(ledger.note, Code.READS_PADDING, NEEDS_SKIPPED))
 
         if len(layout.skipped):
             ledger.note_padding()

@@ -21,6 +21,8 @@ CHUNKS = Feature.CHUNKS
 DROPOUT = Feature.DROPOUT
 CHANNELS_LAST = Feature.CHANNELS_LAST
 
+NEEDS_SKIPPED = "the result needs activations that would be skipped"
+"""That need not be a dependence on the padding's tokens. A model may put zeros there, which a convolution reads."""
 COMPILED_FUNCTION = Refusal(Code.COMPILED, "the loss calls a compiled function", TOKENS)
 
 

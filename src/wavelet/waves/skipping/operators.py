@@ -30,7 +30,6 @@ from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves,
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
-from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping import counting, experts, masks, quantized
 from wavelet.waves.skipping.arguments import (
@@ -45,7 +44,7 @@ from wavelet.waves.skipping.dropout import Mask
 from wavelet.waves.skipping.fused import FusedCall, PerToken
 from wavelet.waves.skipping.heads import chunked_cross_entropy
 from wavelet.waves.skipping.layouts import MIN_SHARED, Layout, Padding
-from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, PREFIXES, QUANTIZED, SELECTION, Ledger
+from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, NEEDS_SKIPPED, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
@@ -560,7 +559,7 @@ class Skipping(Rewriting):
         """Whether none of these flat positions is padding, for which the packed matrix has only a neighbour's row."""
         are_real = bool(layout.real[positions].all())
         if self.ledger.is_bounded and not are_real:  # torch's operator needs the dense tensor, which was not measured
-            self.ledger.stop(Code.READS_PADDING, READS_PADDING)
+            self.ledger.stop(Code.READS_PADDING, NEEDS_SKIPPED)
         return are_real
 
     def _rows_to_select(self, values: Deferred) -> TokenRows:

@@ -18,12 +18,11 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.host import send
-from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
 from wavelet.waves.skipping.deferred import computed
 from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import Ledger
+from wavelet.waves.skipping.ledger import NEEDS_SKIPPED, Ledger
 from wavelet.waves.skipping.mirror import Mirror
 
 _ATTENTION_ARGUMENTS = "query", "key", "value", "attn_mask", "dropout_p", "is_causal"
@@ -161,7 +160,7 @@ class PaddingReads:
         return all(self._mirror.knows(item) for item in items if isinstance(item, Tensor))
 
     def _fail(self) -> None:
-        self._ledger.note(Code.READS_PADDING, READS_PADDING)
+        self._ledger.note(Code.READS_PADDING, NEEDS_SKIPPED)
 
 
 def _attends_to_padding(mask: Tensor | None, queries: Tensor, keys: Tensor, *, is_causal: bool) -> Tensor:
