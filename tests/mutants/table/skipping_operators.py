@@ -344,14 +344,14 @@ MUTANTS = [
     Mutant(
         "operators-selection-by-activations",
         OPERATORS,
-        "self._require_no_filler(item)",
+        "self._require_no_filler(item, self._layout(item))",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[selection by activations]",
     ),
     Mutant(
         "operators-ranking",
         OPERATORS,
-        "self._require_no_filler(values)",
+        "self._require_no_filler(values, layout)",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[ranking]",
     ),

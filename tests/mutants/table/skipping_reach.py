@@ -7,8 +7,18 @@ OPERATORS = "waves/skipping/operators.py"
 
 ROUTED = "tests/waves/skipping/test_experts.py::test_only_real_tokens_are_computed"
 MASKS = "tests/waves/skipping/test_masks.py"
+CAPACITY = "tests/waves/skipping/test_experts.py::test_a_capacity_that_overflows_only_later"
 
 MUTANTS = [
+    Mutant("reach-capacity-skipping", OPERATORS, "if counts_down_rows(values, dim)", "if False", CAPACITY),
+    Mutant("reach-capacity-splitting", "waves/checks/arrangements.py", "if whole.queues and", "if False and", CAPACITY),
+    Mutant(
+        "reach-holes",
+        "waves/skipping/masks.py",
+        "(shown.cumsum(1) > 0) &",
+        "shown &",
+        f"{MASKS}::test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed",
+    ),
     Mutant("reach-scattered-rows", EXPERTS, " or func in _MOVE_ROWS", "", f"{ROUTED}[scattered_back]"),
     Mutant("reach-indexed-rows", EXPERTS, "func is Tensor.__getitem__", "False", f"{ROUTED}[indexed_back]"),
     Mutant(

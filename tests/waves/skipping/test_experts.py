@@ -98,3 +98,16 @@ def test_experts_in_an_einsum_count_as_computed(equation):
         assert_plain(engine, model, classify, batch, path="whole skipping")
     real, skipping, dense = batch["attention_mask"].float().mean().item(), EXPERTS + WORDS, EXPERTS * WIDTH
     assert engine.schedule.computed == pytest.approx((real * skipping + dense) / (skipping + dense))
+
+
+def test_a_capacity_that_overflows_only_later():
+    def limited(weights, tokens, choices, gates):
+        places = F.one_hot(choices, EXPERTS).cumsum(0).gather(1, choices[:, None])
+        return in_a_loop(weights, tokens, choices, gates * (places <= 12 * 14))
+
+    model = Mixture(limited)
+    with wavelet.Wavelet(model, None, classify) as engine:
+        for longest in (14, 60):
+            assert_plain(engine, model, classify, texts(longest=longest), path="whole")
+    assert "applies a running count across the samples" in engine.schedule.reason
+    assert "ranks or counts tokens" in engine.schedule.reason

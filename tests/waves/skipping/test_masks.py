@@ -94,8 +94,9 @@ def test_a_batch_of_strings_is_split_and_skips():
         assert_plain(engine, model, loss, SENTENCES, path="split skipping")
 
 
-def test_each_prompt_is_computed_once_for_all_of_its_completions():
-    model, batch, prompts = Decoder(), completions(2), []
+@pytest.mark.parametrize("num_prompts", [1, 2])
+def test_each_of_the_two_waves_computes_one_prompt_for_all_of_its_completions(num_prompts):
+    model, batch, prompts = Decoder(), completions(num_prompts), []
 
     def loss(model, batch):
         prompts.append(len(batch["prompt_ids"].unique(dim=0)))
@@ -124,3 +125,16 @@ def test_a_call_inside_a_checkpointed_block_computes_its_padding():
         return of_sentences(model, batch) + checkpoint(of_sentences, model, batch, use_reentrant=False)
 
     run(loss, SENTENCES, "whole skipping")
+
+
+def test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed():
+    def loss(model, sentences):
+        ids, mask = tokenized(sentences)
+        with torch.no_grad():
+            targets = model(ids, mask & (torch.arange(ids.size(1)) != hidden_position))
+        return score(model(ids, mask) * targets, mask)
+
+    model = Decoder()
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        for hidden_position in (-1, 1):  # noqa: B007
+            assert_plain(engine, model, loss, SENTENCES, path="whole skipping")

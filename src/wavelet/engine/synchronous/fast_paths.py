@@ -88,12 +88,12 @@ class FastPaths:
         has_kernel = verdict is not None and FastAttention.added_operators <= verdict.added
         return cost.SKIPPED_IN_ATTENTION_TOO if has_kernel and self._options.tuning.fast_attention else cost.SKIPPED
 
-    def shared_prefixes(self, context: BatchContext) -> sharing.Tokens | None:
+    def shared_prefixes(self, context: BatchContext) -> sharing.Prefixes | None:
         """Return a batch's tokens if they have common prefixes, and a check has allowed to compute those once."""
         verdict = self.verdicts.get(context.kind)
         if verdict is None or PREFIXES not in verdict.allowed(verdict.confirmed):
             return None
-        return Padding(context.batch, context.padding_ids).sharing_tokens()
+        return Padding(context.batch, context.padding_ids).prefixes()
 
     def check(self, context: BatchContext, split: Split, retry: Retry) -> None:
         """Run the check for skipping now."""

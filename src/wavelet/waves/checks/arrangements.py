@@ -9,6 +9,8 @@ shows what those dimensions hold:
    length, so a match on some lengths says nothing about others.
 3. Comparing each sample with each other one looks for pairs, such as duplicates. The checked samples may have none,
    and microbatches would tear later ones apart.
+4. A running count down a matrix whose rows grow with the samples gives tokens their places in the experts' queues.
+   That couples them as soon as a queue is full.
 
 For example, three samples and their parts of one and two sort vectors of 3, 1 and 2 rewards, which is rule 1. A router
 takes the best of 8 experts in all three forwards, which is none of these.
@@ -61,6 +63,7 @@ class Arrangements:
         reorderings: for each kind, the sizes along which it has moved real numbers or drawn a permutation.
         windows: the dimensions of convolutions, poolings and explicit padding, in the order of their calls.
         pairings: the sizes of the comparisons of a column with an equally long row.
+        queues: the rows of the integer matrices that it has counted down.
     """
 
     def __init__(self) -> None:
@@ -68,6 +71,7 @@ class Arrangements:
         self.reorderings: dict[str, list[int]] = defaultdict(list)
         self.windows: list[_Extent] = []
         self.pairings: set[int] = set()
+        self.queues: list[int] = []
 
     def add(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Note an ATen operator, given the arguments that differ from their defaults."""
@@ -85,13 +89,22 @@ class Arrangements:
             self.windows += _padded_extents(arguments["self"], arguments["pad"])
         elif name in _COMPARISONS and _are_column_and_row(arguments["self"], arguments["other"]):
             self.pairings.add(arguments["self"].numel())
+        elif name == "cumsum" and counts_down_rows(arguments["self"], arguments["dim"]):
+            self.queues.append(len(arguments["self"]))
+
+
+def counts_down_rows(values: Tensor, dim: Any) -> bool:
+    """Whether a ``cumsum`` runs along the first of several dimensions of integers, as over a router's choices."""
+    return values.dim() > 1 and not values.is_floating_point() and dim in (0, -values.dim())
 
 
 def reordering_of_samples(whole: Arrangements, parts: Sequence[Arrangements], samples: Sequence[int]) -> str:
-    """Return the kind of an operator that breaks rule 1 or 3, or an empty string. ``samples`` are the parts'."""
+    """Return the kind of an operator that breaks rule 1, 3 or 4, or an empty string. ``samples`` are the parts'."""
     of_parts = (count in part.pairings for part, count in zip(parts, samples, strict=True) if count > 1)
     if sum(samples) in whole.pairings and all(of_parts):
         return "a pairwise comparison"
+    if whole.queues and all(max(part.queues, default=0) < max(whole.queues) for part in parts):
+        return "a running count"
     for kind, sizes in whole.reorderings.items():
         sizes_of_parts = [part.reorderings.get(kind, []) for part in parts]
         if any(len(part_sizes) != len(sizes) for part_sizes in sizes_of_parts):  # a loop over the samples

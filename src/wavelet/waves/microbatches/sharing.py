@@ -6,6 +6,8 @@ may each compute both prompts, which makes 1,120 tokens. One microbatch for each
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy
 from numpy.typing import NDArray
 
@@ -13,6 +15,13 @@ from wavelet.waves.microbatches import cost
 
 Tokens = NDArray[numpy.int64]
 """With shape (samples, positions), and negative at the padding."""
+
+
+class Prefixes(NamedTuple):
+    """The tokens of the field whose samples have common prefixes, and their lengths in all fields of token ids."""
+
+    tokens: Tokens
+    lengths: cost.Lengths
 
 
 def in_order(tokens: Tokens) -> tuple[NDArray[numpy.int64], NDArray[numpy.int64]]:
@@ -27,7 +36,7 @@ def in_order(tokens: Tokens) -> tuple[NDArray[numpy.int64], NDArray[numpy.int64]
 
 def best_groups(
     by_length: list[list[int]],
-    tokens: Tokens,
+    prefixes: Prefixes,
     lengths: cost.Lengths,
     overhead: float,
     *,
@@ -38,13 +47,16 @@ def best_groups(
 
     The other arguments are those of `cost.best_groups`.
     """
+    tokens, all_lengths = prefixes
+    # The cost model counts only the fields that it can trim. Equal prompts have no padding, and so are none of those.
+    scale = lengths.sum() / all_lengths.sum()
 
     def time_of(groups: list[list[int]]) -> float:
         work = 0.0
         for rows in groups:
-            computed = lengths[rows].sum() - _num_shared(tokens[rows])
-            work += padding * len(rows) * lengths[rows].max(0).sum() + (1 - padding) * computed
-        return cost.time_of(work, len(groups), overhead, overlaps=overlaps)
+            computed = all_lengths[rows].sum() - _num_shared(tokens[rows])
+            work += padding * len(rows) * all_lengths[rows].max(0).sum() + (1 - padding) * computed
+        return cost.time_of(scale * work, len(groups), overhead, overlaps=overlaps)
 
     order, _ = in_order(tokens)
     counts = [count for count in range(len(by_length), 0, -1) if count == 1 or count % 2 == 0 or not overlaps]

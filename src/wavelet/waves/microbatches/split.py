@@ -134,7 +134,7 @@ class SplitRequest:
     is_on_gpu: bool = False
     batch_number: int = 0
     skipped: float = cost.SKIPPED
-    prefixes: sharing.Tokens | None = None
+    prefixes: sharing.Prefixes | None = None
 
     def is_worthwhile(self, rows: Rows, evidence: Evidence) -> bool:
         """Whether the batch would be split at all."""
@@ -197,7 +197,7 @@ class SplitRequest:
             return plain.groups, True
         overhead = measured.overhead(self.threads, skips=True) / elements_per_token
         skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=self.skipped)
-        if self.prefixes is not None and len(self.prefixes) == rows.size:  # a check may take a part of the batch
+        if self.prefixes is not None and len(self.prefixes.tokens) == rows.size:  # a check may take a part of the batch
             skipped = sharing.best_groups(
                 skipped.groups, self.prefixes, lengths, overhead, overlaps=overlaps, padding=self.skipped
             )

@@ -181,10 +181,14 @@ class Padding:
         is_of_longest = pairs[:, 1] == pairs[:, 1].mode().values
         return pairs[is_of_longest][-1].tolist()
 
-    def sharing_tokens(self) -> sharing.Tokens | None:
-        """Return the token ids if the batch has enough to share."""
+    def prefixes(self) -> sharing.Prefixes | None:
+        """Describe the batch for the cost model, if it has enough to share."""
         layout = self._sharing_layout()
-        return None if layout is None else torch.where(layout.real.view(layout.grid), self._ids[0], -1).numpy()
+        if layout is None:
+            return None
+        masks = [self.layout_of(ids, 0).real.view(ids.shape) for ids in self._ids if len(ids) == layout.grid[0]]
+        lengths = torch.stack([real.sum(1) for real in masks], 1)
+        return sharing.Prefixes(torch.where(masks[0], self._ids[0], -1).numpy(), lengths.numpy())
 
     def _sharing_layout(self) -> Layout | None:
         """Return that of the first ids, which are the prompts if the loss joins several fields."""
@@ -210,14 +214,14 @@ class Padding:
 
     def _real_tokens(self, ids: Tensor) -> Tensor | None:
         """Return which of some ids are no padding; None if the batch does not tell."""
+        # Fields of several encodings may be equal, as token types are. A token is padding only if it is so in all.
+        if any(map(ids.equal, self._unpadded_fields)):
+            return None
         masks = [real for field, real in self._padded_fields if ids.equal(field)]
         if not masks and self._given is not None:
             given_ids, real = self._given
             if ids.equal(given_ids):
                 return real
-        # Fields of several encodings may be equal, as token types are. A token is padding only if it is so in all.
-        if any(map(ids.equal, self._unpadded_fields)):
-            return None
         if masks:
             # The model may have made such ids itself, as zeros, for an encoding that has no such field.
             may_be_made_up = not _may_be_ids(ids) and self._has_several_encodings

@@ -51,9 +51,14 @@ def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any]) -> Maske
 
 
 def real_tokens_of(mask: Tensor) -> Tensor | None:
-    """Return where a mask is one; None if it has other values than zero and one, or a row without any token."""
-    real = mask == 1
-    return real if (real | (mask == 0)).all() and real.any(1).all() else None
+    """Return the tokens from each row's first one to its last; None if a row has none, or the mask has other values.
+
+    A zero between them is no padding. It hides a token from attention, whose own output the loss may well read.
+    """
+    shown = mask == 1
+    if not ((shown | (mask == 0)).all() and shown.any(1).all()):
+        return None
+    return (shown.cumsum(1) > 0) & (shown.flip(1).cumsum(1).flip(1) > 0)
 
 
 @lru_cache(maxsize=1024)  # more than any model has classes, and a bound for those that are made at run time

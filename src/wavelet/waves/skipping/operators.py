@@ -30,6 +30,7 @@ from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves,
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
+from wavelet.waves.checks.arrangements import counts_down_rows
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping import counting, experts, masks, quantized
 from wavelet.waves.skipping.arguments import (
@@ -88,6 +89,7 @@ class Skipping(Rewriting):
         self._selections: list[tuple[Storage, Tensor]] = []  # what `_select` has read from, and what it has returned
         self._fused_outputs: list[weakref.ref[PerToken]] = []
         self._shares_prefixes = False
+        self._last_multiplied: Layout | None = None  # that of the last linear layer, which may be a router
         self._handlers |= {
             **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
             **dict.fromkeys(_ARITHMETIC, self._arithmetic),
@@ -312,6 +314,7 @@ class Skipping(Rewriting):
                 frozen_weight = weight
         rows = TokenRows(self.ledger, layout, compute, operands, reads, like, work=work, frozen_weight=frozen_weight)
         if func in _LINEAR:
+            self._last_multiplied = layout
             self.ledger.count_layer(rows.work * layout.size, at_padding=rows.work * len(layout.skipped))
         return self._deferred(rows, args[token_args[0]])
 
@@ -475,7 +478,7 @@ class Skipping(Rewriting):
             index = (index,)
         for item in index:
             if type(item) is Tensor and item.dtype == torch.bool:
-                self._require_no_filler(item)  # a mask that comes from activations may select made-up padding
+                self._require_no_filler(item, self._layout(item))  # a mask of activations may select made-up padding
         # The experts' memory would depend on the routing, and the host would have to wait for a GPU's.
         may_route = not (self.ledger.is_bounded or self._is_on_gpu)
         if may_route and (routed := experts.routed_layout(values, index, self._layout(values))):
@@ -538,6 +541,10 @@ class Skipping(Rewriting):
         """Fail if an operator ranks or counts tokens, among them made-up padding. Otherwise leave it to torch."""
         values = args[0]
         layout = self._layout(values)
+        if layout is None and func.__name__ == "cumsum":
+            # A router's choices have no layout, since sorting by them is harmless. Numbering them fills a capacity.
+            dim = args[1] if len(args) > 1 else kwargs.get("dim")
+            layout = self._last_multiplied if counts_down_rows(values, dim) else None
         if layout is None or not isinstance(values, Tensor):
             return
         if func.__name__ == "where" and len(args) + len(kwargs) > 1:  # only with one argument does it list indexes
@@ -546,11 +553,10 @@ class Skipping(Rewriting):
             return
         # If a count has a gradient, the backward shows whether it reads the padding.
         if func in _RANKINGS or not values.requires_grad:
-            self._require_no_filler(values)
+            self._require_no_filler(values, layout)
 
-    def _require_no_filler(self, values: Tensor) -> None:
+    def _require_no_filler(self, values: Tensor, layout: Layout | None) -> None:
         """Fail if a tensor may have entries for skipped tokens, whose values are made up."""
-        layout = self._layout(values)
         if layout is not None and len(layout.skipped) and layout.spans(values.shape):
             text = "the forward ranks or counts tokens by their activations, as a router does"
             self.ledger.note(Code.READS_PADDING, text)
