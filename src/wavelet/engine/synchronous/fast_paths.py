@@ -133,6 +133,8 @@ class FastPaths:
         # These read values on the host, take memory that depends on them, and may fail on one rank alone.
         if self._is_cpu and not self._has_budget and not sharded:
             parts |= {PREFIXES, FUSED_HEADS}
+        # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
+        may_hook = not sharded and not self._has_budget
         path = FastPath(
             self._verdict_on(context),
             parts - retry.refusals.keys(),
@@ -140,7 +142,7 @@ class FastPaths:
             sharded,
             is_bounded=self._has_budget,
             is_on_gpu=not self._is_cpu,
-            masked=() if sharded else modules_with_masks(self._model.all_modules()),  # FSDP's hooks must come last
+            masked=modules_with_masks(self._model.all_modules()) if may_hook else (),
         )
         evidence = split.verdict.evidence if split is not None and split.verdict is not None else None
         return SkipRequest(context.batch, context.rows, path, evidence, context.number)

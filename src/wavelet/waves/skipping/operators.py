@@ -148,9 +148,8 @@ class Skipping(Rewriting):
         known = self._layout(embeddings)
         if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
             return
-        if not self.ledger.is_bounded:  # the measurement has packed no such tensor
-            vocabulary = sys.maxsize  # so that this layout holds where positions are added
-            self.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
+        vocabulary = sys.maxsize  # so that this layout holds where positions are added
+        self.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
 
     def _quantized_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
         return self._quantized_layer(partial(self._dense, func), args, kwargs)

@@ -141,6 +141,8 @@ def _traceless(
 
 
 def _without_masks(model: Model) -> AbstractContextManager[Any]:
+    if model.device.type != "cpu":  # a GPU's dropout scales the gradient even in the sandbox, on both sides
+        return nullcontext()
     return WithoutMasks() if allows_function_mode(model.all_modules()) else nullcontext()
 
 
