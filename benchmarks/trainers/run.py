@@ -206,8 +206,8 @@ def grpo(side: TrainerSide) -> None:
             side.started += time.perf_counter() - started
             return completions
 
-    def brevity(completions: list[str], **_: Any) -> list[float]:
-        return [-float(len(each)) for each in completions]
+    def brevity(completions: list[Any], **_: Any) -> list[float]:
+        return [-float(len(message["content"])) for (message,) in completions]
 
     model, tokenizer = pretrained("CausalLM", SMOLLM)
     prompts = [[{"role": "user", "content": row["question"]}] for row in side.rows(GSM8K)]

@@ -165,7 +165,7 @@ OTHERS = [  # each with the paddings at which nothing may be skipped, and the re
     (pooling(lambda x, mask: x.max(1).values), ALWAYS, READS),
     (pooling(lambda x, mask: x.square().sum(1)), ALWAYS, READS),
     (pooling(lambda x, mask: x[:, -1]), AT_THE_END, READS),
-    (pooling(lambda x, mask: x[:, 0] - x.detach().mean(1)), ALWAYS, READS),
+    (pooling(lambda x, mask: x[:, 0] - x.detach().mean(1)), ALWAYS, "the loss depends on the padding"),
     (pooling(lambda x, mask: F.avg_pool1d(x.transpose(1, 2), 3, 1, 1).mul(mask[:, None]).sum(2)), AT_THE_END, READS),
     (pooling(lambda x, mask: F.batch_norm(x.transpose(1, 2), None, None, training=True)[..., 0]), ALWAYS, READS),
     (pooling(routed), ALWAYS, "the forward ranks or counts tokens"),
@@ -200,7 +200,7 @@ def test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens():
         assert_plain(engine, model, loss, batch, path="whole")
         model[0].weight.data[0] = 100
         assert_plain(engine, model, loss, batch, path="whole")
-    assert "depends on the padding" in engine.schedule.reason
+    assert READS in engine.schedule.reason
 
 
 def test_a_write_through_data_keeps_all_tokens():
