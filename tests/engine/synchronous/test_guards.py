@@ -101,7 +101,9 @@ def test_a_failed_attempt_leaves_the_earlier_gradients_of_all_trained_tensors(op
     with wavelet.Wavelet(model, None, loss, **options) as engine:
         for is_on in (False, True):
             engine.backward(switched(is_on))
-    assert ("activations that would be skipped" if options is WHOLE else "depends on the padding") in engine.schedule.reason
+    assert (
+        "activations that would be skipped" if options is WHOLE else "depends on the padding"
+    ) in engine.schedule.reason
     found, factor.grad = [factor.grad, *gradients(model)], None
     for is_on in (False, True):
         loss(model, switched(is_on)).backward()
