@@ -164,3 +164,14 @@ def test_limits(read, monkeypatch):
     monkeypatch.setattr(decoding, "MAX_FILE_BYTES", 10_000)
     with pytest.raises(ValueError, match="row 3 is longer"):
         read(as_parquet(long), "parquet")
+
+
+def test_the_parts_of_a_message_are_joined_and_each_needs_a_text(read):
+    def chat(**last):
+        parts = [{"type": "text", "text": "Boil "}, {"type": "text", **last}]
+        return lines({"messages": [{"role": "user", "content": "Tea?"}, {"role": "assistant", "content": parts}]})
+
+    assert read(chat(text="water."), "jsonl").chats[0][1].content == "Boil water."
+    for content in (chat(text=None), chat(value="water.")):
+        with pytest.raises(ValueError, match="message 2 of line 1 has a part without a text"):
+            read(content, "jsonl")

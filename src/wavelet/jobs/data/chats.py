@@ -93,4 +93,6 @@ def _joined_parts(parts: list[Any], place: str) -> str:
             raise ValueError(f"{place} calls a tool. {forms.TOOL_CALLS}")
         if kind != "text":
             raise ValueError(f"{place} has a part of the type {kind!r}: keep only its text, or write a job file")
-    return "".join(str(part.get("text", "")) for part in parts)
+        if part.get("text") is None:
+            raise ValueError(f'{place} has a part without a text: put it under the key "text", or delete the part')
+    return "".join(str(part["text"]) for part in parts)
