@@ -69,4 +69,5 @@ def test_a_recorded_workload(monkeypatch, tied):
     assert default.layers.bytes == plain.layers.bytes == (3200,) * (1 if tied else 2)
     # Three batches use their three tokens and the padding.
     assert plain.gradient_bytes(3) == pytest.approx((3200,) if tied else (4 * 32, 3200))
-    assert Workload.from_json(json.loads(json.dumps(default.to_json()))) == default
+    loaded = Workload.from_json(json.loads(json.dumps(default.to_json())))
+    assert (loaded, str(loaded.schedule)) == (default, str(default.schedule))

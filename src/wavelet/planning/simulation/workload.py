@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from wavelet.planning.simulation.layers import Layers
 from wavelet.waves.memory.profile import Contention
 from wavelet.waves.schedules import Action, Schedule
+from wavelet.waves.schedules.schedule import Audit
 
 
 class UsedRows(NamedTuple):
@@ -63,6 +64,8 @@ class Workload:
         layers = {name: _frozen(value) for name, value in fields["layers"].items()}
         layers["contention"] = Contention(*layers["contention"])
         schedule: Any = {name: _frozen(value) for name, value in fields["schedule"].items()}
+        if schedule.get("audit"):
+            schedule["audit"] = Audit(*schedule["audit"])
         return cls(
             Layers(**layers),
             Schedule(**schedule | {"actions": tuple(Action(*each) for each in schedule["actions"])}),
