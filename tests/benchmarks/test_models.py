@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import wavelet
+from tests.compat.decisions import as_recorded
 from wavelet.engine.synchronous.budget.fitting import Fitting
 from wavelet.testing import as_large_model
 
@@ -41,7 +42,8 @@ WITH_TOKENS = ("BERT", "GPT-2", "Llama")
     "weight*",
 )
 @pytest.mark.parametrize("family", list(families()), ids=lambda family: family.name)
-def test_each_trains_as_the_plain_loop_does(family):
+def test_each_trains_as_the_plain_loop_does(family, monkeypatch):
+    monkeypatch.setattr("wavelet.Schedule.__str__", as_recorded)  # which tells skipping from trimming
     with as_large_model():
         torch.manual_seed(2)
         batches = [family.batch(NUM_SAMPLES) for _ in range(3)]

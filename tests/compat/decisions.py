@@ -55,12 +55,23 @@ def engine_of(name, **more):
         yield engine
 
 
+def as_recorded(schedule):
+    """The line that the release printed for a schedule."""
+    batches = "whole batches" if schedule.microbatches == 1 else f"{schedule.microbatches} microbatches"
+    waves = "1 wave" if schedule.waves == 1 else f"{schedule.waves} waves"
+    if schedule.computed < 1:
+        batches += f", {schedule.computed:.0%} of the tokens computed"
+    elif schedule.trimmed:
+        batches += ", padding trimmed"
+    return f"{batches}, {waves} ({schedule.name}): {schedule.reason}"
+
+
 def train(engine, seeds):
     """Return each batch's schedule, and how many checks have run up to it."""
     history = []
     for seed in seeds:
         engine.step(texts(seed, size=32))
-        history.append((str(engine.schedule), engine.runtime.num_checks))
+        history.append((as_recorded(engine.schedule), engine.runtime.num_checks))
     return history
 
 

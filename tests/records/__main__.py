@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 
 import wavelet
+from tests.compat.decisions import as_recorded
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.testing import as_large_model
 from wavelet.tools.report.machine import machine
@@ -42,9 +43,8 @@ def steps_of(model, optimizers, loss, batches, **options):
                 if parameter.grad is not None:
                     bits.update(parameter.grad.to_dense().flatten().view(torch.uint8).numpy())
             schedule = engine.schedule
-            lines.append(
-                f"{bits.hexdigest()[:12]}, {engine.runtime.num_checks} checks, {schedule.rewritten}, {schedule}"
-            )
+            line = as_recorded(schedule) + (f"; {schedule.audit}" if schedule.audit else "")
+            lines.append(f"{bits.hexdigest()[:12]}, {engine.runtime.num_checks} checks, {schedule.rewritten}, {line}")
             for optimizer in optimizers:
                 optimizer.step()
                 optimizer.zero_grad()

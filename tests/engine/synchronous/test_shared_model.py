@@ -60,7 +60,7 @@ def test_the_batch_stays_whole_and_the_check_leaves_no_trace(change, reason):
     with wavelet.Wavelet(model, None, classify, fast_dropout=False) as engine:
         for seed in range(3):
             engine.backward(texts(seed))
-    assert reason in str(engine.schedule)
+    assert reason in engine.schedule.reason
     assert_close(gradients(model), gradients(plain))
 
 

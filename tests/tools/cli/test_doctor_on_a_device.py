@@ -41,7 +41,7 @@ def test_on_a_gpu_it_compares_four_ways_in_two_precisions():
         plain, skipping, bounded = (
             rows[way, precision] for way in ("plain loop", "always skipping", "half the memory")
         )
-        assert "of the tokens computed" in skipping["schedule"]
+        assert "less work on tokens" in skipping["schedule"]
         assert 0 < skipping["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
         assert bounded["peak_bytes"] < 0.6 * plain["peak_bytes"], (bounded, plain)
 

@@ -89,7 +89,7 @@ def test_a_contrastive_loss_skips_by_default():
     model = Text()
     with wavelet.Wavelet(model, None, contrastive) as engine:
         assert_plain(engine, model, contrastive, texts(), path="whole skipping")
-    assert f"whole batches, {texts()['attention_mask'].float().mean():.0%} of the tokens" in str(engine.schedule)
+    assert f"{1 - texts()['attention_mask'].float().mean():.0%} less work on tokens" in str(engine.schedule)
 
 
 @pytest.mark.parametrize("options", [{"waves": 1}, {"microbatches": 1}, {"trim": False}, {"skip": False}])

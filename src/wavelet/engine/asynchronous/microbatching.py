@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -26,6 +27,7 @@ from wavelet.waves.loss import num_targets
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.outputs import merge_outputs
 from wavelet.waves.microbatches.retry import Retry, drop_frames, may_be_due_to_splitting
+from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.microbatches.verification import Verification
@@ -104,8 +106,9 @@ class Microbatching:
             verdict.count_batch(was_split=split.verdict is not None)
             if verdict.refusal and verdict.checks.num_batches == len(self._models) and not verdict.checks.is_over:
                 verdict.checks.check_next_batch()  # each replica's first forward may have set something up
+        kept = kept_share(split.microbatches, split.sides)
         self.schedules.append(
-            Schedule("serial", len(split.microbatches), trimmed=split.is_trimmed, reason=split.reason)
+            Schedule("serial", len(split.microbatches), trimmed=split.is_trimmed, reason=split.reason, kept=kept)
         )
         return evaluated
 
@@ -117,6 +120,7 @@ class Microbatching:
             schedule,
             microbatches=sum(each.microbatches for each in self.schedules),
             trimmed=any(each.trimmed for each in self.schedules),
+            kept=fmean(part.kept for part in self.schedules),
             reason="; ".join(dict.fromkeys(each.reason for each in (schedule, *self.schedules))),
         )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -35,6 +36,7 @@ from wavelet.exchange import Exchange
 from wavelet.waves import schedules
 from wavelet.waves.executor import Executor
 from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.refusal import Code, Refusal
 from wavelet.waves.schedules import Schedule
 
@@ -211,6 +213,7 @@ def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: boo
     if choice.is_shortcut:
         return schedule
     is_trimmed = split.is_trimmed
+    kept = kept_share(split.microbatches, split.sides)
     if obstacle is not None:
         if schedule.microbatches > 1:
             split = split.with_note(f"there is one wave because {obstacle.text}")
@@ -220,15 +223,17 @@ def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: boo
             schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
     if inside is not None:
         is_trimmed |= inside.is_trimmed
+        kept *= fmean(inside.kept_shares or [1.0])
         if inside.ran:
             schedule = schedules.inside_modules(inside.ran, torch.get_num_threads(), sharded=is_sharded)
             split = split.with_note(f"the budget needs microbatches inside {inside.describe()}")
     if fast is None:
-        return replace(schedule, trimmed=is_trimmed, reason=split.reason)
+        return replace(schedule, trimmed=is_trimmed, reason=split.reason, kept=kept)
     return replace(
         schedule,
         trimmed=is_trimmed or fast.ledger.has_padding,
         reason=split.reason,
         computed=fast.computed,
+        kept=kept,
         rewritten=tuple(sorted(part.value for part in fast.ledger.used)),
     )

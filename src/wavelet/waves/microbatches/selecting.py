@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from wavelet.waves.microbatches.microbatch import Microbatch
 from wavelet.waves.microbatches.padding import Side, needed_widths, sample_lengths, trim
-from wavelet.waves.microbatches.rows import Rows
+from wavelet.waves.microbatches.rows import Rows, fields_of
 from wavelet.waves.microbatches.weighting import count
 
 _KEPT_PADDING = 2
@@ -18,6 +18,18 @@ def make_microbatch(rows: Rows, indexes: list[int], sides: Sequence[Side], paddi
     batch = rows.select(indexes)
     trimmed, cuts = trim(batch, sides, needed_widths(batch, sides)) if sides else (batch, ())
     return Microbatch(trimmed, indexes, count(batch, len(indexes), padding_ids), cuts)
+
+
+def kept_share(microbatches: Sequence[Microbatch], sides: Sequence[Side]) -> float:
+    """Return the share of a batch's tokens, padding included, that are left in its trimmed microbatches."""
+    if not sides:
+        return 1.0
+    num_kept = num_removed = 0
+    for microbatch in microbatches:
+        fields = fields_of(microbatch.batch)
+        num_kept += len(microbatch.rows) * sum(side.width(fields) or 0 for side in sides)
+        num_removed += len(microbatch.rows) * sum(left + right for left, right in microbatch.cuts)
+    return num_kept / (num_kept + num_removed) if num_kept else 1.0
 
 
 def narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:

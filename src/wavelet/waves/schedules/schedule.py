@@ -2,8 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
+
+_DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
+_CONCLUSIONS = {
+    r"the gradient check passed with losses [^;]+": "the gradient matches the whole batch's",
+    rf"(?:^|(?<=; )){_DIFFERS}": r"splitting the batch would change the \1",
+    rf"with trimming {_DIFFERS}": r"trimming would change the \1",
+}
+"""What a check has found, and what follows for the user. Saved states hold the findings, so only printing rewords them.
+
+A difference stays as it is where the user has forced the split, because there it does reach the gradient.
+"""
 
 
 class Action(NamedTuple):
@@ -59,12 +71,13 @@ class Schedule:
         waves: the number of waves that overlap.
         actions: what the executor runs; empty under an asynchronous rule.
         trimmed: whether padding is removed from the microbatches, or skipped inside the model.
-        reason: why this schedule was chosen.
+        reason: why this schedule was chosen, with details of the checks that the printed line leaves out.
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
         rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"fast products"``, ``"chunked loss"``,
             ``"channels-last"``, ``"shared prefixes"``, ``"fused heads"`` and ``"quantized layers"`` have changed an
             operator.
         audit: the last one that this kind of batch has passed, if any has. What runs as in the plain loop needs none.
+        kept: the share of the tokens, padding included, that trimming has left. ``computed`` is a share of these.
     """
 
     name: str
@@ -76,14 +89,22 @@ class Schedule:
     computed: float = 1.0
     rewritten: tuple[str, ...] = ()
     audit: Audit | None = None
+    kept: float = 1.0
+
+    @property
+    def saved(self) -> float:
+        """An estimate of the share of the work on tokens that trimming and skipping have saved together."""
+        return 1 - self.kept * self.computed
 
     def __str__(self) -> str:
         if self.name == "undecided":
             return "undecided: the schedule is chosen at the first batch"
         batches = "whole batches" if self.microbatches == 1 else f"{self.microbatches} microbatches"
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
-        saved = (
-            f", {self.computed:.0%} of the tokens computed" if self.computed < 1 else ", padding trimmed" * self.trimmed
-        )
+        percent = min(round(100 * self.saved), 99)  # 100% would read as if nothing had run
+        saved = f", {percent}% less work on tokens" if percent else ""
+        reason = self.reason
+        for finding, conclusion in _CONCLUSIONS.items():
+            reason = re.sub(finding, conclusion, reason)
         audited = f"; {self.audit}" if self.audit else ""
-        return f"{batches}{saved}, {waves} ({self.name}): {self.reason}{audited}"
+        return f"{batches}, {waves} ({self.name}){saved}: {reason}{audited}"

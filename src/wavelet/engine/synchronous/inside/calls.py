@@ -163,6 +163,12 @@ class ModuleCall:
         widths = self.lengths[rows].amax(0).tolist()
         return ModuleMicrobatch(rows, tuple(widths))
 
+    def kept_share(self, microbatches: Sequence[ModuleMicrobatch]) -> float:
+        """Return the share of the call's tokens, padding included, that are left in its microbatches."""
+        num_tokens = self.size * sum(side.width(self.tensors) or 0 for side in self.sides)
+        num_kept = sum(len(microbatch.rows) * sum(microbatch.widths) for microbatch in microbatches)
+        return min(1.0, num_kept / num_tokens) if num_tokens else 1.0
+
     def columns(self, microbatch: ModuleMicrobatch, side: int) -> slice:
         """Return what a microbatch keeps of a side."""
         width = microbatch.widths[side]

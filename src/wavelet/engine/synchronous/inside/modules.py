@@ -85,6 +85,7 @@ class InsideModules:
         fault_report: of a fault in Wavelet's own code, after which a lenient attempt had to go on.
         ran: for each call, the module's name and the order of its second pass.
         is_trimmed: whether any of them has trimmed padding.
+        kept_shares: for each call, the share of its tokens that trimming has left.
         num_checks, seconds: how many checks have run, and how long they and the measurements took.
     """
 
@@ -104,6 +105,7 @@ class InsideModules:
         self.fault_report = ""
         self.ran: list[tuple[str, Schedule]] = []
         self.is_trimmed = False
+        self.kept_shares: list[float] = []
         self.num_checks = 0
         self.seconds = 0.0
         self._fast: FastPath | None = None
@@ -257,6 +259,7 @@ class InsideModules:
             text = f"some of its samples make it use {min(unseen)}, which the checked ones do not"
             raise Refused(Code.LOSS_CHANGED, text)
         self.is_trimmed |= bool(call.sides)
+        self.kept_shares.append(call.kept_share(microbatches))
         return _FirstPass(passes, assembly, schedules.recomputation(len(microbatches), torch.get_num_threads(), waves))
 
     def _imitate(self, forwards: Forwards) -> _FirstPass:

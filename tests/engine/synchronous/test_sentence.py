@@ -1,0 +1,70 @@
+"""The line that a schedule prints."""
+
+import pytest
+import torch
+
+import wavelet
+from tests.compat.decisions import contrastive, engine_of
+from tests.texts import Text, next_token, texts
+from wavelet.testing import as_large_model
+
+
+def schedule_of(loss, batch, **options):
+    model = Text()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    with as_large_model(), wavelet.Wavelet(model, optimizer, loss, **options) as engine:
+        engine.step(batch)
+        engine.drain()
+        return engine.schedule
+
+
+def padding_of(batch):
+    return 1 - batch["attention_mask"].float().mean().item()
+
+
+def popping_labels(model, batch):
+    labels = batch.pop("labels")
+    return next_token(model, {**batch, "labels": labels})
+
+
+@pytest.mark.parametrize("loss", [next_token, popping_labels])
+def test_trimming_counts_as_saved_work(loss):
+    batch = texts(size=4, padding="fixed")
+    schedule = schedule_of(loss, batch, microbatches=4, waves=1, audit=None)
+    assert schedule.computed == 1
+    saved = f"{padding_of(batch):.0%} less work on tokens"
+    assert str(schedule) == f"4 microbatches, 1 wave (serial), {saved}: the gradient matches the whole batch's"
+
+
+def test_splitting_does_not_hide_any_of_the_saving():
+    batch = texts(padding="fixed")
+    whole, split = (schedule_of(next_token, batch, microbatches=count, skip=True) for count in (1, 2))
+    assert whole.computed < split.computed < 1
+    assert split.saved == pytest.approx(whole.saved)
+
+
+def test_trimming_counts_under_an_asynchronous_rule():
+    batch = texts(padding="fixed")
+    assert 0 < schedule_of(next_token, batch, update="predicted", microbatches=2).saved <= padding_of(batch)
+
+
+def test_trimming_counts_inside_modules():
+    batch = texts(size=32, padding="fixed")
+    with engine_of("inside modules") as engine:
+        engine.step(batch)
+    assert engine.schedule.name == "inside modules"
+    assert engine.schedule.kept < 1
+    assert engine.schedule.saved == pytest.approx(padding_of(batch))
+
+
+@pytest.mark.parametrize(("loss", "padding"), [(contrastive, "right"), (next_token, "left")])
+def test_a_difference_that_was_avoided_does_not_read_as_an_error(loss, padding):
+    schedule = schedule_of(loss, texts(padding=padding))
+    assert "differs" in schedule.reason
+    assert "differs" not in str(schedule)
+    assert "would change the" in str(schedule)
+
+
+def test_a_difference_that_the_user_has_forced_is_shown():
+    with pytest.warns(wavelet.ScheduleWarning):
+        assert "differs" in str(schedule_of(contrastive, texts(), microbatches=2))
