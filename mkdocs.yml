@@ -36,6 +36,7 @@ theme:
     - navigation.top
     - content.code.copy
     - toc.follow
+    - toc.integrate # leaves the width of a second sidebar to code and tables
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
