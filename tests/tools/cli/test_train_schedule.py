@@ -20,5 +20,16 @@ def test_microbatches_train_like_the_plain_loop(tiny, tmp_path, capsys):
     assert split["losses"] == pytest.approx(train(tiny, tmp_path / "plain.json", "--plain")["losses"], rel=1e-5)
 
 
+def test_skipping_alone_can_be_turned_off(tiny, tmp_path):
+    settings = train(tiny, tmp_path / "run.json", "--no-skip")
+    assert (settings["skip"], settings["trim"]) == (False, True)
+
+
+def test_the_help_has_the_data_before_the_engines_options(capsys):
+    assert run(["train", "--help"]) == 0
+    text = capsys.readouterr().out
+    assert text.index("For example") < text.index("With a Hugging Face model") < text.index("How the engine runs")
+
+
 def test_resync_alone_selects_its_rule(tiny, tmp_path):
     assert train(tiny, tmp_path / "run.json", "--resync", "4")["update"] == "neighbour"

@@ -73,7 +73,9 @@ def with_fine_tuning(command: Callable[..., None]) -> Callable[..., None]:
 
     for name, annotation in _OPTIONS.items():
         parameters[name] = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-    extended.__signature__ = inspect.Signature(list(parameters.values()))  # type: ignore[attr-defined]
+    # The help orders its panels by their first options, and the data matters more than a command's tuning.
+    ordered = sorted(parameters.values(), key=lambda parameter: (parameter.kind, parameter.name not in _OPTIONS))
+    extended.__signature__ = inspect.Signature(ordered)  # type: ignore[attr-defined]
     extended.__annotations__ = {name: parameter.annotation for name, parameter in parameters.items()}
     return extended
 

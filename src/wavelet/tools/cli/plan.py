@@ -79,9 +79,7 @@ def plan(
     waves: Annotated[str, typer.Option(help="Number of waves, or auto.")] = "auto",
     update: Annotated[RuleOption | None, typer.Option(help="The update rule.", show_default="synchronous")] = None,
     accumulate: Accumulate = 1,
-    ranks: Annotated[
-        int | None, typer.Option(min=2, help="Shard the model over this many ranks.", show_default="no")
-    ] = None,
+    ranks: Annotated[int | None, typer.Option(min=2, help="Shard the model over this many ranks.")] = None,
     cluster: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Cluster file with the bandwidth for --ranks.", show_default="1 Gbit/s"),

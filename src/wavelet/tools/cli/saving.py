@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 Save = Annotated[Path | None, typer.Option(metavar="FOLDER", help="Save checkpoints here.")]
-Every = Annotated[int | None, typer.Option(min=1, help="Batches between checkpoints.", show_default="the end alone")]
+Every = Annotated[int | None, typer.Option(min=1, help="Batches between checkpoints.", show_default="only at the end")]
 Resume = Annotated[str, typer.Option(help="Checkpoint to resume: auto (the newest, if any), never, or a step.")]
 Keep = Annotated[int, typer.Option(min=1, help="Number of checkpoints to keep.")]
 

@@ -86,7 +86,7 @@ def simulate(
     ] = None,
     stages: Annotated[
         int | None,
-        typer.Option(min=2, help="Also simulate FSDP2 and pipelines with this many stages.", show_default="no"),
+        typer.Option(min=2, help="Also simulate FSDP2 and pipelines with this many stages."),
     ] = None,
     batch_size: BatchSize = None,
     seed: Seed = 0,

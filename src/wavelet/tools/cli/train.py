@@ -51,27 +51,42 @@ if TYPE_CHECKING:
     from wavelet.jobs import Job
 
 MAX_MICROBATCHES = 65_536
+_ENGINE = "How the engine runs a batch"
 
 
 def train(
     context: typer.Context,
     job: JobName,
     *,
-    waves: Annotated[str, typer.Option(help="Number of waves, or auto.")] = "2",
+    waves: Annotated[str, typer.Option(help="Number of waves, or auto.", rich_help_panel=_ENGINE)] = "2",
     budget: Annotated[
         str | None,
-        typer.Option(help="Memory budget: a total (2GiB), auto, or a multiple of one wave's step memory (1.25x)."),
+        typer.Option(
+            help="Memory budget: a total (2GiB), auto, or a multiple of one wave's step memory (1.25x).",
+            rich_help_panel=_ENGINE,
+        ),
     ] = None,
     update: Annotated[
-        RuleOption | None, typer.Option(help="The update rule.", show_default="synchronous, or a resumed run's")
+        RuleOption | None,
+        typer.Option(help="The update rule.", show_default="synchronous, or a resumed run's", rich_help_panel=_ENGINE),
     ] = None,
     accumulate: Accumulate = 1,
     microbatches: Annotated[
-        str | None, typer.Option(help="Microbatches per batch: auto, or a number.", show_default="auto")
+        str | None,
+        typer.Option(help="Microbatches per batch: auto, or a number.", show_default="auto", rich_help_panel=_ENGINE),
     ] = None,
-    no_trim: Annotated[bool, typer.Option("--no-trim", help="Keep the padding of each microbatch.")] = False,
+    no_trim: Annotated[
+        bool, typer.Option("--no-trim", help="Keep the padding of each microbatch.", rich_help_panel=_ENGINE)
+    ] = False,
+    no_skip: Annotated[
+        bool, typer.Option("--no-skip", help="Skip no tokens inside the model.", rich_help_panel=_ENGINE)
+    ] = False,
     resync: Annotated[
-        str, typer.Option(help="Updates between replica averages: auto, none, or a number, which implies neighbour.")
+        str,
+        typer.Option(
+            help="Selects --update neighbour, and averages its waves' weights after this many updates, auto or none.",
+            rich_help_panel=_ENGINE,
+        ),
     ] = "auto",
     steps: Annotated[int | None, typer.Option(min=1, help="Batches to train.")] = None,
     epochs: Annotated[int | None, typer.Option(min=1, help="Passes over the data.", show_default="1")] = None,
@@ -79,8 +94,10 @@ def train(
     seed: Seed = 0,
     threads: Threads = None,
     device: Device = None,
-    compile: Annotated[bool, typer.Option("--compile", help="Compile the model.")] = False,
-    exchange: Annotated[str | None, typer.Option(help="How ranks synchronize, such as 'LocalSGD(period=8)'.")] = None,
+    compile: Annotated[bool, typer.Option("--compile", help="Compile the model.", rich_help_panel=_ENGINE)] = False,
+    exchange: Annotated[
+        str | None, typer.Option(help="How ranks synchronize, such as 'LocalSGD(period=8)'.", rich_help_panel=_ENGINE)
+    ] = None,
     # Deprecated: these are arguments of --exchange now.
     period: Annotated[int | None, typer.Option(hidden=True)] = None,
     warmup: Annotated[int | None, typer.Option(hidden=True)] = None,
@@ -88,7 +105,9 @@ def train(
     max_norm: Annotated[float | None, typer.Option(hidden=True)] = None,
     block_momentum: Annotated[float | None, typer.Option(hidden=True)] = None,
     nesterov: Annotated[bool, typer.Option("--nesterov", hidden=True)] = False,
-    plain: Annotated[bool, typer.Option("--plain", help="Use the plain PyTorch loop, for comparison.")] = False,
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Use the plain PyTorch loop, for comparison.", rich_help_panel=_ENGINE)
+    ] = False,
     report: Report = None,
     trace: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a Perfetto trace here.")] = None,
     model: Annotated[
@@ -102,7 +121,10 @@ def train(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Train a job, and report its speed, loss and peak memory. Use torchrun for several ranks."""
+    """Train a job, and report its speed, loss and peak memory. Use torchrun for several ranks.
+
+    For example: `wavelet train distilbert/distilbert-base-uncased --data reviews.csv --model tuned`
+    """
     keeps_weights = model is not None or save is not None
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
@@ -119,11 +141,14 @@ def train(
         "resync": _resync(resync),
         "microbatches": None if microbatches is None else _count("--microbatches", microbatches, MAX_MICROBATCHES),
         "trim": not no_trim,
+        **({"skip": False} if no_skip else {}),
     }
     options["budget"] = _budget(
         budget, options["waves"], pictures=bool(page or traced) and update not in (None, RuleOption.synchronous)
     )
-    typed = given(context, "waves", "update", "microbatches", "no_trim", "resync", "budget", "report", "trace", "save")
+    typed = given(
+        context, "waves", "update", "microbatches", "no_trim", "no_skip", "resync", "budget", "report", "trace", "save"
+    )
     _check(typed, options, plain, steps, epochs)
     choice = _exchange(
         exchange,
