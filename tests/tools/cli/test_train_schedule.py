@@ -1,10 +1,13 @@
 """`wavelet train` passes on how to split batches, and reports what ran."""
 
 import json
+from collections import Counter
 
 import pytest
 
+from wavelet import Schedule
 from wavelet.tools.cli.app import run
+from wavelet.tools.cli.training import most_common
 
 
 def train(job, path, *flags):
@@ -29,6 +32,11 @@ def test_the_help_has_the_data_before_the_engines_options(capsys):
     assert run(["train", "--help"]) == 0
     text = capsys.readouterr().out
     assert text.index("For example") < text.index("With a Hugging Face model") < text.index("How the engine runs")
+
+
+def test_a_short_last_batch_does_not_stand_for_batches_of_varying_padding():
+    usual = [Schedule("tick-tock", 2, 2, kept=kept) for kept in (0.6, 0.7)]
+    assert most_common(Counter([*usual, Schedule("serial")])) == usual[-1]
 
 
 def test_resync_alone_selects_its_rule(tiny, tmp_path):

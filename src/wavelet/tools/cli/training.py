@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sized
 from dataclasses import dataclass, replace
 from itertools import repeat
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from wavelet._utils.text.tables import significant
@@ -124,7 +125,7 @@ def run(
     }
     if losses and isinstance(loop, WavesLoop) and len(losses) > schedules.total():
         schedules[loop.engine.schedule] += 1
-    return TrainingResult(fields, spans, max(reversed(schedules), key=schedules.__getitem__, default=None))
+    return TrainingResult(fields, spans, most_common(schedules))
 
 
 def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
@@ -144,6 +145,15 @@ def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingRes
         return replace(trained, failure=error)
     results = {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
     return replace(trained, fields=trained.fields | results)
+
+
+def most_common(schedules: Counter[Schedule]) -> Schedule | None:
+    """Return a schedule of the kind that most batches ran. Their shares of saved work and their audits may differ."""
+    kind_of = attrgetter("name", "microbatches", "waves", "trimmed")
+    num_batches = Counter(map(kind_of, schedules.elements()))
+    return max(
+        reversed(schedules), key=lambda schedule: (num_batches[kind_of(schedule)], schedules[schedule]), default=None
+    )
 
 
 def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedule]) -> Iterator[Any]:
