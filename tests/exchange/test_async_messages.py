@@ -2,14 +2,18 @@
 
 import gc
 import pickle
+import threading
 import time
 
 import pytest
 import torch
+import torch.distributed as dist
 
 import wavelet
 from tests import models
 from wavelet.exchange import EASGD, ParameterServer, ParzenSGD
+from wavelet.exchange.sync.async_messages import Mailbox, _Kind
+from wavelet.exchange.transport.ranks import Ranks
 from wavelet.tools.cli.ranks import default_store
 
 from .ranks import fail_with, failures, run, run_all, started
@@ -115,6 +119,25 @@ def parzen():
 def test_a_rank_without_batches_takes_what_the_others_have():
     ((first, second),) = run_all(count, 2, [(parzen, {"waves": 1}, [(10, 0)])])
     assert first == second == [10]
+
+
+def acknowledge_in_transit(rank, size):
+    """Nobody receives before the barrier, so the weights are still in transit, as they would be on a slow link."""
+    mailbox, arrivals = Mailbox(Ranks(None, torch.device("cpu"), 20)), threading.Semaphore(0)
+    mailbox.send(1 - rank, _Kind.MESSAGE, tensors=[torch.tensor([rank, 7], dtype=torch.uint8)])
+    mailbox.send(1 - rank, _Kind.REPLY)
+    dist.barrier()
+    mailbox.open(arrivals.release, lambda error: arrivals.release(2), set())
+    for _ in range(2):
+        arrivals.acquire()
+    received = [(message.kind.name, message.content.tolist()) for message in mailbox.inbox]
+    mailbox.close()
+    return received
+
+
+@pytest.mark.distributed
+def test_an_acknowledgement_does_not_wait_for_weights_in_transit():
+    assert run(acknowledge_in_transit, 2) == [[("MESSAGE", [sender, 7]), ("REPLY", [])] for sender in (1, 0)]
 
 
 def loaded(rank, size):

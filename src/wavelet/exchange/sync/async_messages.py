@@ -26,6 +26,8 @@ from wavelet.exchange.transport.ranks import Ranks
 
 _FOREVER = 10 * 24 * 3600.0
 """The receive timeout in seconds. It is long because gloo closes the connection when a receive times out."""
+_MAX_QUEUED = 1024
+"""The most sends to one rank whose handles are kept. Gloo reports that a send has ended only to one who waits."""
 
 
 class _Kind(IntEnum):
@@ -81,10 +83,15 @@ class Mailbox:
             thread.start()
 
     def send(self, rank: int, kind: _Kind, about: tuple[int, int] = (0, 0), tensors: Sequence[Tensor] = ()) -> None:
-        """Start sending a message. The tensors are copied, so the caller may modify them at once."""
-        for work, _ in self._sending[rank]:
-            work.wait()
-        self._sending[rank].clear()
+        """Start sending a message. The tensors are copied, so the caller may modify them at once.
+
+        A message with tensors waits for the earlier ones to that rank, so that only one copy is in memory. A message
+        without tensors queues behind them, or acknowledging a peer's weights would stall until our own had arrived.
+        """
+        if tensors or len(self._sending[rank]) >= _MAX_QUEUED:
+            for work, _ in self._sending[rank]:
+                work.wait()
+            self._sending[rank].clear()
         rows = [each.detach().cpu().contiguous().view(-1).view(torch.uint8) for each in tensors]
         self._post(rank, kind, about, torch.cat(rows) if rows else None)
 
