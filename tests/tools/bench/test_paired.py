@@ -30,17 +30,17 @@ def test_ratios_are_paired_and_include_the_checks():
     assert {name: gain["ratio"] for name, gain in found["gains"].items()} == {"tuning": 2, "over_tuned": 1.5}
 
 
-def test_means_cover_the_same_main_jobs_in_every_row():
+def test_means_cover_all_jobs_in_every_row():
     fast = run(1, 1, 1)
     found = means(
         [
             summary("minilm", {"written": run(8, 8, 8), "tuned": run(4, 4, 4), "grouped": fast, "compiled": fast}),
             summary("resnet50", {"written": run(2, 2, 2), "tuned": fast}),
-            summary("completion", {"written": run(9, 9, 9), "tuned": fast}),
+            summary("dinov2", {"written": run(16, 16, 16), "tuned": fast}),
         ]
     )
     ratios = {name: row["ratio"] for name, row in found["rows"].items()}
-    assert ratios == pytest.approx({"written": 1, "tuned": 2, "grouped": 4})
+    assert ratios == pytest.approx({"written": 1, "tuned": (2 * 2 * 16) ** (1 / 3), "grouped": (8 * 2 * 16) ** (1 / 3)})
 
 
 def test_each_row_has_its_allocator(monkeypatch):

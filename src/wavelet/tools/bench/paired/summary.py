@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from statistics import geometric_mean, median
 from typing import Any
 
-from wavelet.jobs import suite
 from wavelet.tools.bench.paired.rounds import PairedResults, RowEvents
 from wavelet.tools.bench.paired.task import ROWS
 from wavelet.tools.bench.turns import Spread, speedups
@@ -42,30 +41,25 @@ def summarize(comparison: PairedResults) -> dict[str, Any]:
 
 
 def means(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Geometric means of the rows and gains that every job has.
-
-    Of the named jobs only the nine main ones count, or else, if none of those has run, the long ones.
-    """
-    jobs = [job for job in summaries if job["job"] in suite.IN_MEAN or job["job"] not in suite.JOBS]
-    jobs = jobs or [job for job in summaries if job["job"] in suite.LONG]
+    """Return the geometric means over all jobs, for the rows and gains that each of them has."""
     rows = {}
     for row in ROWS:
         # Without padding, grouping by length changes nothing: the tuned loop stands in.
         found: list[Any] = [
             job["rows"].get(row) or (row == "grouped" and row not in job["failures"] and job["rows"].get("tuned"))
-            for job in jobs
+            for job in summaries
         ]
-        if all(found) and any(row in job["rows"] for job in jobs):
+        if all(found) and any(row in job["rows"] for job in summaries):
             rows[row] = {
                 key: geometric_mean(each[key] for each in found) if all(each[key] for each in found) else None
                 for key in ("ratio", "memory_ratio", "of_limit")
             }
     gains = {
-        name: {"ratio": geometric_mean(job["gains"][name]["ratio"] for job in jobs)}
+        name: {"ratio": geometric_mean(job["gains"][name]["ratio"] for job in summaries)}
         for name in GAINS
-        if jobs and all(name in job["gains"] for job in jobs)
+        if summaries and all(name in job["gains"] for job in summaries)
     }
-    return {"jobs": [job["job"] for job in jobs], "rows": rows, "gains": gains}
+    return {"jobs": [job["job"] for job in summaries], "rows": rows, "gains": gains}
 
 
 def _row(comparison: PairedResults, row: str) -> dict[str, Any]:
