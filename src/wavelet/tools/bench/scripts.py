@@ -24,8 +24,8 @@ from wavelet.jobs import FineTuning, load
 from wavelet.jobs.suite import data_file
 from wavelet.tools.bench.hosts import Hosts, why_not
 from wavelet.tools.bench.launch import Launch, RunFailed, Workers, serve
+from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.bench.turns import Spread
-from wavelet.tools.report.machine import machine, versions
 from wavelet.tools.report.outputfile import JsonFile
 
 NUM_RANKS = 2
@@ -116,11 +116,11 @@ def gather(value: Any) -> list[Any]:
 def conditions() -> dict[str, Any]:
     """Describe what this rank measures on."""
     threads = torch.get_num_threads()
-    return {"machine": machine(), "versions": versions(), "allocator": allocator_in_use(), "threads": threads}
+    return {**provenance(), "allocator": allocator_in_use(), "threads": threads}
 
 
 def read_results(path: str | Path) -> dict[str, Any]:
-    """Return what `store` has written, if anything."""
+    """Return the fields of a result file, or none if there is no file."""
     return json.loads(Path(path).read_text(encoding="utf-8")) if Path(path).exists() else {}
 
 
@@ -135,9 +135,21 @@ def store(path: str | Path, section: str, entries: Mapping[str, Any]) -> None:
         fcntl.flock(folder, fcntl.LOCK_EX)
         results = read_results(path)
         results.setdefault(section, {}).update(entries)
+        if "versions" in results and all("versions" in entry for entry in results[section].values()):
+            results = {section: results[section]}  # The rest describes a run of which no entry is left.
         JsonFile(Path(path), force=True).write(results)
     finally:
         os.close(folder)
+
+
+def read_cases(path: str | Path) -> dict[str, Any]:
+    """Return the cases of a result file by name, or none if there is no file."""
+    return dict(read_results(path).get("cases", {}))
+
+
+def store_case(path: str | Path, name: str, result: Mapping[str, Any]) -> None:
+    """On rank 0, add or replace one case of a result file, with the machine and the commit that measured it."""
+    store(path, "cases", {name: {**result, **provenance()}})
 
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:

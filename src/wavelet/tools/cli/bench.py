@@ -21,6 +21,7 @@ from wavelet.planning.simulation.cluster_file import bits_per_second
 from wavelet.tools.bench.hosts import Host, Hosts, why_not
 from wavelet.tools.bench.launch import RunFailed
 from wavelet.tools.bench.paired.task import ROWS, PairedTask
+from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.bench.rounds import BenchPlan, Results, calibrate, run_rounds
 from wavelet.tools.bench.systems import (
     BUCKETS,
@@ -51,7 +52,7 @@ from wavelet.tools.cli.options import (
     load_job,
     refusing,
 )
-from wavelet.tools.report.machine import available_cores, machine, versions
+from wavelet.tools.report.machine import available_cores
 from wavelet.tools.report.progress import Bar
 
 _CALIBRATION_BATCHES = 10
@@ -192,7 +193,7 @@ def bench(
             finished.append(results)
             if target:  # before anything is printed, which can fail
                 options = {**asdict(setting), "systems": [system.name for system in results.systems]}
-                where = {"machine": machine(), "versions": versions(), "options": options}
+                where = {**provenance(), "options": options}
                 command = shlex.join(["wavelet", *sys.argv[1:]])
                 target.write({"command": "bench", "command_line": command, **where, **document(finished)})
             with bar.aside():

@@ -16,8 +16,8 @@ from wavelet.tools.bench.paired.rounds import compare
 from wavelet.tools.bench.paired.summary import means, summarize
 from wavelet.tools.bench.paired.tables import show_job, show_losses, show_means
 from wavelet.tools.bench.paired.task import ROWS, PairedTask
+from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.cli.options import FINE_TUNING, load_job, refusing
-from wavelet.tools.report.machine import machine, versions
 from wavelet.tools.report.outputfile import JsonFile
 from wavelet.tools.report.progress import Bar
 
@@ -53,7 +53,7 @@ def bench_paired(tasks: Sequence[PairedTask], rows: Sequence[str], target: JsonF
         else:
             load_job(task.job, seed=task.seed, batch_size=task.batch_size)
     header = {"command": "bench", "command_line": shlex.join(["wavelet", *sys.argv[1:]])}
-    where = {"machine": machine(), "versions": versions()}
+    where = provenance()
     finished: list[dict[str, Any]] = []
     for task in tasks:
         with Bar(task.job, task.rounds * len({"written", *rows})) as bar:
