@@ -22,7 +22,8 @@ class EASGD(Strategy):
     2015.
 
     By default the ranks update synchronously, and each stores the center, one more copy of the weights. Their weights
-    differ until a flush sets them to the center. The other arguments are those of `Strategy`, except ``compress``.
+    differ until a flush moves the center once more and sets them to it. The other arguments are those of `Strategy`,
+    except ``compress``.
 
     Args:
         moving_rate: β, in (0, 1]. Each rank moves by α = β/N.

@@ -180,7 +180,7 @@ class Strategy(Choice):
     def close(self, me: Trajectory, mean: list[Tensor] | None) -> None:
         """Update ``me.weights`` at a flush, which must leave all ranks with equal weights.
 
-        ``mean`` is as in `merge`, or None if no rank has trained since the last merge.
+        ``mean`` is as in `merge`, or None if no rank has trained since the ranks were last equal.
         """
         if mean is not None:
             (self.merge if self.unites else _take)(me, mean)
