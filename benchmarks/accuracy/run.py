@@ -22,13 +22,13 @@ from wavelet.devices.allocator import VARIABLE
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.loops import PlainLoop, WavesLoop
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.turns import Spread, take_turns
-from wavelet.tools.report.machine import machine, peak_resident_bytes, versions
-from wavelet.tools.report.outputfile import JsonFile
+from wavelet.tools.bench.turns import Spread
+from wavelet.tools.report.machine import peak_resident_bytes
 
 COLORS = {"plain loop": "#777777", "Wavelet": "#0072b2"}
 LEARNING_RATE = 2e-4
 SMOOTHING = 10
+LAST_STEPS = 100
 
 
 def train(system: str, seed: int, folder: str, steps: int | None) -> dict[str, Any]:
@@ -65,7 +65,7 @@ def plot(runs: list[dict[str, Any]], path: Path) -> None:
     for run in (each for each in runs if each["threads"] == threads):
         losses, system = run["losses"], run["system"]
         smooth = [fmean(losses[max(0, end - SMOOTHING) : end]) for end in range(1, len(losses) + 1)]
-        label = describe(system, runs) if run["seed"] == 0 else None
+        label = describe(system, runs) if run["seed"] == runs[0]["seed"] else None
         axes.plot(run["seconds"], smooth, color=COLORS[system], linewidth=1.2, label=label)
     axes.set_title(f"MiniLM on Banking77: {len(losses)} steps, a line for each timed run")
     axes.set(xlabel="wall time (s)", ylabel=f"training loss, mean of {SMOOTHING} steps", xlim=(0, None), ylim=(0, None))
@@ -74,28 +74,37 @@ def plot(runs: list[dict[str, Any]], path: Path) -> None:
     figure.savefig(path, dpi=130)
 
 
+def report(runs: list[dict[str, Any]]) -> None:
+    """Print the median and the range over the seeds."""
+    rows = []
+    for system in COLORS:
+        own = [run for run in runs if run["system"] == system]
+        accuracy = scripts.spread([run["accuracy"] for run in own], ".1%")
+        loss = scripts.spread([fmean(run["losses"][-LAST_STEPS:]) for run in own])
+        seconds = scripts.spread([run["seconds"][-1] for run in own], ".0f")
+        memory = scripts.spread([run["peak_resident_bytes"] / 2**20 for run in own], ".0f")
+        rows.append([system, str(len(own)), accuracy, loss, seconds, memory])
+    columns = "", "Seeds", "Test accuracy", f"Loss of the last {LAST_STEPS} steps", "Seconds", "Peak MiB"
+    scripts.print_markdown("MiniLM on Banking77", columns, rows)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="with banking77-train.csv and banking77-test.csv")
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="the other stored seeds are kept")
     parser.add_argument("--steps", type=int, help="stop before the epoch ends")
     parser.add_argument("--out", type=Path, default=Path(__file__).parent, help="for results.json and accuracy.png")
     given = parser.parse_args()
-    target = JsonFile(given.out / "results.json", force=True)
+    path = given.out / "results.json"
     environment = {name: value for name, value in os.environ.items() if name not in (VARIABLE, "LD_PRELOAD")}
-    runs = []
-
-    def turn(system: str, seed: int) -> None:
-        run = scripts.call(train, environment, system=system, seed=seed, folder=given.folder, steps=given.steps)
-        runs.append(run)
-        target.write({"machine": machine(), "versions": versions(), "learning_rate": LEARNING_RATE, "runs": runs})
-        seconds, memory = run["seconds"][-1], run["peak_resident_bytes"] / 2**20
-        cost = f"{seconds:.0f} s ({run['check_seconds'] / seconds:.1%} in checks), {memory:.0f} MiB"
-        print(f"seed {seed}, {system}: accuracy {run['accuracy']:.2%}, {cost}", flush=True)
-
-    take_turns(COLORS, given.seeds, turn)
+    for seed in given.seeds:
+        for system in reversed(COLORS) if seed % 2 else COLORS:  # Neither system always runs first.
+            run = scripts.call(train, environment, system=system, seed=seed, folder=given.folder, steps=given.steps)
+            scripts.store_case(path, f"{system}, seed {seed}", {"learning_rate": LEARNING_RATE, **run})
+            print(f"seed {seed}, {system}: accuracy {run['accuracy']:.2%}, {run['seconds'][-1]:.0f} s", flush=True)
+    runs = [stored for stored in scripts.read_cases(path).values() if len(stored["losses"]) == len(run["losses"])]
     plot(runs, given.out / "accuracy.png")
-    print(*(describe(system, runs) for system in COLORS), sep="\n")
+    report(runs)
 
 
 if __name__ == "__main__":

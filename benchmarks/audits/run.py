@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
 import os
 import statistics
 import time
@@ -25,8 +24,8 @@ import torch
 import wavelet
 from wavelet.devices.allocator import give_back
 from wavelet.jobs import FineTuning, load, suite
-from wavelet.tools.bench.scripts import call, print_markdown, run_script
-from wavelet.tools.report.machine import machine, peak_resident_bytes, versions
+from wavelet.tools.bench.scripts import call, print_markdown, read_cases, run_script, store_case
+from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.waves.microbatches.microbatch import elements_of
 
 RUNS = 300, 3000
@@ -83,11 +82,18 @@ def main() -> None:
     parser.add_argument("data")
     parser.add_argument("--cases", nargs="+", choices=suite.JOBS, default=suite.IN_MEAN)
     parser.add_argument("--trained", type=int, default=TRAINED_STEPS, help="how many batches really train")
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
-    cases, rows = {}, []
     for name in given.cases:
-        found = cases[name] = call(measure, os.environ, name=name, data=given.data, trained=given.trained)
+        found = call(measure, os.environ, name=name, data=given.data, trained=given.trained)
+        store_case(given.json, name, {"trained": given.trained, **found})
+        print(f"{name}: {found['schedule']}", flush=True)
+    report(read_cases(given.json))
+
+
+def report(cases: dict[str, Any]) -> None:
+    rows = []
+    for name, found in cases.items():
         with_checks, without = found["peak_bytes"].values()
         rows.append(
             [
@@ -98,12 +104,8 @@ def main() -> None:
                 f"{with_checks / without - 1:+.0%}",
             ]
         )
-        print(*rows[-1], found["schedule"], flush=True)
     columns = ["Job", "Audited batches", "Largest error", *(f"Of {length:,} steps" for length in RUNS), "Peak memory"]
     print_markdown("Checks and audits", columns, rows)
-    if given.json:
-        results = {"trained": given.trained, "machine": machine(), "versions": versions(), "cases": cases}
-        given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

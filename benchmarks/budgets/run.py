@@ -34,7 +34,7 @@ from wavelet.jobs.suite import JOBS
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
-from wavelet.tools.report.machine import machine, peak_resident_bytes, versions
+from wavelet.tools.report.machine import peak_resident_bytes
 
 MIB = 2**20
 LIMIT = 3072
@@ -134,18 +134,18 @@ class BudgetedJob:
         }
 
 
-def pick_size(case: str, folder: str) -> dict[str, Any]:
+def pick_size(case: str, folder: str, count: int) -> dict[str, Any]:
     """The worker that tries the microbatch sizes of hand-written accumulation."""
-    count, _, sizes = CASES[case]
+    sizes = [size for size in CASES[case][2] if size <= count]
     return BudgetedJob(case, "written", Path(folder)).pick(count, sizes)
 
 
-def train(case: str, name: str, folder: str, size: int, gradient: str) -> None:
+def train(case: str, name: str, folder: str, count: int, size: int, gradient: str) -> None:
     """The worker of one system. It trains one batch in each turn, and writes the gradient of the first."""
     system = BudgetedJob(case, name, Path(folder))
     pause("ready")
     for seed in itertools.count():
-        pause("round", step=system.step(CASES[case][0], seed, size, None if seed else Path(gradient)))
+        pause("round", step=system.step(count, seed, size, None if seed else Path(gradient)))
 
 
 def distance(found: list[torch.Tensor], wanted: list[torch.Tensor]) -> float:
@@ -153,9 +153,9 @@ def distance(found: list[torch.Tensor], wanted: list[torch.Tensor]) -> float:
     return float(sum((a - b).square().sum() for a, b in pairs) / sum(b.square().sum() for _, b in pairs)) ** 0.5
 
 
-def texts(case: str, folder: Path, rounds: int) -> dict[str, Any]:
-    count, budget, _ = CASES[case]
-    picked = scripts.call(pick_size, os.environ, case=case, folder=folder)
+def texts(case: str, folder: Path, count: int, rounds: int) -> dict[str, Any]:
+    budget = CASES[case][1]
+    picked = scripts.call(pick_size, os.environ, case=case, folder=folder, count=count)
     result: dict[str, Any] = {"batch": count, "budget": budget, "by_hand": picked}
     systems: dict[str, Workers] = {}
 
@@ -167,7 +167,8 @@ def texts(case: str, folder: Path, rounds: int) -> dict[str, Any]:
     with ExitStack() as stack:
         files = Path(stack.enter_context(TemporaryDirectory()))
         for name in ("wavelet", "written", "tuned"):
-            task = {"case": case, "name": name, "folder": folder, "size": picked["size"], "gradient": files / name}
+            task = {"case": case, "name": name, "folder": folder, "gradient": files / name}
+            task |= {"count": count, "size": picked["size"]}
             systems[name] = stack.enter_context(Workers([scripts.launch_of(train, os.environ, **task)], timeout=None))
             systems[name].receive()
         result |= take_turns(systems, rounds, turn)
@@ -178,9 +179,9 @@ def texts(case: str, folder: Path, rounds: int) -> dict[str, Any]:
     return result
 
 
-def ten_times(folder: str) -> dict[str, Any]:
+def ten_times(folder: str, count: int) -> dict[str, Any]:
     """Three batches, and then one that is ten times as large, under one budget."""
-    system, count = BudgetedJob("minilm", "wavelet", Path(folder)), CASES["minilm"][0]
+    system = BudgetedJob("minilm", "wavelet", Path(folder))
     usual = [system.step(count, seed, 0) for seed in range(3)]
     return {"batch": count, "budget": CASES["minilm"][1], "usual": usual, "ten_times": system.step(10 * count, 3, 0)}
 
@@ -210,28 +211,52 @@ def resnet() -> dict[str, Any]:
     return {**result, **errors, "schedule": str(engine.schedule)}
 
 
+def measure(case: str, folder: Path, batch_size: int | None, rounds: int) -> dict[str, Any]:
+    if case == "resnet50":
+        return scripts.call(resnet, os.environ)
+    count = batch_size or CASES[case][0]
+    if case == "minilm":
+        return scripts.call(ten_times, os.environ, folder=folder, count=count)
+    return texts(case, folder, count, rounds)
+
+
+def rows_of(case: str, result: dict[str, Any]) -> list[list[str]]:
+    """Return a line of the table for each system of a case."""
+    if case == "resnet50":
+        systems = {name: [{**result[name], "mib": result[name]["step_mib"]}] for name in ("plain", "wavelet")}
+    elif case == "minilm":
+        systems = {"usual batch": result["usual"], "ten times the batch": [result["ten_times"]]}
+    else:
+        systems = {name: result[name] for name in ("written", "tuned", "wavelet")}
+    seconds = {name: [step["seconds"] for step in steps] for name, steps in systems.items()}
+    return [
+        [
+            f"`{case}`",
+            name,
+            scripts.spread(seconds[name], ".1f"),
+            scripts.spread(speedups(seconds.get("wavelet", ()), over=seconds[name])),
+            f"{steps[-1]['mib']:.0f}",
+            f"{sum(step['planning_seconds'] for step in steps):.1f}" if "planning_seconds" in steps[0] else "–",
+            f"{result['gradient_error']:.0e}" if name == "wavelet" else "–",
+        ]
+        for name, steps in systems.items()
+    ]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
-    parser.add_argument(
-        "--only", choices=["resnet50", *CASES], help="measure one case, and keep the others in the file"
-    )
+    parser.add_argument("--cases", nargs="+", choices=["resnet50", *CASES], default=["resnet50", *CASES])
+    parser.add_argument("--batch-size", type=int, help="in place of that of each case with texts")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     os.environ.pop(allocator.VARIABLE, None)
-    results = json.loads(given.json.read_bytes()) if given.only and given.json.exists() else {}
-    for case in [given.only] if given.only else ["resnet50", *CASES]:
-        if case == "resnet50":
-            results[case] = scripts.call(resnet, os.environ)
-        elif case == "minilm":
-            results[case] = scripts.call(ten_times, os.environ, folder=given.folder)
-        else:
-            results[case] = texts(case, given.folder, given.rounds)
-        print(case, results[case], flush=True)
-        given.json.write_text(
-            json.dumps({**results, "machine": machine(), "versions": versions()}, indent=1) + "\n", encoding="utf-8"
-        )
+    for case in given.cases:
+        scripts.store_case(given.json, case, measure(case, given.folder, given.batch_size, given.rounds))
+    rows = [row for case, result in scripts.read_cases(given.json).items() for row in rows_of(case, result)]
+    columns = "Job", "System", "Seconds", "Wavelet over it", "MiB", "Planning seconds", "Gradient error"
+    scripts.print_markdown("Memory is the resident peak, except for resnet50, where it is the step's", columns, rows)
 
 
 if __name__ == "__main__":

@@ -11,22 +11,20 @@ from __future__ import annotations
 
 import argparse
 import csv
-import json
 import random
 import sys
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from wavelet.tools.bench.scripts import print_markdown, run_script, spread
+from wavelet.tools.bench.scripts import print_markdown, run_script, spread, store_case
 from wavelet.tools.bench.turns import speedups
-from wavelet.tools.report.machine import machine, versions
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from trainers import run as trainers
 
-PAIRS, FEW, MANY = 256, 102, 1024
+CASES = "cached", "scaling"
 
 
 def pairs_of(folder: Path, count: int) -> dict[str, list[str]]:
@@ -72,25 +70,24 @@ def compare(title: str, systems: dict[str, tuple[int, dict[str, Any]]], data: Pa
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--pairs", type=int, default=256, help="in a batch of the case cached")
+    parser.add_argument("--large-pairs", type=int, default=1024, help="the case scaling compares them with a tenth")
     parser.add_argument("--budget", default="640MiB")
-    parser.add_argument("--large-budget", default="1400MiB", help=f"for {FEW} and {MANY} pairs")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--large-rounds", type=int, default=3)
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--large-budget", default="1400MiB", help="for the case scaling")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     peers = {
-        "cached loss": (PAIRS, {}),
-        "Wavelet": (PAIRS, {"budget": given.budget}),
-        "Wavelet, one wave": (PAIRS, {"budget": given.budget, "waves": 1}),
+        "cached loss": (given.pairs, {}),
+        "Wavelet": (given.pairs, {"budget": given.budget}),
+        "Wavelet, one wave": (given.pairs, {"budget": given.budget, "waves": 1}),
     }
-    sizes = {f"{each} pairs": (each, {"budget": given.large_budget}) for each in (MANY, FEW)}
-    results = {"machine": machine(), "versions": versions()}
-    if given.rounds:
-        results["cached"] = compare(f"{PAIRS} pairs", peers, given.data, given.rounds)
-    if given.large_rounds:
-        results["scaling"] = compare("Ten times the pairs", sizes, given.data, given.large_rounds)
-    if given.json:
-        given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+    counts = given.large_pairs, given.large_pairs // 10
+    sizes = {f"{count} pairs": (count, {"budget": given.large_budget}) for count in counts}
+    comparisons = {"cached": (f"{given.pairs} pairs", peers), "scaling": ("Ten times the pairs", sizes)}
+    for case in given.cases:
+        store_case(given.json, case, compare(*comparisons[case], given.data, given.rounds))
 
 
 if __name__ == "__main__":

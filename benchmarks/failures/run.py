@@ -1,12 +1,14 @@
 """Measures how soon, and with what message, one of two ranks ends when the other fails.
 
-python benchmarks/failures/run.py
+python benchmarks/failures/run.py [--cases kill cut]
+
+Each rank has its own host and no launcher, which would end the other rank itself. The exchange has its default timeout
+of 60 seconds, which the cases stop and cut have to wait for.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import signal
 import subprocess
@@ -16,15 +18,13 @@ import time
 from pathlib import Path
 from typing import Any
 
+from wavelet.tools.bench import scripts
 from wavelet.tools.bench.hosts import Hosts, why_not
-from wavelet.tools.report.machine import machine, versions
-from wavelet.tools.report.outputfile import JsonFile
-from wavelet.tools.report.progress import Bar
 
 HERE = Path(__file__).resolve().parent
 CASES = {
     "kill": "kill -9 of rank 1",
-    "kill first": "kill -9 of rank 0, whose host keeps the store",
+    "kill-first": "kill -9 of rank 0, whose host keeps the store",
     "stop": "rank 1 stopped (SIGSTOP)",
     "cut": "the link of rank 1 cut",
     "forward": "an exception in rank 1's forward",
@@ -38,38 +38,31 @@ LONGEST = 150.0
 """Seconds after which a case is called a hang."""
 
 
-def main() -> int:
-    """Measure the cases that are asked for; the others stay as they are in results.json."""
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("cases", nargs="*", help=f"among {', '.join(CASES)} (all)")
-    asked = parser.parse_args().cases or list(CASES)
-    reason = why_not()
-    if reason is not None or set(asked) - set(CASES):
-        print(f"failures: {reason or 'there is no such case'}", file=sys.stderr)
-        return 2
-    path = HERE / "results.json"
-    cases = json.loads(path.read_text(encoding="utf-8"))["cases"] if path.exists() else {}
-    with Bar("failures", len(asked)) as bar:
-        for number, kind in enumerate(asked):
-            bar.update(number, CASES[kind])
-            with tempfile.TemporaryDirectory() as folder, Hosts(2) as hosts:
-                cases[kind] = _case(kind, Path(folder), hosts)
-    found = {"command": "python benchmarks/failures/run.py", "cases": cases}
-    JsonFile(path, force=True).write({**found, "machine": machine(), "versions": versions()})
-    (HERE / "README.md").write_text(_readme(cases), encoding="utf-8")
-    return 0
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--update", default="synchronous", help="the engine's update rule")
+    parser.add_argument("--json", type=Path, default=HERE / "results.json")
+    given = parser.parse_args()
+    if reason := why_not():
+        raise SystemExit(f"This benchmark needs network namespaces, but {reason}.")
+    for kind in given.cases:
+        with tempfile.TemporaryDirectory() as folder, Hosts(2) as hosts:
+            ranks = _case(kind, given.update, Path(folder), hosts)
+        scripts.store_case(given.json, kind, {"update": given.update, "ranks": ranks})
+    _report(scripts.read_cases(given.json))
 
 
-def _case(kind: str, folder: Path, hosts: Hosts) -> dict[str, Any]:
+def _case(kind: str, update: str, folder: Path, hosts: Hosts) -> dict[str, Any]:
     """Start two ranks, let one fail, and wait for those that are left."""
-    failing = 0 if kind == "kill first" else 1
-    inside = {"kill first": "kill", "cut": "outside", "interrupt": "outside", "disk": "outside"}.get(kind, kind)
+    failing = 0 if kind == "kill-first" else 1
+    inside = {"kill-first": "kill", "cut": "outside", "interrupt": "outside", "disk": "outside"}.get(kind, kind)
     marker = folder / "marker"
-    arguments = ["train", str(HERE / "mortal.py"), "--steps", "100000", "--update", "neighbour"]
+    arguments = ["train", str(HERE / "mortal.py"), "--steps", "100000", "--update", update]
     if kind == "disk":
         (folder / "small").mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200k", "tmpfs", folder / "small"], check=True)
-        arguments += ["--save", str(folder / "small" / "run"), "--every", str(BATCH)]
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16k", "tmpfs", folder / "small"], check=True)
+        arguments += ["--save", str(folder / "small" / "run"), "--every", str(BATCH + 1)]  # Just after the marker.
     processes = []
     try:
         for rank, host in enumerate(hosts):
@@ -82,8 +75,8 @@ def _case(kind: str, folder: Path, hosts: Hosts) -> dict[str, Any]:
             output = (folder / f"output{rank}").open("w")
             processes.append(subprocess.Popen(command, env=environment, stdout=output, stderr=output))
         start = _begin(kind, marker, hosts, processes)
-        left = [rank for rank in range(2) if not (rank == failing and kind in ("kill", "kill first", "stop"))]
-        ended = {rank: _ended(processes[rank], start) for rank in left}
+        left = [rank for rank in range(2) if not (rank == failing and kind in ("kill", "kill-first", "stop"))]
+        ended = _seconds_to_end({rank: processes[rank] for rank in left}, start)
     finally:
         for process in processes:
             process.kill()
@@ -92,7 +85,7 @@ def _case(kind: str, folder: Path, hosts: Hosts) -> dict[str, Any]:
             subprocess.run(["umount", "--lazy", folder / "small"], check=True)
     said = {rank: _last_words(folder / f"output{rank}") for rank in left}
     return {
-        str(rank): {"seconds": ended[rank], "exit_code": processes[rank].returncode, "says": said[rank]}
+        str(rank): {"seconds": ended.get(rank), "exit_code": processes[rank].returncode, "says": said[rank]}
         for rank in left
     }
 
@@ -113,41 +106,30 @@ def _begin(kind: str, marker: Path, hosts: Hosts, processes: list[subprocess.Pop
     return float(marker.read_text(encoding="utf-8"))  # one clock for all processes of a machine
 
 
-def _ended(process: subprocess.Popen[bytes], start: float) -> float | None:
-    """Seconds until it ended; None if it never did."""
-    try:
-        process.wait(LONGEST)
-    except subprocess.TimeoutExpired:
-        return None
-    return time.monotonic() - start
+def _seconds_to_end(processes: dict[int, subprocess.Popen[bytes]], start: float) -> dict[int, float]:
+    """Return the seconds after which each rank ended. A rank that hangs is left out."""
+    ended: dict[int, float] = {}
+    while len(ended) < len(processes) and (seconds := time.monotonic() - start) < LONGEST:
+        for rank, process in processes.items():
+            if process.poll() is not None:
+                ended.setdefault(rank, seconds)
+        time.sleep(0.01)
+    return ended
 
 
 def _last_words(output: Path) -> str:
     lines = [line for line in output.read_text(encoding="utf-8").splitlines() if line.startswith("wavelet")]
-    return lines[-1] if lines else ""
+    return lines[-1].replace(str(output.parent), "FOLDER") if lines else ""
 
 
-def _readme(cases: dict[str, Any]) -> str:
+def _report(cases: dict[str, Any]) -> None:
     rows = []
-    for kind, title in CASES.items():
-        for rank, ended in cases.get(kind, {}).items():
+    for kind, case in cases.items():
+        for rank, ended in case["ranks"].items():
             seconds = "never" if ended["seconds"] is None else f"{ended['seconds']:.1f}"
-            rows.append(f"| {title} | {rank} | {seconds} | {ended['exit_code']} | {ended['says']} |")
-    return "\n".join(
-        [
-            "# When a rank fails\n",
-            "Two hosts (network namespaces) with one rank each train under the rule `neighbour`; one of them fails. "
-            "Seconds until each process "
-            "that is left has ended, its exit code, and its last line. The exchange's timeout is the default, 60 s. "
-            "Without a launcher, which would end the others as soon as one has.\n",
-            "    python benchmarks/failures/run.py\n",
-            "| failure | rank | ended after, s | exit code | and said |",
-            "|---|--:|--:|--:|---|",
-            *rows,
-            "",
-        ]
-    )
+            rows.append([CASES[kind], rank, seconds, str(ended["exit_code"]), ended["says"]])
+    scripts.print_markdown("When a rank fails", ("Failure", "Rank", "Seconds to exit", "Exit code", "Message"), rows)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -20,7 +20,7 @@ import transformers
 from torch import Tensor, nn
 
 import wavelet
-from wavelet.tools.report.machine import versions
+from wavelet.tools.bench.provenance import provenance
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
@@ -115,7 +115,7 @@ def main() -> None:
         plain, ours = row["plain"], row["default"]
         ratios = " | ".join(f"{ours[key] / plain[key]:.2f}" for key in ("operations", "launches", "peak"))
         print(f"| {job.name} | {ratios} | {ours['waits'] - plain['waits']} | {row['schedule']} |", flush=True)
-    text = json.dumps({"computed": True, "versions": versions(), "rows": rows}, indent=1)
+    text = json.dumps({"computed": True, **provenance(), "rows": rows}, indent=1)
     Path(__file__).with_name("results.json").write_text(text + "\n", encoding="utf-8")
 
 

@@ -12,13 +12,11 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +26,8 @@ import wavelet
 from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.loops import PlainLoop, WavesLoop
-from wavelet.tools.bench.scripts import print_markdown, run_script, spread
+from wavelet.tools.bench.scripts import print_markdown, read_cases, run_script, spread, store_case
 from wavelet.tools.bench.turns import speedups
-from wavelet.tools.report.machine import machine, versions
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -111,9 +108,9 @@ def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, 
     }
 
 
-def mean_over(cases: dict[str, Any], names: Sequence[str], other: str) -> str:
+def mean_over(cases: dict[str, Any], other: str) -> str:
     """Format the geometric means of the speed and of the memory."""
-    relative = [cases[name]["over"][other] for name in names]
+    relative = [case["over"][other] for case in cases.values()]
     speed = statistics.geometric_mean(statistics.median(each["speeds"]) for each in relative)
     return f"{speed:.2f} / {statistics.geometric_mean(each['memory'] for each in relative):.2f}"
 
@@ -142,15 +139,15 @@ def main() -> None:
         "--cases", nargs="+", choices=[*suite.JOBS, *trainers.CASES], default=[*suite.IN_MEAN, *TRAINERS]
     )
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--json", type=Path, help="long.json with --loops, short.json with --between-checks")
     parser.add_argument("--loops", action="store_true", help="also run the plain loop, as written and tuned")
     parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
     given = parser.parse_args()
     if given.loops and not set(given.cases) <= suite.JOBS.keys():
         parser.error("--loops takes only the pretrained jobs; benchmarks/trainers/run.py has the unmodified trainers")
     loops = ("written", "tuned") if given.loops else ()
-    others = ("before", *loops)
-    cases, rows = {}, []
+    name = "short.json" if given.between_checks else "long.json" if given.loops else "results.json"
+    path = given.json or Path(__file__).with_name(name)
     with tempfile.TemporaryDirectory() as folder:
         archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[2])
@@ -158,19 +155,23 @@ def main() -> None:
         share_harness(Path(folder, "src", "wavelet"))
         sources = {"before": f"{folder}/src", "now": "", **dict.fromkeys(loops)}
         for case in given.cases:
-            found = cases[case] = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
-            cells = (f"{spread(each['speeds'])} / {each['memory']:.2f}" for each in found["over"].values())
-            shares = (f"{each:.1%}" for each in found["check_shares"].values())
-            rows.append([f"`{case}`", *cells, *shares, "yes" if found["same_schedules"] else "no"])
-            print(*rows[-1], found["rounds"]["now"][-1]["schedule"], flush=True)
+            found = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
+            store_case(path, case, {"before": given.commit, "between_checks": given.between_checks, **found})
+            print(f"{case}: {found['rounds']['now'][-1]['schedule']}", flush=True)
+    report(read_cases(path), given.commit, ["before", *loops])
+
+
+def report(stored: dict[str, Any], commit: str, others: list[str]) -> None:
+    """Print the cases that were compared with this commit and with these systems."""
+    cases = {name: case for name, case in stored.items() if case.get("before") == commit and [*case["over"]] == others}
+    rows = []
+    for name, case in cases.items():
+        cells = (f"{spread(over['speeds'])} / {over['memory']:.2f}" for over in case["over"].values())
+        shares = (f"{share:.1%}" for share in case["check_shares"].values())
+        rows.append([f"`{name}`", *cells, *shares, "yes" if case["same_schedules"] else "no"])
+    rows.append(["Geometric mean", *(mean_over(cases, other) for other in others), "", "", ""])
     columns = ["Case", *(f"Over {other}" for other in others), "Checks before", "Checks", "Same schedules"]
-    print_markdown(f"Speed / memory, where before is {given.commit}", columns, rows)
-    for names in (suite.IN_MEAN, suite.LONG):
-        if set(names) <= cases.keys():
-            print(f"Geometric mean of {', '.join(names)}:", ", ".join(mean_over(cases, names, each) for each in others))
-    if given.json:
-        results = {"commit": given.commit, "machine": machine(), "versions": versions(), "cases": cases}
-        given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+    print_markdown(f"Speed / memory, where before is {commit}", columns, rows)
 
 
 if __name__ == "__main__":

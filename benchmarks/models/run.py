@@ -29,7 +29,7 @@ import wavelet
 import wavelet.jobs
 from wavelet._utils.text.tables import Table, as_text, ratio
 from wavelet.devices.allocator import allocator_in_use
-from wavelet.tools.report.machine import machine, versions
+from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.report.progress import Bar
 from wavelet.waves.loss import split_result
 
@@ -276,7 +276,7 @@ def main() -> None:
     print("Gradient error above 1e-5:", "; ".join(wrong) or "none")
     if given.json:
         entries = [{**asdict(row), "speed": row.speed, "extra_ms": row.extra_ms} for row in rows]
-        found = {"machine": machine(), "versions": versions(), "allocator": allocator_in_use(), "rows": entries}
+        found = {**provenance(), "allocator": allocator_in_use(), "rows": entries}
         given.json.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
 
 

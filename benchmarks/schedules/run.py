@@ -12,7 +12,6 @@ import argparse
 import csv
 import gc
 import itertools
-import json
 import random
 import statistics
 import time
@@ -27,9 +26,8 @@ from wavelet.devices import allocator, num_samples
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.pretrained import classification_loss, load_model, load_tokenizer
 from wavelet.jobs.tokens import IGNORED
-from wavelet.tools.bench.scripts import print_markdown, spread
+from wavelet.tools.bench.scripts import print_markdown, read_cases, spread, store_case
 from wavelet.tools.bench.turns import speedups, take_turns
-from wavelet.tools.report.machine import machine, versions
 
 T5, T5_BATCH_SIZE = "google-t5/t5-small", 16
 WAYS: dict[str, dict[str, Any]] = {
@@ -107,23 +105,26 @@ def main() -> None:
     of_texts = [name for name in (*suite.IN_MEAN, *suite.LONG) if suite.JOBS[name].file]
     parser.add_argument("--cases", nargs="+", choices=[*suite.JOBS, "t5"], default=["t5", *of_texts])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     allocator.install_pool()
     torch.set_flush_denormal(True)
-    cases, rows = {}, []
     for name in given.cases:
         gc.collect()
-        found = cases[name] = measure(name, given.data, given.rounds)
+        found = measure(name, given.data, given.rounds)
+        store_case(given.json, name, found)
+        print(f"{name}: {found['Default'][-1]['schedule']}", flush=True)
+    report(read_cases(given.json))
+
+
+def report(cases: dict[str, Any]) -> None:
+    rows = []
+    for name, found in cases.items():
         chosen = statistics.mode(turn["schedule"].partition(",")[0] for turn in found["Default"])
         rows.append(
             [f"`{name}`", chosen, *(cell(found[way], found["Default"]) if way in found else "" for way in WAYS)]
         )
-        print(*rows[-1], found["Default"][-1]["schedule"], sep=" | ", flush=True)
     print_markdown("Speed / memory, relative to the default", ["Job", "Default", *WAYS], rows)
-    if given.json:
-        results = {"machine": machine(), "versions": versions(), "cases": cases}
-        given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

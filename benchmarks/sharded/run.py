@@ -227,9 +227,7 @@ def measure_speed(model: str, folder: str, path: str, case: str, rows: list[str]
         results[row]["seconds"].append(timed(training, training.batches[WARM_UP + number * STEPS :][:STEPS]))
         results[row]["schedules"] += [str(training.engine.schedule)] if training.engine else []
 
-    take_turns(
-        rows, rounds, turn, after_round=lambda _: scripts.store(path, "cases", {case: {**about, "rows": results}})
-    )
+    take_turns(rows, rounds, turn, after_round=lambda _: scripts.store_case(path, case, {**about, "rows": results}))
     for training in trainings.values():
         if training.engine:
             training.engine.close()
@@ -237,7 +235,7 @@ def measure_speed(model: str, folder: str, path: str, case: str, rows: list[str]
 
 def measure_memory(model: str, folder: str, path: str, case: str, row: str) -> None:
     """Add a row's peak memory from the start of its processes, and that of the imports, to its results."""
-    stored = scripts.read_results(path)["cases"][case]
+    stored = scripts.read_cases(path)[case]
     adamw(nn.Linear(1, 1))  # the first optimizer imports torch's compiler
     if model == "minilm":
         import_module("transformers.models.bert.modeling_bert")
@@ -247,7 +245,7 @@ def measure_memory(model: str, folder: str, path: str, case: str, row: str) -> N
         for batch in batches:
             step(batch)
     result.update(peak_resident_bytes=scripts.gather(peak_resident_bytes()), import_bytes=scripts.gather(imported))
-    scripts.store(path, "cases", {case: stored})
+    scripts.store_case(path, case, stored)
 
 
 def report(case: str, rows: dict[str, Any]) -> None:
@@ -304,7 +302,7 @@ def main() -> None:
             done += [
                 scripts.run_ranks(measure_memory, given.rate, row=row, **task) for row in rows if not given.no_memory
             ]
-            report(case, scripts.read_results(given.json)["cases"][case]["rows"])
+            report(case, scripts.read_cases(given.json)[case]["rows"])
     if not all(done):
         raise SystemExit(f"{done.count(False)} of {len(done)} runs failed.")
 

@@ -32,8 +32,8 @@ from wavelet.devices import allocator, bytes_of, local
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.turns import speedups, take_turns
 
-MODEL, PER_RANK = "distilbert/distilgpt2", 24
-PIPELINES = {"vanilla model parallelism": (ScheduleGPipe, 1), "1F1B": (Schedule1F1B, 12)}
+MODEL = "distilbert/distilgpt2"
+VANILLA = "vanilla model parallelism"
 FSDP, ACCUMULATED, OURS = "FSDP2", "FSDP2 with accumulation", "Wavelet over FSDP2"
 
 
@@ -53,11 +53,11 @@ def adamw(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW(model.parameters(), lr=1e-5, fused=True)
 
 
-def batch_of(folder: str) -> dict[str, Tensor]:
+def batch_of(folder: str, batch_size: int) -> dict[str, Tensor]:
     """Return the samples of both ranks."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
     tokenizer.pad_token = tokenizer.eos_token
-    lines = Path(folder, "gsm8k-test.jsonl").read_text(encoding="utf-8").splitlines()[: 2 * PER_RANK]
+    lines = Path(folder, "gsm8k-test.jsonl").read_text(encoding="utf-8").splitlines()[: 2 * batch_size]
     batch = dict(tokenizer([json.loads(each)["question"] for each in lines], padding=True, return_tensors="pt"))
     return batch | {"labels": batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)}
 
@@ -142,27 +142,31 @@ def step(system: GradientSystem) -> tuple[float, int]:
     return max(scripts.gather(seconds)), max(scripts.gather(after.peak - before.allocated - gradients))
 
 
-def measure(folder: str, path: str, rate: str | None, rounds: int) -> None:
-    both = batch_of(folder)
+def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: int) -> None:
+    both = batch_of(folder, batch_size)
     batch, targets = part_of(both, dist.get_rank(), 2), float((both["labels"][:, 1:] != -100).sum()) / 2
     systems = {FSDP: accumulating(sharded(), batch, targets, 1)}
     needed, wanted = first_step(systems[FSDP])
-    model, count = sharded(), 2
-    while step(accumulating(model, batch, targets, count))[1] > needed // 2 and count < PER_RANK:
-        count += 1
-    systems[ACCUMULATED] = accumulating(model, batch, targets, count)
+    model = sharded()
+    for count in range(2, batch_size + 1):
+        systems[ACCUMULATED] = accumulating(model, batch, targets, count)
+        if step(systems[ACCUMULATED])[1] <= needed // 2:
+            break
     model = sharded()
     budget = 4 * sum(map(bytes_of, model.parameters())) + needed // 2
     engine = wavelet.Wavelet(model, optimizer := adamw(model), partial(loss, targets), budget=budget)
     systems[OURS] = GradientSystem(model, partial(engine.backward, batch), optimizer)
     first_peak, found = first_step(systems[OURS])
-    about = {"microbatches": count, "budget_bytes": budget, "first_step_bytes": first_peak}
+    about = {"batch_size": batch_size, "microbatches": count, "budget_bytes": budget, "first_step_bytes": first_peak}
     about["gradient_error"] = max(scripts.gather(float((found - wanted).norm() / wanted.norm())))
     del found, wanted
-    systems |= {name: pipeline(both, targets, *each) for name, each in PIPELINES.items()}
+    step(systems[OURS])  # The first update is followed by an audit. The time of all checks is reported apart.
+    for name, kind, microbatches in ((VANILLA, ScheduleGPipe, 1), ("1F1B", Schedule1F1B, batch_size)):
+        systems[name] = pipeline(both, targets, kind, microbatches)
+        step(systems[name])  # The first step also infers the stages' shapes and makes the optimizer's state.
     rows = take_turns(systems, rounds, lambda name, number: step(systems[name]))
     about |= {"check_seconds": engine.runtime.check_seconds, "schedule": str(engine.schedule)}
-    scripts.store(path, "cases", {rate or "unlimited link": {**scripts.conditions(), **about, "rows": rows}})
+    scripts.store_case(path, rate or "unlimited link", {**scripts.conditions(), **about, "rows": rows})
     engine.close()
 
 
@@ -170,7 +174,7 @@ def report(case: dict[str, Any]) -> None:
     def speed(name: str, other: str) -> str:
         return scripts.spread(speedups((each[0] for each in rows[name]), over=(each[0] for each in rows[other])))
 
-    rows, others = case["rows"], (ACCUMULATED, next(iter(PIPELINES)))
+    rows, others = case["rows"], (ACCUMULATED, VANILLA)
     table = [
         [
             name,
@@ -189,13 +193,16 @@ def main() -> None:
     parser.add_argument("folder", help="with gsm8k-test.jsonl")
     parser.add_argument("--rate", help="of each host's link, as 1000mbit; no limit if not given")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--batch-size", type=int, default=16, help="per rank; gathered weights fill a small one's budget"
+    )
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     scripts.download("distilgpt2", given.folder)
-    task = {"folder": given.folder, "path": given.json, "rounds": given.rounds}
+    task = {"folder": given.folder, "path": given.json, "rounds": given.rounds, "batch_size": given.batch_size}
     if not scripts.run_ranks(measure, given.rate, rate=given.rate, **task):
         raise SystemExit("The run has failed.")
-    report(scripts.read_results(given.json)["cases"][given.rate or "unlimited link"])
+    report(scripts.read_cases(given.json)[given.rate or "unlimited link"])
 
 
 if __name__ == "__main__":

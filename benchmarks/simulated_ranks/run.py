@@ -53,16 +53,27 @@ def simulate(case: dict[str, Any], row: str) -> tuple[float, list[float]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("json", type=Path, nargs="?", default=Path(__file__).parents[1] / "two_ranks" / "results.json")
-    path = parser.parse_args().json
+    parser.add_argument(
+        "measured", type=Path, nargs="?", default=Path(__file__).parents[1] / "two_ranks" / "results.json"
+    )
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
+    given = parser.parse_args()
+    path = given.measured
     compared, extended = [], []
-    for name, case in scripts.read_results(path).get("cases", {}).items():
+    for name, case in scripts.read_cases(path).items():
         rows, larger = case["rows"], {}
         for row, local in INPUTS.items():
             if row in rows and "workload" in rows.get(local, {}):
                 simulated, larger[row] = simulate(case, row)
                 measured = fmean(map(elapsed, rows[row]["rounds"][: len(rows[local]["rounds"])]))
                 title = f"{name}, {TITLES[row]}"
+                result = {
+                    "measured_commit": case["versions"]["git_commit"],
+                    "measured_seconds": measured,
+                    "simulated_seconds": simulated,
+                    "simulated_seconds_by_ranks": dict(zip(NUM_RANKS, larger[row], strict=True)),
+                }
+                scripts.store_case(given.json, title, result)
                 compared.append([title, f"{measured:.2f}", f"{simulated:.2f}", f"{simulated / measured - 1:+.0%}"])
                 extended.append([title, *(f"{each:.2f}" for each in larger[row])])
         if len(larger) == len(INPUTS):

@@ -29,11 +29,10 @@ import torch
 import transformers
 from torch.utils.data import DataLoader
 
-from wavelet._utils.text.tables import Table, as_text
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.launch import RunFailed, Workers, pause
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
-from wavelet.tools.report.machine import machine, peak_resident_bytes, versions
+from wavelet.tools.report.machine import peak_resident_bytes
 
 MINILM, SMOLLM = "sentence-transformers/all-MiniLM-L6-v2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 GPT2, T5 = "distilbert/distilgpt2", "google-t5/t5-small"
@@ -411,32 +410,34 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=int, default=8, help="timed rounds, from 1 to 100")
-    parser.add_argument("--json", type=Path, help="written after every case; other cases in it are kept")
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     if not 1 <= given.rounds <= 100:
         parser.error("--rounds must be from 1 to 100")
     if missing := [name for name in (BANKING, GSM8K) if not (given.data / name).is_file()]:
         parser.error(f"{given.data} has no {missing[0]}")
-    columns = "speed", "range", "first round", "peak memory"
-    table = Table("With Wavelet, relative to the unmodified tool", ("case", *columns), numbers=columns)
-    results: dict[str, Any] = (
-        json.loads(given.json.read_bytes()) if given.json and given.json.exists() else {"cases": {}}
-    )
+    failed = []
     for case in given.cases:
-        found = results["cases"][case] = {
-            **measure(case, given.data, given.rounds),
-            "machine": machine(),
-            "versions": versions(),
-        }
+        found = measure(case, given.data, given.rounds)
         print(f"{case}: {found.get('error') or found['rounds']['wavelet'][-1]['schedule']}", file=sys.stderr)
-        for title, row in ((found["title"], found), (f"  {PEER} in place of Wavelet", found.get(PEER, {}))):
+        if "error" in found:
+            failed.append(case)
+        else:
+            scripts.store_case(given.json, case, found)
+    report(scripts.read_cases(given.json))
+    if failed:
+        raise SystemExit(f"These cases failed: {', '.join(failed)}.")
+
+
+def report(cases: dict[str, Any]) -> None:
+    rows = []
+    for found in cases.values():
+        for title, row in ((found["title"], found), (f"`{PEER}` in place of Wavelet", found.get(PEER, {}))):
             if "speed" in row:
                 speed, first, memory = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
-                table.row(title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, memory)
-        if given.json:
-            given.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
-    print(as_text(table))
-    sys.exit(any("error" in each for each in results["cases"].values()))
+                rows.append([title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, memory])
+    columns = "Case", "Speed", "Range", "First round", "Memory"
+    scripts.print_markdown("With Wavelet, relative to the unmodified tool", columns, rows)
 
 
 if __name__ == "__main__":

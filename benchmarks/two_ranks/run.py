@@ -156,7 +156,7 @@ class CaseRunner:
 
     def save(self) -> None:
         """Write what has been measured so far."""
-        scripts.store(self.path, "cases", {self.name: {**self.about, "rows": self.rows}})
+        scripts.store_case(self.path, self.name, {**self.about, "rows": self.rows})
 
 
 def check_seconds(engine: Wavelet) -> float:
@@ -234,7 +234,7 @@ def main() -> None:
         case = CASES[name]._replace(**counts)
         if given.folder and not scripts.run_ranks(rank_main, case.rate, name=name, case=case, path=given.json, **task):
             failed.append(name)
-        elif stored := scripts.read_results(given.json).get("cases", {}).get(name):
+        elif stored := scripts.read_cases(given.json).get(name):
             report(stored)
     if failed:
         raise SystemExit(f"These cases failed: {', '.join(failed)}.")
