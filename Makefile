@@ -92,15 +92,16 @@ check: .venv/ready  ## style and strict types
 bench: .venv/ready  ## the five jobs against the plain loop and DDP, both allocators
 	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops --against plain,ddp
 
+bench-all: .venv/quantized  ## the benchmarks page, resuming: DATA=DIR [SECTIONS="short gpu"] [AGAIN=1]; without DATA, a list
+	$(BIN)/python benchmarks/sections.py "$(DATA)" $(SECTIONS) $(if $(AGAIN),--again)
+
 bench-pretrained: .venv/ready  ## the eleven pretrained jobs; DATA is the folder with their two data files
-	$(BIN)/wavelet bench pretrained --data "$(DATA)" --rows tuned,one-wave,default \
-		--json benchmarks/pretrained/results.json --force
+	$(BIN)/python benchmarks/sections.py "$(DATA)" short --again
 
 bench-asynchronous: .venv/ready  ## speed and loss of the asynchronous rules on MiniLM; DATA as above
-	$(BIN)/wavelet bench minilm --data "$(DATA)" --against plain --no-compile --allocators pool \
-		--batch-size 8 --learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/asynchronous/results.json --force
+	$(BIN)/python benchmarks/sections.py "$(DATA)" asynchronous --again
 
 docs: .venv/docs  ## build the documentation into site/
 	$(BIN)/mkdocs build --strict
 
-.PHONY: help setup demo test test-all test-core torch-versions lowest-versions test-ray check bench bench-pretrained bench-asynchronous docs
+.PHONY: help setup demo test test-all test-core torch-versions lowest-versions test-ray check bench bench-all bench-pretrained bench-asynchronous docs

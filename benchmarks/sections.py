@@ -1,0 +1,149 @@
+"""Runs the sections of docs/benchmarks.md one after the other, and skips those that have finished before.
+
+python benchmarks/sections.py DATA [short budgets-lora] [--again]
+
+A name selects that section and all that begin with it and a hyphen. Without DATA, the script lists the sections.
+A section has finished when its output is in build/bench/NAME.log.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+LOGS = ROOT / "build" / "bench"
+LAST_RELEASE = "78ecc17"
+
+_SHORT = "benchmarks/pretrained/run.py DATA --cases"
+_LONG = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --loops --rounds 6 --cases"
+_BETWEEN_AUDITS = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
+_AUDITS = "benchmarks/audits/run.py DATA --cases"
+_TRAINERS = "benchmarks/trainers/run.py DATA --rounds 6 --cases"
+_SLOW_NETWORKS = "benchmarks/slow_networks/run.py DATA --cases"
+SECTIONS = {
+    "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
+    "short-objectives": f"{_SHORT} masked contrastive",
+    "short-decoders": f"{_SHORT} distilgpt2 completion",
+    "short-lora": f"{_SHORT} lora",
+    "short-preference": f"{_SHORT} preference",
+    "short-images": f"{_SHORT} resnet50 dinov2",
+    "long-encoders": f"{_LONG} documents retrieval",
+    "long-document-lm": f"{_LONG} document-lm",
+    "long-chat": f"{_LONG} chat",
+    "schedules": "benchmarks/schedules/run.py DATA --cases t5 document-lm chat --rounds 2",
+    "audits-encoders": f"{_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
+    "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
+    "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive",
+    "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 preference",
+    **{f"accuracy-{seed}": f"benchmarks/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
+    "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
+    "trainers-sft": f"{_TRAINERS} sft-packing-long",
+    "trainers-grpo": f"{_TRAINERS} grpo",
+    "trainers-qlora": f"{_TRAINERS} qlora",
+    "budgets-distilbert": "benchmarks/budgets/run.py DATA --cases distilbert",
+    "budgets-lora": "benchmarks/budgets/run.py DATA --cases lora --batch-size 32",
+    "budgets-others": "benchmarks/budgets/run.py DATA --cases resnet50 minilm",
+    "contrastive-cached": "benchmarks/contrastive/run.py DATA --cases cached",
+    "contrastive-scaling": "benchmarks/contrastive/run.py DATA --cases scaling --rounds 2",
+    "two_ranks": (
+        "benchmarks/two_ranks/run.py DATA --cases minilm-500mbit --rows ddp trimmed default plain computation "
+        "--rounds 6 --side-rounds 3"
+    ),
+    "two_ranks-simulated": "benchmarks/simulated_ranks/run.py",
+    "sharded-transformer": (
+        "benchmarks/sharded/run.py --models transformer --rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"
+    ),
+    "sharded-minilm": "benchmarks/sharded/run.py DATA --models minilm",
+    "sharded_budget": "benchmarks/sharded_budget/run.py DATA --rounds 2",
+    "slow_networks-gradients": f"{_SLOW_NETWORKS} ddp all-reduce",
+    "slow_networks-averages": f"{_SLOW_NETWORKS} local-sgd dream-ddp diloco bmuf biased easgd",
+    "slow_networks-peers": f"{_SLOW_NETWORKS} gossip private server parzen",
+    "slow_networks-sgd": f"{_SLOW_NETWORKS} ddp-sgd celgc ssd-sgd",
+    "slow_networks-variants": f"{_SLOW_NETWORKS} powersgd int4 sparse diloco-stream easgd-async",
+    "failures-sudden": "benchmarks/failures/run.py --cases kill kill-first forward backward memory disk interrupt",
+    "failures-silent": "benchmarks/failures/run.py --cases stop cut",
+    "asynchronous": (
+        "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
+        "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/asynchronous/results.json --force"
+    ),
+    "models": "benchmarks/models/run.py --rounds 8 --json benchmarks/models/results.json",
+    "gpu": "benchmarks/gpu/run.py",
+}
+"""Python's arguments for each section. A section should take at most about ten minutes on two cores."""
+EXTRA_PACKAGES = {"trainers-qlora": Path(sys.prefix, "quantized")}
+"""The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
+
+
+def select(names: Sequence[str]) -> list[str]:
+    """Return the sections that ``names`` select, in that order, or all sections if there are no names."""
+    selected = []
+    for name in names:
+        matches = [section for section in SECTIONS if section == name or section.startswith(f"{name}-")]
+        if not matches:
+            raise SystemExit(f"There is no section {name}. Choose from {', '.join(SECTIONS)}.")
+        selected += matches
+    return selected or list(SECTIONS)
+
+
+def log_of(section: str) -> Path:
+    return LOGS / f"{section}.log"
+
+
+def run(section: str, data: Path) -> None:
+    """Run a section and show its output. Write its log only if it succeeds."""
+    arguments = [str(data) if word == "DATA" else word for word in SECTIONS[section].split()]
+    environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
+    if section in EXTRA_PACKAGES:
+        paths = os.environ.get("PYTHONPATH"), str(EXTRA_PACKAGES[section])
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    print(f"\n{section}: python {SECTIONS[section]}", flush=True)
+    command, started, lines = [sys.executable, *arguments], time.monotonic(), []
+    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, encoding="utf-8") as process:
+        for line in process.stdout:
+            print(line, end="", flush=True)
+            lines.append(line)
+    outcome = "failed" if process.returncode else "finished"
+    print(f"{section} {outcome} after {(time.monotonic() - started) / 60:.1f} minutes.", flush=True)
+    if process.returncode == 0:
+        log_of(section).write_text("".join(lines), encoding="utf-8")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", nargs="?", help="the folder that benchmarks/pretrained/README.md describes")
+    parser.add_argument("sections", nargs="*")
+    parser.add_argument("--again", action="store_true", help="forget that the selected sections have finished")
+    given = parser.parse_args(arguments)
+    sections = select(given.sections)
+    if not given.data:
+        for section in sections:
+            print(f"{section:24} {'finished' if log_of(section).exists() else 'to do':8} python {SECTIONS[section]}")
+        print("To run them, name the folder with the data: make bench-all DATA=DIR")
+        return
+    data = Path(given.data).expanduser().resolve()
+    if not data.is_dir():
+        parser.error(f"{given.data} is not a folder")
+    LOGS.mkdir(parents=True, exist_ok=True)
+    if given.again:
+        for section in sections:
+            log_of(section).unlink(missing_ok=True)
+    for section in sections:
+        if log_of(section).exists():
+            print(f"{section} has finished before: see {log_of(section)}.", flush=True)
+        else:
+            run(section, data)
+    if failed := [section for section in sections if not log_of(section).exists()]:
+        raise SystemExit(f"These sections failed: {', '.join(failed)}.")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except KeyboardInterrupt:
+        raise SystemExit("Interrupted. The next run resumes with the section that did not finish.") from None

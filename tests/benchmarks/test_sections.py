@@ -1,0 +1,67 @@
+"""`make bench-all` covers every script and every strategy, and resumes where it stopped."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from wavelet.exchange.parsing import KINDS, complete_choice_of
+from wavelet.jobs import suite
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+
+import sections
+from slow_networks.run import CASES
+
+SCRIPT = """
+import pathlib, sys
+data, name = pathlib.Path(sys.argv[1]), sys.argv[2]
+with (data / "ran").open("a") as file:
+    print(name, file=file)
+sys.exit((data / name).exists())
+"""
+"""Notes that it ran, and fails if the data has a file of its section's name."""
+
+
+def cases_of(group):
+    commands = (sections.SECTIONS[name] for name in sections.select([group]))
+    return sorted(case for command in commands for case in command.partition("--cases")[2].split())
+
+
+def test_every_script_has_a_section():
+    scripts = {path.parent.name for path in sections.ROOT.glob("benchmarks/*/run.py")}
+    used = {Path(command.split()[0]).parent.name for command in sections.SECTIONS.values()}
+    assert scripts - used == {"hosts", "architectures"}, "one is a launcher, and the other has its own page"
+
+
+def test_every_job_and_every_strategy_runs():
+    assert cases_of("short") == sorted(suite.BENCHMARK)
+    assert cases_of("long") == sorted(suite.LONG)
+    assert cases_of("slow_networks") == sorted(CASES)
+    assert {complete_choice_of(case.exchange).func for case in CASES.values() if case.exchange} == set(KINDS)
+
+
+def test_only_unfinished_or_repeated_sections_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(sections, "ROOT", tmp_path)
+    monkeypatch.setattr(sections, "LOGS", tmp_path / "logs")
+    monkeypatch.setattr(sections, "SECTIONS", {name: f"script.py DATA {name}" for name in ("a-1", "a-2", "ab")})
+    (tmp_path / "script.py").write_text(SCRIPT)
+    data = tmp_path / "my data"
+    data.mkdir()
+
+    def ran():
+        names = (data / "ran").read_text().split()
+        (data / "ran").unlink()
+        return names
+
+    (data / "a-2").touch()
+    with pytest.raises(SystemExit, match=r"failed: a-2\."):
+        sections.main([str(data)])
+    assert ran() == ["a-1", "a-2", "ab"]
+    (data / "a-2").unlink()
+    sections.main([str(data)])
+    assert ran() == ["a-2"]
+    sections.main([str(data), "a", "--again"])
+    assert ran() == ["a-1", "a-2"]
+    with pytest.raises(SystemExit, match="There is no section b"):
+        sections.main([str(data), "b"])
