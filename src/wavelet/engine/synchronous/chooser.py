@@ -50,6 +50,7 @@ _COMPILED = Refusal(Code.COMPILED, "the model is compiled, and microbatches of n
 _TOO_MANY_KINDS = Refusal(
     Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches have been checked"
 )
+_DOMINANT_SAMPLE = Refusal(Code.NOT_FASTER, "one sample has most of the work", Feature.SECOND_WAVE)
 _ABOUT_AS_LARGE = 0.8
 """A last microbatch of at least this part of the one before it ends its forward when that one's backward ends."""
 
@@ -106,7 +107,7 @@ class Chooser:
         split = split._replace(overlapped_bytes=context.overlapped_bytes)
         # After an error the batch runs in one wave, as it does without a verdict.
         schedule = self.schedule(split, verdict if retry.cause is None else None)
-        if schedule.waves > 1 and (refusal := retry.refusals.get(Feature.SECOND_WAVE)):
+        if schedule.waves > 1 and (refusal := _against_second_wave(split, schedule, request, retry)):
             split = split.with_note(f"there is one wave because {refusal.text}")
             schedule = schedules.serial(len(split.microbatches), torch.get_num_threads())
         schedules.validate(schedule, microbatches=len(split.microbatches))
@@ -336,6 +337,14 @@ class Chooser:
         """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
         measured = verdict.evidence.cost
         return is_autocast(self._model, self._options) or (measured is not None and measured.casts_weights)
+
+
+def _against_second_wave(split: Split, schedule: Schedule, request: SplitRequest, retry: Retry) -> Refusal | None:
+    """Return why a batch runs in one wave although it could have this schedule, if it does."""
+    if refusal := retry.refusals.get(Feature.SECOND_WAVE):
+        return refusal
+    is_chosen_for_speed = schedule.name == "tick-tock" and request.count is None
+    return _DOMINANT_SAMPLE if is_chosen_for_speed and split.has_dominant_sample() else None
 
 
 def _will_stay_whole(split: Split, verdict: Verdict | None) -> bool:

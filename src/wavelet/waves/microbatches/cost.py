@@ -49,6 +49,8 @@ _MAX_CUTS = 64
 """Into how many runs of samples the search divides a batch. More would fit the lengths better, in quadratic time."""
 _SATURATING = 6e7
 """The mean work per operator and wave's thread from which one wave keeps all threads as busy as two do."""
+DOMINANT_SHARE = 2 / 3
+"""If one microbatch has more of a batch's work, the other wave is idle for so long that one wave is faster."""
 AS_FAST = 1.05
 """How much faster an option must be predicted to be for each doubling of its microbatches' size."""
 SKIPPED = 0.25

@@ -83,6 +83,11 @@ class Split(NamedTuple):
         """Return the number of elements in all microbatches."""
         return sum(elements_of(microbatch.batch) for microbatch in self.microbatches)
 
+    def has_dominant_sample(self) -> bool:
+        """Whether one sample has so much of the work that no grouping can give two waves similar shares."""
+        single_samples = (microbatch.batch for microbatch in self.microbatches if len(microbatch.rows) == 1)
+        return any(elements_of(sample) > cost.DOMINANT_SHARE * self.elements() for sample in single_samples)
+
     def is_whole_because(self, *codes: Code) -> bool:
         """Whether the batch stays whole for one of these causes."""
         return self.refusal is not None and self.refusal.code in codes
