@@ -8,6 +8,7 @@ from torch.utils.checkpoint import checkpoint
 
 import wavelet
 from tests.texts import WORDS, assert_plain, classify, texts
+from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.skipping import quantized
 
 WIDTH, RANK = 64, 16
@@ -94,6 +95,34 @@ def test_the_audit_catches_a_wrong_result(monkeypatch):
     original = quantized.on_real_tokens
     monkeypatch.setattr(quantized, "on_real_tokens", on_real_tokens)
     assert "quantized layers is off because an audit" in run(Adapted(InEightBits), audit="auto").reason
+
+
+@torch.library.custom_op("wavelet_tests::product_in_eight_bits", mutates_args=())
+def opaque_product(inputs: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+    return F.linear(inputs, weight / 64)
+
+
+def test_other_rounding_reaches_the_product_inside_a_custom_operator():
+    arguments = torch.randn(5, WIDTH), InEightBits().weight
+    exact = opaque_product(*arguments)
+    with OtherRounding(1):
+        disturbed = opaque_product(*arguments)
+    assert 0 < (disturbed - exact).norm() < 1e-6 * exact.norm()
+
+
+def test_the_cost_model_sees_the_product_inside_a_custom_operator():
+    def cost_of(product):
+        model = Adapted(InEightBits)
+        model.first.forward = lambda inputs: product(inputs, model.first.weight)
+        with wavelet.Wavelet(model, None, classify, skip=False) as engine:
+            engine.backward(texts())
+            (verdict,) = engine.runtime.chooser.verdicts.values()
+        return verdict.evidence.cost
+
+    unpacked = torch.randn(WIDTH, WIDTH) / 16
+    opaque, visible = cost_of(opaque_product), cost_of(lambda inputs, _: F.linear(inputs, unpacked))
+    assert opaque.per_element == pytest.approx(visible.per_element, rel=0.01)
+    assert opaque.weights > visible.weights
 
 
 def bitsandbytes_4_bits():

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet._utils.blame import delegate
+from wavelet.devices.quantized import is_quantized_operator
 
 ROUNDING_MARGIN = 3
 """How many times the plain loop's own difference under other rounding still counts as rounding."""
@@ -40,7 +41,8 @@ class OtherRounding(EagerDispatchMode):
             return NotImplemented
         result = delegate(func, *args, **(kwargs or {}))
         is_dense = type(result) is Tensor and result.layout == torch.strided and not result.is_nested
-        if func.overloadpacket.__name__ in _PRODUCTS and is_dense and result.is_floating_point():
+        is_product = func.overloadpacket.__name__ in _PRODUCTS or is_quantized_operator(func, args)
+        if is_product and is_dense and result.is_floating_point():
             result.addcmul_(result, self._errors_for(result))
         return result
 
