@@ -67,7 +67,7 @@ def plot(runs: list[dict[str, Any]], path: Path) -> None:
         smooth = [fmean(losses[max(0, end - SMOOTHING) : end]) for end in range(1, len(losses) + 1)]
         label = describe(system, runs) if run["seed"] == runs[0]["seed"] else None
         axes.plot(run["seconds"], smooth, color=COLORS[system], linewidth=1.2, label=label)
-    axes.set_title(f"MiniLM on Banking77: {len(losses)} steps, a line for each timed run")
+    axes.set_title(f"MiniLM on Banking77: {len(losses)} steps, one line for each seed")
     axes.set(xlabel="wall time (s)", ylabel=f"training loss, mean of {SMOOTHING} steps", xlim=(0, None), ylim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)

@@ -98,12 +98,10 @@ def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, 
         name: {"speeds": speedups(now["steps"], over=other["steps"]), "memory": now["peak_bytes"] / other["peak_bytes"]}
         for name, other in others.items()
     }
-    schedules = {name: [each["schedule"].partition(":")[0] for each in reports[name]] for name in ("before", "now")}
     return {
         "speeds": relative["before"]["speeds"],
         "over": relative,
         "check_shares": {"before": others["before"]["check_share"], "now": now["check_share"]},
-        "same_schedules": schedules["before"] == schedules["now"],
         "rounds": reports,
     }
 
@@ -168,9 +166,9 @@ def report(stored: dict[str, Any], commit: str, others: list[str]) -> None:
     for name, case in cases.items():
         cells = (f"{spread(over['speeds'])} / {over['memory']:.2f}" for over in case["over"].values())
         shares = (f"{share:.1%}" for share in case["check_shares"].values())
-        rows.append([f"`{name}`", *cells, *shares, "yes" if case["same_schedules"] else "no"])
-    rows.append(["Geometric mean", *(mean_over(cases, other) for other in others), "", "", ""])
-    columns = ["Case", *(f"Over {other}" for other in others), "Checks before", "Checks", "Same schedules"]
+        rows.append([f"`{name}`", *cells, *shares])
+    rows.append(["Geometric mean", *(mean_over(cases, other) for other in others), "", ""])
+    columns = ["Case", *(f"Over {other}" for other in others), "Checks before", "Checks"]
     print_markdown(f"Speed / memory, where before is {commit}", columns, rows)
 
 
