@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from wavelet.devices.products.function import FastProduct
+from wavelet.devices.products.function import MIN_SUMMED_TOKENS, FastProduct, add_sum_over_tokens
 from wavelet.devices.products.native import native_product
 
 
@@ -49,6 +49,15 @@ def test_any_shape_and_strides_give_the_product_with_the_same_bits_on_any_number
         native_product().add_product(total, left, right)
         with_addends = multiply(left, right, bias), total
         torch.testing.assert_close(with_addends, (found + bias, found + before), atol=1e-4, rtol=1e-5)
+
+
+@torch.no_grad()
+def test_a_gradient_with_other_strides_is_added_to_in_its_own_order():
+    left, right = torch.randn(20, MIN_SUMMED_TOKENS), torch.randn(MIN_SUMMED_TOKENS, 70)
+    total = torch.randn(70, 20).t()
+    expected = total + left @ right
+    add_sum_over_tokens(total, left, right)
+    torch.testing.assert_close(total, expected, atol=1e-4, rtol=1e-5)
 
 
 def test_nan_reaches_only_its_own_row_and_column(multiply):

@@ -163,6 +163,8 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1) -> list[WeightGra
 def continues_product(result: Tensor) -> None:
     """Say that this is a further chunk of the product just before it, so that the two count as one use of a weight."""
     node: Any = result.grad_fn
+    if type(node).__name__ == "IndexSelectBackward0":  # a short chunk is taken from a product with repeated rows
+        node = node.next_functions[0][0]
     if node is not None:
         node.metadata[_CONTINUES] = True
 

@@ -3,35 +3,46 @@
 from ..mutant import Mutant
 
 EXPERTS = "waves/skipping/experts.py"
-OPERATORS = "waves/skipping/operators.py"
+MASK_READER = "waves/skipping/masks.py"
+RANKINGS = "waves/skipping/rankings.py"
 
 ROUTED = "tests/waves/skipping/test_experts.py::test_only_real_tokens_are_computed"
 MASKS = "tests/waves/skipping/test_masks.py"
+TEACHER = f"{MASKS}::test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed"
 CAPACITY = "tests/waves/skipping/test_experts.py::test_a_capacity_that_overflows_only_later"
 
 MUTANTS = [
-    Mutant("reach-capacity-skipping", OPERATORS, "if counts_down_rows(values, dim)", "if False", CAPACITY),
+    Mutant("reach-capacity-skipping", RANKINGS, "if counts_down_rows(values, dim)", "if False", CAPACITY),
     Mutant("reach-capacity-splitting", "waves/checks/arrangements.py", "if whole.queues and", "if False and", CAPACITY),
     Mutant(
         "reach-holes",
-        "waves/skipping/masks.py",
-        "(shown.cumsum(1) > 0) &",
+        MASK_READER,
+        "without_edge_run(shown, left=True) &",
         "shown &",
-        f"{MASKS}::test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed",
+        f"{MASKS}::test_a_hole_in_the_mask_is_no_padding",
+    ),
+    Mutant("reach-teacher", MASK_READER, " and _records_gradient(module, given.tokens)", "", TEACHER),
+    Mutant("reach-detached-teacher", MASK_READER, "ledger.stop(Code.READS_PADDING, text)", "pass", TEACHER),
+    Mutant(
+        "reach-masked-calls",
+        "waves/skipping/fast_path.py",
+        "require_gradient_in_masked_calls(self.ledger, graph)",
+        "pass",
+        TEACHER,
     ),
     Mutant("reach-scattered-rows", EXPERTS, " or func in _MOVE_ROWS", "", f"{ROUTED}[scattered_back]"),
     Mutant("reach-indexed-rows", EXPERTS, "func is Tensor.__getitem__", "False", f"{ROUTED}[indexed_back]"),
     Mutant(
         "reach-mask-after-call",
-        OPERATORS,
-        "padding.end_call()",
+        MASK_READER,
+        "self._padding.end_call()",
         "None",
         f"{MASKS}::test_the_mask_does_not_hold_for_a_lookup_after_the_call",
     ),
     Mutant(
         "reach-mask-in-block",
-        OPERATORS,
-        "if self._scope is not self._root:",
+        MASK_READER,
+        "if self._mode.is_in_block:",
         "if False:",
         f"{MASKS}::test_a_call_inside_a_checkpointed_block_computes_its_padding",
     ),

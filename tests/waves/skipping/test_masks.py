@@ -127,14 +127,44 @@ def test_a_call_inside_a_checkpointed_block_computes_its_padding():
     run(loss, SENTENCES, "whole skipping")
 
 
-def test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed():
+def hiding(mask, position):
+    return mask & (torch.arange(mask.size(1)) != position)
+
+
+def test_a_hole_in_the_mask_is_no_padding():
     def loss(model, sentences):
         ids, mask = tokenized(sentences)
-        with torch.no_grad():
-            targets = model(ids, mask & (torch.arange(ids.size(1)) != hidden_position))
-        return score(model(ids, mask) * targets, mask)
+        return score(model(ids, hiding(mask, 1)), mask)
 
-    model = Decoder()
+    run(loss, SENTENCES, "whole skipping")
+
+
+@pytest.mark.parametrize("position", [0, 1, 2])  # the shortest sentence has three tokens
+@pytest.mark.parametrize("kind", ["no_grad", "frozen", "detached"])
+def test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed(kind, position):
+    def loss(model, sentences):
+        ids, mask = tokenized(sentences)
+        with torch.set_grad_enabled(kind != "no_grad"):
+            targets = model["teacher"](ids, hiding(mask, hidden_position)).detach()
+        return score(model["student"](ids, mask) * targets, mask)
+
+    model = nn.ModuleDict({"student": Decoder(), "teacher": Decoder().requires_grad_(kind != "frozen")})
     with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
-        for hidden_position in (-1, 1):  # noqa: B007
-            assert_plain(engine, model, loss, SENTENCES, path="whole skipping")
+        for hidden_position in (-1, position):  # noqa: B007
+            assert_plain(engine, model, loss, SENTENCES, path="whole" if kind == "detached" else "whole skipping")
+
+
+def test_a_detached_call_skips_the_padding_that_the_batch_shows():
+    def loss(model, batch):
+        ids, mask = batch["ids"], batch["attention_mask"]
+        return score(model(ids, mask) * model(ids, mask).detach(), mask)
+
+    run(loss, texts(), "whole skipping")
+
+
+def test_the_cost_model_learns_what_the_padding_of_the_loss_saves():
+    model = Decoder()
+    with wavelet.Wavelet(model, None, of_sentences, microbatches=1, skip=True) as engine:
+        engine.backward(SENTENCES[:4])
+        (verdict,) = engine.runtime.chooser.fast_paths.verdicts.values()
+    assert verdict.per_token == pytest.approx(tokenized(SENTENCES[:4])[1].float().mean().item())

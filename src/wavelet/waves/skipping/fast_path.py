@@ -21,6 +21,7 @@ from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.kernels import KERNELS
 from wavelet.waves.skipping.layouts import Layout, Padding
 from wavelet.waves.skipping.ledger import COMPILED_FUNCTION, DROPOUT, PREFIXES, TOKENS, Ledger
+from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.operators import Skipping
 from wavelet.waves.skipping.verdict import SkipVerdict
@@ -152,6 +153,7 @@ class FastPath:
         self.announce(graph)
         if any(isinstance(leaf, Lazy) for leaf in graph.leaves.values()):  # the gradient would end there
             self.ledger.stop(Code.HIDDEN_CODE, "a custom autograd function is called in a way that skipping cannot see")
+        require_gradient_in_masked_calls(self.ledger, graph)
         if is_whole and not self.is_trial:
             with self.verifying():
                 require_checked_operators(graph, self.verdict.operators, self._added_by_kernels() | added)

@@ -20,6 +20,7 @@ from torch.nn import functional as F
 
 from wavelet.waves.skipping.deferred import TokenRows
 from wavelet.waves.skipping.ledger import CHUNKS
+from wavelet.waves.skipping.long_sums import with_enough_rows
 from wavelet.waves.skipping.products import fast_product
 from wavelet.waves.weight_gradients import continues_product
 
@@ -113,8 +114,11 @@ def _with_early_gradient(head: TokenRows, rows: Tensor, inputs: Tensor, labels: 
     of_labels = log_probabilities.gather(1, labels)
     # The gradient by the logits is one_hot - p, built in place. expm1 keeps 1 - p accurate where p is close to 1.
     of_logits = log_probabilities.exp_().neg_().scatter_(1, labels, -of_labels.expm1())
-    gradients = fast_product(head.ledger, torch.mm, (of_logits, weight), {})
-    if gradients is None:
-        gradients = of_logits @ weight
+
+    def through_head(left: Tensor) -> Tensor:
+        product = fast_product(head.ledger, torch.mm, (left, weight), {})
+        return left @ weight if product is None else product
+
+    gradients = with_enough_rows(through_head, of_logits, len(weight))
     # The second term is zero, but gives the inputs those gradients in the backward.
     return of_labels + ((inputs - inputs.detach()) * gradients).sum(1, keepdim=True)

@@ -155,10 +155,13 @@ class Padding:
                     return layout
         return Layout(real, vocabulary, packs=packs, device=device, ids=ids)
 
-    def note_call(self, ids: Tensor, real: Tensor) -> None:
-        """Note the ids that a module is called with, and which of them its mask shows."""
+    def note_call(self, ids: Tensor, real: Tensor) -> bool:
+        """Note the ids that a module is called with and which its mask shows. Return whether that changes anything."""
+        before = self._real_tokens(ids)
         self._ids.append(ids)
         self._given = None if real.all() else (ids, real)
+        after = self._real_tokens(ids)
+        return after is not None and (before is None or not after.equal(before))
 
     def end_call(self) -> None:
         """Forget that mask, since another module may look up the same ids without it."""
@@ -228,14 +231,14 @@ class Padding:
             return None if may_be_made_up else reduce(torch.logical_or, masks)
         # These ids are no field of the batch, but a run of a padding id at their edge still shows their padding.
         for (fill, left), is_only_padding in self._fills.items():
-            real = _without_edge_run(ids != fill, left=left)
+            real = without_edge_run(ids != fill, left=left)
             # A row of nothing but that id shows that it means something else here, and is no empty text.
             if is_only_padding and real.any(1).all():
                 return real
         return None
 
 
-def _without_edge_run(differs: Tensor, *, left: bool) -> Tensor:
+def without_edge_run(differs: Tensor, *, left: bool) -> Tensor:
     """Return which tokens are real, given which differ from the padding id. Only its run at the edge is padding."""
     if left:
         return differs.cumsum(1) > 0

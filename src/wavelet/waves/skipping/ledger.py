@@ -61,6 +61,7 @@ class Ledger:
         calls_compiled: whether a compiled function was called, which the fast path can only run uncompiled.
         lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
         shared_inputs: the activations with a shared prefix that the forward has made require a gradient.
+        masked_calls: the numbers of the autograd nodes of each call that has skipped by a mask which the loss made.
         failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that only a GPU knows of so far. They must be read before the last `verify`.
     """
@@ -87,6 +88,7 @@ class Ledger:
         self.calls_compiled = False
         self.lazy_root: nn.Module | None = None
         self.shared_inputs: list[Tensor] = []
+        self.masked_calls: list[range] = []
         self.failure: Refusal | None = None
         self.alarms = Alarms()
 
@@ -128,6 +130,10 @@ class Ledger:
     def note_shared_input(self, tensor: Tensor) -> None:
         """Record a leaf in whose ``.grad`` one copy of a prefix would get the gradient of all."""
         self.shared_inputs.append(tensor)
+
+    def note_masked_call(self, nodes: range) -> None:
+        """Record a call of which only the backward can show that nothing reads what its mask hides."""
+        self.masked_calls.append(nodes)
 
     def note(self, code: Code, text: str, part: Feature = TOKENS) -> None:
         """Record a failure, and let the forward run to its end, so that the loss function can clean up after itself.

@@ -1,8 +1,8 @@
 """Reading the padding from the mask that a module is called with, where the batch does not show it.
 
 A loss may tokenize its texts, join prompts and completions, or put trained tokens before the embeddings. What it then
-passes as ``attention_mask`` is only a hint, like a mask in the batch: each batch still verifies that nothing reads the
-tokens that were skipped.
+passes as ``attention_mask`` is only a hint, since it may also hide a real token whose output the loss reads. Only a
+gradient shows that. So the mask of a call without one, such as a teacher's, is not used.
 
 For example, ``model(input_ids=[[0, 7, 8, 0]], attention_mask=[[0, 1, 1, 0]])`` has two real tokens.
 """
@@ -10,13 +10,23 @@ For example, ``model(input_ids=[[0, 7, 8, 0]], attention_mask=[[0, 1, 1, 0]])`` 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
-from wavelet.waves.skipping.layouts import MASK
+from wavelet._utils._torch.autograd import next_node_number, node_number
+from wavelet._utils._torch.interception import without_modes
+from wavelet.waves.graph import Graph
+from wavelet.waves.refusal import Code
+from wavelet.waves.skipping.layouts import MASK, Layout, Padding, without_edge_run
+from wavelet.waves.skipping.ledger import Ledger
+from wavelet.waves.skipping.mirror import Mirror
+from wavelet.waves.skipping.mode import Rewriting
 
 
 class MaskedTokens(NamedTuple):
@@ -24,6 +34,71 @@ class MaskedTokens(NamedTuple):
 
     tokens: Tensor
     mask: Tensor
+
+
+class MaskReader:
+    """Tells one forward what the masks of its calls show. ``layout_of`` returns the layout of an activation."""
+
+    def __init__(
+        self, mode: Rewriting, padding: Padding, mirror: Mirror, layout_of: Callable[[Any], Layout | None]
+    ) -> None:
+        self._mode = mode
+        self._padding = padding
+        self._mirror = mirror
+        self._layout_of = layout_of
+        self._first_nodes: dict[int, int] = {}  # of the running calls whose masks are in use, by their modules' ids
+
+    @contextmanager
+    def reading(self, modules: Iterable[nn.Module]) -> Iterator[None]:
+        """Surround a forward that may call these modules."""
+        with ExitStack() as stack:
+            for module in modules:
+                stack.enter_context(module.register_forward_pre_hook(self._begin_call, with_kwargs=True))
+                stack.enter_context(module.register_forward_hook(self._end_call))
+            yield
+
+    def _begin_call(self, module: nn.Module, args: Any, kwargs: Any) -> None:
+        if self._mode.is_in_block:  # its recomputation would not find the same padding
+            return
+        with without_modes():
+            given = masked_tokens(module, args, kwargs)
+            if given is not None and _records_gradient(module, given.tokens) and self._use_mask(given):
+                self._first_nodes[id(module)] = next_node_number()
+
+    def _end_call(self, module: nn.Module, _args: Any, _output: Any) -> None:
+        self._padding.end_call()
+        first_node = self._first_nodes.pop(id(module), None)
+        if first_node is not None:
+            self._mode.ledger.note_masked_call(range(first_node, next_node_number()))
+
+    def _use_mask(self, given: MaskedTokens) -> bool:
+        """Have the call skip by its mask, and return whether that shows other padding than was known."""
+        mask = self._mirror.guess(given.mask)
+        real = None if mask is None else real_tokens_of(mask)
+        if real is None:
+            return False
+        if given.tokens.is_floating_point():
+            return self._adopt_embeddings(given.tokens, real)
+        ids = self._mirror.guess(given.tokens)
+        return ids is not None and self._padding.note_call(ids, real)
+
+    def _adopt_embeddings(self, embeddings: Tensor, real: Tensor) -> bool:
+        """Give a new layout to embeddings that were joined with others, or looked up before their mask was known."""
+        known = self._layout_of(embeddings)
+        if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
+            return False
+        vocabulary = sys.maxsize  # so that this layout holds where positions are added
+        self._mode.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
+        return True
+
+
+def require_gradient_in_masked_calls(ledger: Ledger, graph: Graph) -> None:
+    """Fail if the last forward has skipped by the mask of a call, and then detached that call's result."""
+    while ledger.masked_calls:
+        nodes = ledger.masked_calls.pop()
+        if not any(node_number(node) in nodes for node in graph.nodes):
+            text = "the loss detaches the result of a call whose mask it has made (call that under torch.no_grad())"
+            ledger.stop(Code.READS_PADDING, text)
 
 
 def modules_with_masks(modules: Iterable[nn.Module]) -> list[nn.Module]:
@@ -58,7 +133,13 @@ def real_tokens_of(mask: Tensor) -> Tensor | None:
     shown = mask == 1
     if not ((shown | (mask == 0)).all() and shown.any(1).all()):
         return None
-    return (shown.cumsum(1) > 0) & (shown.flip(1).cumsum(1).flip(1) > 0)
+    return without_edge_run(shown, left=True) & without_edge_run(shown, left=False)
+
+
+def _records_gradient(module: nn.Module, tokens: Tensor) -> bool:
+    if not torch.is_grad_enabled():
+        return False
+    return tokens.requires_grad or any(parameter.requires_grad for parameter in module.parameters())
 
 
 @lru_cache(maxsize=1024)  # more than any model has classes, and a bound for those that are made at run time

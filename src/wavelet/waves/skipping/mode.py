@@ -91,6 +91,11 @@ class Rewriting(TorchFunctionMode):
             torch.autograd.backward: self._own_backward,
         }
 
+    @property
+    def is_in_block(self) -> bool:
+        """Whether a checkpointed block is running."""
+        return self._scope is not self._root
+
     @contextmanager
     def forward(self, sharded: Sequence[nn.Module], gates: Sequence[nn.Module]) -> Iterator[None]:
         """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits."""

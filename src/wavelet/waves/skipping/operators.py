@@ -14,10 +14,9 @@ rows of ``hidden``, which is (2, 5, 16), and runs both layers and the activation
 
 from __future__ import annotations
 
-import sys
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -30,15 +29,13 @@ from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves,
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
-from wavelet.waves.checks.arrangements import counts_down_rows
 from wavelet.waves.refusal import Code
-from wavelet.waves.skipping import counting, experts, masks, quantized
+from wavelet.waves.skipping import counting, experts, quantized
 from wavelet.waves.skipping.arguments import (
     copies_when_indexing,
     is_full_slice,
     may_move_samples,
     operators_named,
-    ranks_features,
 )
 from wavelet.waves.skipping.deferred import Deferred, Storage, TokenRows, computed
 from wavelet.waves.skipping.dropout import Mask
@@ -46,10 +43,13 @@ from wavelet.waves.skipping.fused import FusedCall, PerToken
 from wavelet.waves.skipping.heads import chunked_cross_entropy
 from wavelet.waves.skipping.layouts import MIN_SHARED, Layout, Padding
 from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, NEEDS_SKIPPED, PREFIXES, QUANTIZED, SELECTION, Ledger
+from wavelet.waves.skipping.long_sums import with_enough_rows
+from wavelet.waves.skipping.masks import MaskReader
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
 from wavelet.waves.skipping.products import fast_product
+from wavelet.waves.skipping.rankings import COUNTS, RANKINGS, Rankings
 from wavelet.waves.skipping.reads import PaddingReads
 from wavelet.waves.skipping.scope import PackedTensor
 
@@ -66,9 +66,6 @@ _OVER_FEATURES = operators_named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
 _RESHAPES = operators_named("view", "reshape", "flatten")
 _GATHERS = operators_named("gather", "take_along_dim", "index_select", "select")
-_RANKINGS = operators_named("sort", "argsort", "topk", "kthvalue", "median", "multinomial")
-_COUNTS = operators_named("cumsum", "nonzero", "argwhere", "where", "bincount", "histc", "unique")
-"""With these a router with a capacity lets the padding take places from real tokens, which no gradient shows."""
 
 
 class Skipping(Rewriting):
@@ -86,10 +83,10 @@ class Skipping(Rewriting):
         self._is_on_gpu = is_on_gpu
         self._mirror = Mirror(ledger)
         self._reads = PaddingReads(ledger, self._mirror, self._layout)
+        self._rankings = Rankings(ledger, self._layout)
         self._selections: list[tuple[Storage, Tensor]] = []  # what `_select` has read from, and what it has returned
         self._fused_outputs: list[weakref.ref[PerToken]] = []
         self._shares_prefixes = False
-        self._last_multiplied: Layout | None = None  # that of the last linear layer, which may be a router
         self._handlers |= {
             **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
             **dict.fromkeys(_ARITHMETIC, self._arithmetic),
@@ -97,7 +94,7 @@ class Skipping(Rewriting):
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
             **dict.fromkeys(_LINEAR, self._linear),
-            **dict.fromkeys(_RANKINGS | _COUNTS, self._ranking),
+            **dict.fromkeys(RANKINGS | COUNTS, self._rankings.verify),
             **dict.fromkeys(_GATHERS, self._reads.verify_gather),
             GROUPED_PRODUCT: self._grouped_product,
             F.embedding: self._lookup,
@@ -105,16 +102,11 @@ class Skipping(Rewriting):
             Tensor.__getitem__: self._select,
         }
 
-    @contextmanager
-    def reading_masks(self, modules: Sequence[nn.Module]) -> Iterator[None]:
+    def reading_masks(self, modules: Sequence[nn.Module]) -> AbstractContextManager[None]:
         """Surround a forward that may call these modules with padding of its own making."""
-        padding = self._padding
-        with ExitStack() as stack:
-            if padding is not None:
-                for module in modules:
-                    stack.enter_context(module.register_forward_pre_hook(self._read_mask, with_kwargs=True))
-                    stack.enter_context(module.register_forward_hook(lambda *_: padding.end_call()))
-            yield
+        if self._padding is None:
+            return nullcontext()
+        return MaskReader(self, self._padding, self._mirror, self._layout).reading(modules)
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
         """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
@@ -127,29 +119,6 @@ class Skipping(Rewriting):
             if outputs is not None:
                 return outputs
         return super().apply(call, function, args, kwargs)
-
-    def _read_mask(self, module: nn.Module, args: Any, kwargs: Any) -> None:
-        assert self._padding is not None
-        if self._scope is not self._root:  # the recomputation of a block would not find the same padding
-            return
-        with without_modes():
-            given = masks.masked_tokens(module, args, kwargs)
-            mask = None if given is None else self._mirror.guess(given.mask)
-            real = None if mask is None else masks.real_tokens_of(mask)
-            if given is None or real is None:
-                return
-            if given.tokens.is_floating_point():
-                self._adopt_embeddings(given.tokens, real)
-            elif (ids := self._mirror.guess(given.tokens)) is not None:
-                self._padding.note_call(ids, real)
-
-    def _adopt_embeddings(self, embeddings: Tensor, real: Tensor) -> None:
-        """Give a new layout to embeddings that were joined with others, or looked up before their mask was known."""
-        known = self._layout(embeddings)
-        if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
-            return
-        vocabulary = sys.maxsize  # so that this layout holds where positions are added
-        self.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
 
     def _quantized_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
         return self._quantized_layer(partial(self._dense, func), args, kwargs)
@@ -291,11 +260,16 @@ class Skipping(Rewriting):
             return None
         ledger = self.ledger
 
-        def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
+        def call(*operands: Tensor) -> Tensor:
             by_index = dict(zip(token_args, operands, strict=True))
             all_args = [by_index.get(index, arg) for index, arg in enumerate(other_args)]
             result = fast_product(ledger, func, all_args, kwargs) if func in _LINEAR else None
             return func(*all_args, **kwargs) if result is None else result
+
+        def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
+            if func in _LINEAR and operands[0].requires_grad:  # the backward sums over the layer's outputs
+                return with_enough_rows(call, operands[0], num_features)
+            return call(*operands)
 
         operands = [self._rows(args[index], layout) for index in token_args]
         # A call for no tokens shows the dtype and the features of the result.
@@ -303,7 +277,8 @@ class Skipping(Rewriting):
             # Autocast does not cache a frozen weight, and would cast it once more. So this leaves out its columns.
             like = func(operands[0].like[:, :0], args[1][:, :0], *args[2:], **kwargs)
         else:
-            like = compute(None, *(operand.like for operand in operands))
+            like = call(*(operand.like for operand in operands))
+        num_features = like.size(1)
         work = 0
         frozen_weight = None
         if func in _LINEAR:
@@ -313,7 +288,7 @@ class Skipping(Rewriting):
                 frozen_weight = weight
         rows = TokenRows(self.ledger, layout, compute, operands, reads, like, work=work, frozen_weight=frozen_weight)
         if func in _LINEAR:
-            self._last_multiplied = layout
+            self._rankings.note_linear_layer(layout)
             self.ledger.count_layer(rows.work * layout.size, at_padding=rows.work * len(layout.skipped))
         return self._deferred(rows, args[token_args[0]])
 
@@ -477,7 +452,8 @@ class Skipping(Rewriting):
             index = (index,)
         for item in index:
             if type(item) is Tensor and item.dtype == torch.bool:
-                self._require_no_filler(item, self._layout(item))  # a mask of activations may select made-up padding
+                # A mask of activations may select made-up padding.
+                self._rankings.require_no_filler(item, self._layout(item))
         # The experts' memory would depend on the routing, and the host would have to wait for a GPU's.
         may_route = not (self.ledger.is_bounded or self._is_on_gpu)
         if may_route and (routed := experts.routed_layout(values, index, self._layout(values))):
@@ -535,30 +511,6 @@ class Skipping(Rewriting):
             return losses
         # Without a reduction each position has a loss, which is zero where there is no label.
         return losses.new_zeros(layout.size).index_copy(0, send(labelled, layout.device), losses)
-
-    def _ranking(self, func: Any, args: Any, kwargs: Any) -> None:
-        """Fail if an operator ranks or counts tokens, among them made-up padding. Otherwise leave it to torch."""
-        values = args[0]
-        layout = self._layout(values)
-        if layout is None and func.__name__ == "cumsum":
-            # A router's choices have no layout, since sorting by them is harmless. Numbering them fills a capacity.
-            dim = args[1] if len(args) > 1 else kwargs.get("dim")
-            layout = self._last_multiplied if counts_down_rows(values, dim) else None
-        if layout is None or not isinstance(values, Tensor):
-            return
-        if func.__name__ == "where" and len(args) + len(kwargs) > 1:  # only with one argument does it list indexes
-            return
-        if ranks_features(func, args, kwargs, layout):
-            return
-        # If a count has a gradient, the backward shows whether it reads the padding.
-        if func in _RANKINGS or not values.requires_grad:
-            self._require_no_filler(values, layout)
-
-    def _require_no_filler(self, values: Tensor, layout: Layout | None) -> None:
-        """Fail if a tensor may have entries for skipped tokens, whose values are made up."""
-        if layout is not None and len(layout.skipped) and layout.spans(values.shape):
-            text = "the forward ranks or counts tokens by their activations, as a router does"
-            self.ledger.note(Code.READS_PADDING, text)
 
     def _are_real(self, layout: Layout, positions: Tensor) -> bool:
         """Whether none of these flat positions is padding, for which the packed matrix has only a neighbour's row."""

@@ -190,3 +190,13 @@ def test_a_model_with_dropout_is_audited_also_where_its_masks_are_recomputed(ree
         engine.backward(texts())
     assert engine.schedule.audit.share == 1
     assert "fast dropout" in engine.schedule.rewritten
+
+
+def test_dropout_adds_nothing_to_what_the_plain_loop_spills():
+    def num_spilled(rate):
+        packing = mock.patch.object(spilling.Spill, "pack", autospec=True, side_effect=spilling.Spill.pack)
+        with packing as pack, wavelet.Wavelet(Text(dropout=rate), None, classify) as engine:
+            engine.backward(texts())
+        return pack.call_count
+
+    assert num_spilled(0.3) == num_spilled(0.0) > 0
