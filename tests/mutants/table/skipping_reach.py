@@ -30,6 +30,20 @@ MUTANTS = [
         "pass",
         TEACHER,
     ),
+    Mutant(
+        "reach-hidden-words",
+        MASK_READER,
+        "(hidden == hidden[:1]).all()",
+        "True",
+        f"{MASKS}::test_hidden_words_are_no_padding_even_if_only_a_detached_term_reads_them",
+    ),
+    Mutant(
+        "reach-embeddings-after-call",
+        MASK_READER,
+        "ending.callback(self._mode.adopt,",
+        "(",
+        f"{MASKS}::test_a_teacher_does_not_inherit_the_padding_of_the_students_embeddings",
+    ),
     Mutant("reach-scattered-rows", EXPERTS, " or func in _MOVE_ROWS", "", f"{ROUTED}[scattered_back]"),
     Mutant("reach-indexed-rows", EXPERTS, "func is Tensor.__getitem__", "False", f"{ROUTED}[indexed_back]"),
     Mutant(

@@ -150,8 +150,36 @@ def test_a_token_that_is_later_hidden_from_a_teacher_is_still_computed(kind, pos
 
     model = nn.ModuleDict({"student": Decoder(), "teacher": Decoder().requires_grad_(kind != "frozen")})
     with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
-        for hidden_position in (-1, position):  # noqa: B007
-            assert_plain(engine, model, loss, SENTENCES, path="whole" if kind == "detached" else "whole skipping")
+        hidden_position = -1
+        assert_plain(engine, model, loss, SENTENCES, path="whole" if kind == "detached" else "whole skipping")
+        hidden_position = position
+        assert_plain(engine, model, loss, SENTENCES, path={"whole", "whole skipping"})
+
+
+@pytest.mark.parametrize("takes_embeddings", [False, True])
+def test_hidden_words_are_no_padding_even_if_only_a_detached_term_reads_them(takes_embeddings):
+    def loss(model, sentences):
+        ids, mask = tokenized(sentences)
+        shown = mask & (torch.arange(ids.size(1)) < num_shown)
+        outputs = model(None, shown, model.words(ids)) if takes_embeddings else model(ids, shown)
+        return score(outputs, shown) * score(outputs.detach(), mask)
+
+    model = Decoder()
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        for num_shown, path in (99, "whole skipping"), (6, "whole"):  # noqa: B007
+            assert_plain(engine, model, loss, SENTENCES, path=path)
+
+
+def test_a_teacher_does_not_inherit_the_padding_of_the_students_embeddings():
+    def loss(model, sentences):
+        ids, mask = tokenized(sentences)
+        embeddings = model.words(ids)
+        outputs = model(None, mask, embeddings)
+        with torch.no_grad():
+            target = score(model(None, mask, embeddings), 1)
+        return score(outputs, mask) * target
+
+    run(loss, SENTENCES, "whole skipping")
 
 
 def test_a_detached_call_skips_the_padding_that_the_batch_shows():

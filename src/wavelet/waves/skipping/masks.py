@@ -1,8 +1,9 @@
 """Reading the padding from the mask that a module is called with, where the batch does not show it.
 
 A loss may tokenize its texts, join prompts and completions, or put trained tokens before the embeddings. What it then
-passes as ``attention_mask`` is only a hint, since it may also hide a real token whose output the loss reads. Only a
-gradient shows that. So the mask of a call without one, such as a teacher's, is not used.
+passes as ``attention_mask`` is only a hint, since it may also hide a real token whose output the loss reads. So it is
+used only if all that it hides at the ends is one and the same token, and only in a call that gets a gradient, which
+shows such a read.
 
 For example, ``model(input_ids=[[0, 7, 8, 0]], attention_mask=[[0, 1, 1, 0]])`` has two real tokens.
 """
@@ -46,7 +47,7 @@ class MaskReader:
         self._padding = padding
         self._mirror = mirror
         self._layout_of = layout_of
-        self._first_nodes: dict[int, int] = {}  # of the running calls whose masks are in use, by their modules' ids
+        self._endings: dict[int, ExitStack] = {}  # what follows each running call, by its module's id
 
     @contextmanager
     def reading(self, modules: Iterable[nn.Module]) -> Iterator[None]:
@@ -62,31 +63,36 @@ class MaskReader:
             return
         with without_modes():
             given = masked_tokens(module, args, kwargs)
-            if given is not None and _records_gradient(module, given.tokens) and self._use_mask(given):
-                self._first_nodes[id(module)] = next_node_number()
+            ending = self._endings[id(module)] = ExitStack()
+            if given is not None and _records_gradient(module, given.tokens) and self._use_mask(given, ending):
+                first_node = next_node_number()
+                ending.callback(lambda: self._mode.ledger.note_masked_call(range(first_node, next_node_number())))
 
     def _end_call(self, module: nn.Module, _args: Any, _output: Any) -> None:
         self._padding.end_call()
-        first_node = self._first_nodes.pop(id(module), None)
-        if first_node is not None:
-            self._mode.ledger.note_masked_call(range(first_node, next_node_number()))
+        if ending := self._endings.pop(id(module), None):
+            ending.close()
 
-    def _use_mask(self, given: MaskedTokens) -> bool:
+    def _use_mask(self, given: MaskedTokens, ending: ExitStack) -> bool:
         """Have the call skip by its mask, and return whether that shows other padding than was known."""
         mask = self._mirror.guess(given.mask)
         real = None if mask is None else real_tokens_of(mask)
         if real is None:
             return False
         if given.tokens.is_floating_point():
-            return self._adopt_embeddings(given.tokens, real)
+            return self._adopt_embeddings(given.tokens, real, ending)
         ids = self._mirror.guess(given.tokens)
-        return ids is not None and self._padding.note_call(ids, real)
+        return ids is not None and _is_one_token(ids[~real]) and self._padding.note_call(ids, real)
 
-    def _adopt_embeddings(self, embeddings: Tensor, real: Tensor) -> bool:
+    def _adopt_embeddings(self, embeddings: Tensor, real: Tensor, ending: ExitStack) -> bool:
         """Give a new layout to embeddings that were joined with others, or looked up before their mask was known."""
         known = self._layout_of(embeddings)
         if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
             return False
+        if not (embeddings.is_cpu and _is_one_token(embeddings.detach()[~real])):  # a GPU would make the host wait
+            return False
+        # Another module may get the same embeddings with another mask, or without a gradient.
+        ending.callback(self._mode.adopt, embeddings, known or Layout(torch.ones_like(real), 0))
         vocabulary = sys.maxsize  # so that this layout holds where positions are added
         self._mode.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
         return True
@@ -134,6 +140,11 @@ def real_tokens_of(mask: Tensor) -> Tensor | None:
     if not ((shown | (mask == 0)).all() and shown.any(1).all()):
         return None
     return without_edge_run(shown, left=True) & without_edge_run(shown, left=False)
+
+
+def _is_one_token(hidden: Tensor) -> bool:
+    """Whether some ids or embeddings are all equal, as padding is."""
+    return bool((hidden == hidden[:1]).all())
 
 
 def _records_gradient(module: nn.Module, tokens: Tensor) -> bool:
