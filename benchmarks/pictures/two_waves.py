@@ -28,7 +28,7 @@ SVG = Path(__file__).parents[2] / "docs" / "pictures" / "two_waves.svg"
 INK, GREY = "#22272e", "#6b7480"
 NAMES = ("tick-wave", "tock-wave")
 # Of each wave: memory, forward, backward, update.
-COLOURS = (("#4f8fd0", "#b9d5f2", "#4f8fd0", "#1d4f86"), ("#eda13a", "#fbdfb3", "#eda13a", "#9a5b08"))
+COLOURS = (("#4fb08a", "#bfe6d6", "#4fb08a", "#1b6147"), ("#b08ad8", "#e2d2f3", "#b08ad8", "#5d3590"))
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,8 @@ _CONCLUSIONS = {
     r"the gradient check passed with losses [^;]+": "the gradient matches the whole batch's",
     rf"(?:^|(?<=; )){_DIFFERS}": r"splitting the batch would change the \1",
     rf"with trimming {_DIFFERS}": r"trimming would change the \1",
+    r"microbatches would not be faster": "this batch should be fastest without splitting",
+    r"nothing is skipped because": "no further tokens are skipped because",
 }
 """What a check has found, and what follows for the user. Saved states hold the findings, so only printing rewords them.
 
