@@ -23,6 +23,7 @@ LAST_RELEASE = "78ecc17"
 _SHORT = "benchmarks/pretrained/run.py DATA --cases"
 _LONG = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --loops --rounds 6 --cases"
 _BETWEEN_AUDITS = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
+_SCHEDULES = "benchmarks/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/audits/run.py DATA --cases"
 _TRAINERS = "benchmarks/trainers/run.py DATA --rounds 6 --cases"
 _SLOW_NETWORKS = "benchmarks/slow_networks/run.py DATA --cases"
@@ -36,16 +37,18 @@ SECTIONS = {
     "long-encoders": f"{_LONG} documents retrieval",
     "long-document-lm": f"{_LONG} document-lm",
     "long-chat": f"{_LONG} chat",
-    "schedules": "benchmarks/schedules/run.py DATA --cases t5 document-lm chat --rounds 2",
+    "schedules-encoders": f"{_SCHEDULES} minilm distilbert distilbert-unpadded masked contrastive t5",
+    "schedules-decoders": f"{_SCHEDULES} distilgpt2 lora preference",
+    "schedules-long": f"{_SCHEDULES} documents retrieval document-lm chat",
     "audits-encoders": f"{_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
-    "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive",
-    "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 preference",
+    "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
+    "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
     **{f"accuracy-{seed}": f"benchmarks/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
     "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
     "trainers-sft": f"{_TRAINERS} sft-packing-long",
     "trainers-grpo": f"{_TRAINERS} grpo",
-    "trainers-qlora": f"{_TRAINERS} qlora",
+    "trainers-qlora": f"{_TRAINERS} qlora --rounds 12",
     "budgets-distilbert": "benchmarks/budgets/run.py DATA --cases distilbert",
     "budgets-lora": "benchmarks/budgets/run.py DATA --cases lora --batch-size 32",
     "budgets-others": "benchmarks/budgets/run.py DATA --cases resnet50 minilm",
