@@ -48,7 +48,7 @@ SECTIONS = {
     "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
     "trainers-sft": f"{_TRAINERS} sft-packing-long",
     "trainers-grpo": f"{_TRAINERS} grpo",
-    "trainers-qlora": f"{_TRAINERS} qlora --rounds 12",
+    "trainers-qlora": "benchmarks/trainers/run.py DATA --rounds 12 --cases qlora",
     "budgets-distilbert": "benchmarks/budgets/run.py DATA --cases distilbert",
     "budgets-lora": "benchmarks/budgets/run.py DATA --cases lora --batch-size 32",
     "budgets-others": "benchmarks/budgets/run.py DATA --cases resnet50 minilm",

@@ -301,8 +301,8 @@ def _warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit) -> None
         f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
         f"{refusal.feature.value!r}."
     )
-    if refusal.feature is Feature.TOKENS:
-        message += " That is the skipping of tokens, which skip=False turns off from the start."
     if batch_number > passed.batch + 1:
         message += f" Results since the audit of batch {passed.batch} may differ from the plain loop's."
+    if refusal.feature is Feature.TOKENS:
+        message += " To compute all tokens from the start, pass skip=False."
     warn(message, ScheduleWarning)
