@@ -3,7 +3,8 @@
     python benchmarks/accuracy/run.py FOLDER
 
 Each run has a fresh process. The two runs of a seed start from the same weights and see the same batches; only their
-dropout masks differ. The clock includes the engine's set-up and its gradient checks.
+dropout masks differ. They take turns, so that other load on the machine slows both, and a run's clock stands still
+while it waits. The clock includes the engine's set-up, its checks and its audits.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import argparse
 import itertools
 import os
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -22,6 +24,7 @@ from wavelet.devices.allocator import VARIABLE
 from wavelet.jobs import FineTuning, load
 from wavelet.jobs.loops import PlainLoop, WavesLoop
 from wavelet.tools.bench import scripts
+from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import Spread
 from wavelet.tools.report.machine import peak_resident_bytes
 
@@ -29,23 +32,43 @@ COLORS = {"plain loop": "#777777", "Wavelet": "#0072b2"}
 LEARNING_RATE = 2e-4
 SMOOTHING = 10
 LAST_STEPS = 100
+TURN_STEPS = 10
+"""A turn takes some seconds, while the load on a shared machine changes within minutes."""
 
 
 def train(system: str, seed: int, folder: str, steps: int | None) -> dict[str, Any]:
-    """One run."""
+    """The worker of one run."""
     torch.set_flush_denormal(True)
     settings = FineTuning(folder, str(Path(folder, "banking77-test.csv")), learning_rate=LEARNING_RATE)
     job = load("minilm", seed=seed, fine_tuning=settings)
     losses, seconds = [], []
+    pause("ready")
     start = time.perf_counter()
     with WavesLoop(job) if system == "Wavelet" else PlainLoop(job) as loop:
         for batch in itertools.islice(job.loader, steps):
             losses.append(loop.step(batch)())
             seconds.append(time.perf_counter() - start)
+            if len(losses) % TURN_STEPS == 0:
+                pause("round")
+                start = time.perf_counter() - seconds[-1]
         checks = loop.engine.runtime.check_seconds if system == "Wavelet" else 0.0
     run = {"system": system, "seed": seed, "peak_resident_bytes": peak_resident_bytes(), "check_seconds": checks}
     run["threads"] = torch.get_num_threads()
     return {**run, "accuracy": job.evaluate().accuracy, "seconds": seconds, "losses": losses}
+
+
+def train_in_turns(seed: int, folder: Path, steps: int | None) -> list[dict[str, Any]]:
+    """Return each system's run of one seed."""
+    environment = {name: value for name, value in os.environ.items() if name not in (VARIABLE, "LD_PRELOAD")}
+    with ExitStack() as stack:
+        workers = []
+        for system in COLORS:
+            launch = scripts.launch_of(train, environment, system=system, seed=seed, folder=folder, steps=steps)
+            workers.append(stack.enter_context(Workers([launch], timeout=None)))
+        events = [worker.receive()[0] for worker in workers]
+        while "value" not in events[0]:  # All runs have the same number of turns.
+            events = [worker.turn()[0] for worker in workers]
+    return [event["value"] for event in events]
 
 
 def describe(system: str, runs: list[dict[str, Any]]) -> str:
@@ -96,10 +119,9 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path(__file__).parent, help="for results.json and accuracy.png")
     given = parser.parse_args()
     path = given.out / "results.json"
-    environment = {name: value for name, value in os.environ.items() if name not in (VARIABLE, "LD_PRELOAD")}
     for seed in given.seeds:
-        for system in reversed(COLORS) if seed % 2 else COLORS:  # Neither system always runs first.
-            run = scripts.call(train, environment, system=system, seed=seed, folder=given.folder, steps=given.steps)
+        for run in train_in_turns(seed, given.folder, given.steps):
+            system = run["system"]
             scripts.store_case(path, f"{system}, seed {seed}", {"learning_rate": LEARNING_RATE, **run})
             print(f"seed {seed}, {system}: accuracy {run['accuracy']:.2%}, {run['seconds'][-1]:.0f} s", flush=True)
     runs = [stored for stored in scripts.read_cases(path).values() if len(stored["losses"]) == len(run["losses"])]
