@@ -95,3 +95,15 @@ def resume(rank, size):
 def test_a_resumed_run_has_the_same_bits():
     for whole, resumed in run(resume, 2):
         assert_same(whole, resumed)
+
+
+def reason_for_unsplit_batches_without_padding(rank, size):
+    with wavelet.Wavelet(sharded(""), None, lambda model, batch: next_token(model, batch).square()) as engine:
+        for step in range(2):  # the second batch tries to gather the weights
+            engine.backward(texts(10 * step + rank, 48, padding="none"))
+    return engine.schedule.reason
+
+
+def test_the_reason_against_skipping_is_given_once():
+    for reason in run(reason_for_unsplit_batches_without_padding, 2):
+        assert reason.count("all tokens are computed") == 1, reason

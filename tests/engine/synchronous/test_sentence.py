@@ -68,3 +68,8 @@ def test_a_difference_that_was_avoided_does_not_read_as_an_error(loss, padding):
 def test_a_difference_that_the_user_has_forced_is_shown():
     with pytest.warns(wavelet.ScheduleWarning):
         assert "differs" in str(schedule_of(contrastive, texts(), microbatches=2))
+
+
+def test_a_zero_gradient_is_named_once():
+    schedule = schedule_of(lambda model, batch: 0 * next_token(model, batch), texts())
+    assert schedule.reason.count("is zero") == 1
