@@ -46,6 +46,8 @@ def main() -> None:
     given = parser.parse_args()
     if reason := why_not():
         raise SystemExit(f"This benchmark needs network namespaces, but {reason}.")
+    # A job in the background ignores Ctrl-C, and the ranks would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     for kind in given.cases:
         with tempfile.TemporaryDirectory() as folder, Hosts(2) as hosts:
             ranks = _case(kind, given.update, Path(folder), hosts)
