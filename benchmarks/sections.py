@@ -30,7 +30,8 @@ _SLOW_NETWORKS = "benchmarks/slow_networks/run.py DATA --cases"
 SECTIONS = {
     "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
     "short-objectives": f"{_SHORT} masked contrastive",
-    "short-decoders": f"{_SHORT} distilgpt2 completion",
+    "short-distilgpt2": f"{_SHORT} distilgpt2",
+    "short-completion": f"{_SHORT} completion",
     "short-lora": f"{_SHORT} lora",
     "short-preference": f"{_SHORT} preference",
     "short-images": f"{_SHORT} resnet50 dinov2",
