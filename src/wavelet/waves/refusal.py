@@ -152,9 +152,7 @@ class Refusal(NamedTuple):
 
     def repeats(self, other: Refusal | None) -> bool:
         """Whether it says the same as another, so that a message need not say it twice."""
-        if other is None or self.code is not other.code:
-            return False
-        return self.text == other.text or self.code is Code.ZERO_GRADIENT  # which each check words in its own way
+        return other is not None and (self.code, self.text) == (other.code, other.text)
 
 
 class Refused(Exception):

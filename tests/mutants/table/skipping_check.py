@@ -73,8 +73,8 @@ MUTANTS = [
     Mutant(
         "skipper-zero-gradient",
         SKIPPER,
-        "raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_",
-        "Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_",
+        "has_passed_before=bool(verdict.first_norm)",
+        "has_passed_before=True",
         f"{SKIPPING_GUARDS}::test_a_check_without_a_gradient_allows_nothing",
     ),
     Mutant(

@@ -66,8 +66,8 @@ MUTANTS = [
     Mutant(
         "check-zero-gradient",
         CHECK,
-        " norm == 0 else 'not finite'}\"\n            raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_",
-        " norm == 0 else 'not finite'}\"\n            Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_",
+        "has_passed_before=bool(evidence.weightings)",
+        "has_passed_before=True",
         f"{SPLITTING_GUARDS}::test_a_check_without_a_gradient_allows_nothing",
     ),
     Mutant(

@@ -69,7 +69,7 @@ class Gathering:
         sizes = sorted(elements_of(microbatch.batch) for microbatch in split.microbatches)
         if self._fits(model, sum(sizes[-choice.schedule.waves :])):  # each wave holds one
             return None
-        return _TOO_LARGE if split.refusal is None else split.refusal._replace(text=split.reason)
+        return split.refusal or _TOO_LARGE
 
     def note_objection(self, objection: Refusal | None) -> None:
         """Wait, because this rank has made ``objection``, or another rank has made one."""

@@ -275,6 +275,6 @@ class ShardedPeers(Peers):
 
     def _whole(self, refusal: Refusal, unskipped: Refusal | None) -> BatchChoice:
         choice = BatchChoice.plain(self._context.batch, refusal)
-        if unskipped is None:
+        if unskipped is None or unskipped.repeats(refusal):
             return choice
         return choice._replace(split=choice.split.with_note(f"all tokens are computed because {unskipped.text}"))

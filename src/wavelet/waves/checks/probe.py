@@ -181,6 +181,13 @@ def reaches_back(graph: Graph, first_node: int) -> bool:
     return any(node_number(node) < first_node for node in graph.nodes)
 
 
+def require_gradient(norm: float, *, has_passed_before: bool) -> None:
+    """Refuse a reference gradient of this norm if it proves nothing. Samples that have been learned may give zero."""
+    if not math.isfinite(norm) or not (norm or has_passed_before):
+        text = f"the gradient of the checked samples is {'zero' if norm == 0 else 'not finite'}"
+        raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
+
+
 class Checker:
     """The base of the classes that check the engine's loss function.
 

@@ -31,7 +31,7 @@ from wavelet.devices.device import Device, RandomState
 from wavelet.exchange.counts import SAMPLES
 from wavelet.waves.checks.arrangements import Arrangements, reordering_of_samples, strides_over_padding
 from wavelet.waves.checks.history import operators_of
-from wavelet.waves.checks.probe import FLOOR, Probe, Probed
+from wavelet.waves.checks.probe import FLOOR, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
 from wavelet.waves.checks.sandbox import DroppedActivations, refusing_replays
 from wavelet.waves.graph import Graph
@@ -182,10 +182,7 @@ class Check:
 
         whole = self._run_with_backward(_whole(few), sides)
         norm = norm_of(whole.gradient)
-        has_passed_before = bool(evidence.weightings)
-        if not math.isfinite(norm) or not (norm or has_passed_before):
-            text = f"the gradient of the checked samples is {'zero' if norm == 0 else 'not finite'}"
-            raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
+        require_gradient(norm, has_passed_before=bool(evidence.weightings))
         if whole.reads_padding:
             raise Mismatch(Code.READS_PADDING, READS_PADDING)
         if whole.has_faint_term and sides and not can_repeat:

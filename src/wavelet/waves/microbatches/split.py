@@ -101,9 +101,7 @@ class Split(NamedTuple):
         return self._replace(microbatches=microbatches, keeps_padding=True)
 
     def with_note(self, note: str) -> Split:
-        """Return the same split with a further clause in its reason, unless that has the clause already."""
-        if note in self.reason:
-            return self
+        """Return the same split with a further clause in its reason."""
         return self._replace(reason=f"{self.reason}; {note}")
 
 

@@ -25,7 +25,7 @@ from wavelet._utils.blame import delegate
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import map_tensors, move
 from wavelet.waves.checks.history import operators_of
-from wavelet.waves.checks.probe import FLOOR, Checker, Probe, Probed
+from wavelet.waves.checks.probe import FLOOR, Checker, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
 from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
 from wavelet.waves.faults import is_own_fault
@@ -169,9 +169,7 @@ class Skipper(Checker):
             if not cost.is_large(work_of_batch, 1):
                 raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
             norm = norm_of(plain.gradient)
-            if not math.isfinite(norm) or not (norm or verdict.first_norm):
-                text = "the gradient of the checked samples is zero or not finite"
-                raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
+            require_gradient(norm, has_passed_before=bool(verdict.first_norm))
         verdict.note_reference(norm, plain.loss, plain.workload)
 
         path, skipped = self._first_match(probe, samples, request, plain, parts)
