@@ -3,9 +3,10 @@
     python benchmarks/budgets/run.py FOLDER
 
 FOLDER holds banking77-train.csv and gsm8k-test.jsonl. Every system has its own process, and they take turns on the same
-batches. The hand-written loops pad each microbatch to its own longest text, as a data loader does, and get the fastest
-size that stays within 3 GiB. Dropout is off in the first step, whose gradients are compared. The engine's checks and
-measurements count in its memory; their time is given apart, since later batches reuse them.
+batches. The hand-written loops pad each microbatch to its own longest text, as a data loader does, and each gets the
+fastest size that stays within 3 GiB. The tuned one first sorts the batch by length. Dropout is off in the first step,
+whose gradients are compared. The engine's checks and measurements count in its memory; their time is given apart,
+since later batches reuse them.
 """
 
 from __future__ import annotations
@@ -39,18 +40,23 @@ from wavelet.tools.report.machine import peak_resident_bytes
 MIB = 2**20
 LIMIT = 3072
 CASES = {
-    "distilbert": (320, "1.3GiB", (4, 8, 16, 32, 64)),
+    "distilbert": (320, "1.3GiB", (8, 16, 32, 64)),
     "lora": (64, "1.5GiB", (1, 2, 4)),
     "minilm": (320, "420MiB", ()),
 }
 """The batch size, the budget, and the microbatch sizes that are tried by hand."""
 
 
+def length_of(sample: Any) -> int:
+    return len(sample[0])
+
+
 class BudgetedJob:
-    """One job in one process: ``written``, ``tuned`` (fused AdamW and the pool) or ``wavelet``."""
+    """One job in one process: ``written``, ``tuned`` (sorting, fused AdamW and the pool) or ``wavelet``."""
 
     def __init__(self, case: str, name: str, folder: Path) -> None:
         torch.set_flush_denormal(True)
+        self.sorts = name == "tuned"
         if name == "tuned":
             allocator.install_pool()
         if case == "lora":
@@ -104,6 +110,8 @@ class BudgetedJob:
         return {"seconds": time.perf_counter() - start - planning - apart, "mib": peak_resident_bytes() // MIB, **found}
 
     def accumulate(self, samples: list[Any], size: int) -> None:
+        if self.sorts:
+            samples = sorted(samples, key=length_of)
         parts = [self.job.loader.collate_fn(samples[start : start + size]) for start in range(0, len(samples), size)]
         counts = [
             int((each["labels"][:, 1:] != -100).sum()) if each["labels"].dim() > 1 else len(each["labels"])
@@ -117,14 +125,15 @@ class BudgetedJob:
     def pick(self, count: int, sizes: list[int]) -> dict[str, Any]:
         """Try sizes by hand, each also with the batch's longest text, and extrapolate to the whole batch's memory."""
         samples, peaks, seconds = self.samples(count, 0), {}, {}
-        longest = max(samples, key=lambda each: len(each[0]))
+        longest = max(samples, key=length_of)
+        timed = count if self.sorts else max(6, sizes[-1])  # sorting a part of the batch would leave more padding
         self.accumulate(samples[:1], 1)
         for size in sizes:
             self.accumulate([longest, *samples[: size - 1]], size)
             peaks[size] = peak_resident_bytes() // MIB
             if peaks[size] > LIMIT:
                 break
-            seconds[size] = self.step(max(6, sizes[-1]), 0, size)["seconds"]
+            seconds[size] = self.step(timed, 0, size)["seconds"]
         whole = numpy.polyval(numpy.polyfit(list(peaks)[-2:], list(peaks.values())[-2:], 1), count)
         return {
             "size": min(seconds, key=seconds.get),
@@ -134,10 +143,10 @@ class BudgetedJob:
         }
 
 
-def pick_size(case: str, folder: str, count: int) -> dict[str, Any]:
+def pick_size(case: str, name: str, folder: str, count: int) -> dict[str, Any]:
     """The worker that tries the microbatch sizes of hand-written accumulation."""
     sizes = [size for size in CASES[case][2] if size <= count]
-    return BudgetedJob(case, "written", Path(folder)).pick(count, sizes)
+    return BudgetedJob(case, name, Path(folder)).pick(count, sizes)
 
 
 def train(case: str, name: str, folder: str, count: int, size: int, gradient: str) -> None:
@@ -155,7 +164,10 @@ def distance(found: list[torch.Tensor], wanted: list[torch.Tensor]) -> float:
 
 def texts(case: str, folder: Path, count: int, rounds: int) -> dict[str, Any]:
     budget = CASES[case][1]
-    picked = scripts.call(pick_size, os.environ, case=case, folder=folder, count=count)
+    picked = {
+        name: scripts.call(pick_size, os.environ, case=case, name=name, folder=folder, count=count)
+        for name in ("written", "tuned")
+    }
     result: dict[str, Any] = {"batch": count, "budget": budget, "by_hand": picked}
     systems: dict[str, Workers] = {}
 
@@ -168,7 +180,7 @@ def texts(case: str, folder: Path, count: int, rounds: int) -> dict[str, Any]:
         files = Path(stack.enter_context(TemporaryDirectory()))
         for name in ("wavelet", "written", "tuned"):
             task = {"case": case, "name": name, "folder": folder, "gradient": files / name}
-            task |= {"count": count, "size": picked["size"]}
+            task |= {"count": count, "size": picked[name]["size"] if name in picked else 0}
             systems[name] = stack.enter_context(Workers([scripts.launch_of(train, os.environ, **task)], timeout=None))
             systems[name].receive()
         result |= take_turns(systems, rounds, turn)

@@ -25,6 +25,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from trainers import run as trainers
 
 CASES = "cached", "scaling"
+TUNED_SIZES = 16, 8
+"""The cached loss trims each of its mini-batches, so smaller ones than its default of 32 compute less padding."""
 
 
 def pairs_of(folder: Path, count: int) -> dict[str, list[str]]:
@@ -80,6 +82,7 @@ def main() -> None:
     given = parser.parse_args()
     peers = {
         "cached loss": (given.pairs, {}),
+        **{f"cached loss, mini_batch_size={size}": (given.pairs, {"mini_batch_size": size}) for size in TUNED_SIZES},
         "Wavelet": (given.pairs, {"budget": given.budget}),
         "Wavelet, one wave": (given.pairs, {"budget": given.budget, "waves": 1}),
     }

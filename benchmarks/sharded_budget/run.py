@@ -36,6 +36,9 @@ MODEL = "distilbert/distilgpt2"
 VANILLA = "vanilla model parallelism"
 FSDP, ACCUMULATED, OURS = "FSDP2", "FSDP2 with accumulation", "Wavelet over FSDP2"
 
+PIPELINE_MICROBATCH_SIZES = 1, 2, 4
+"""Larger microbatches leave a stage idle for more than an eighth of a batch of 32."""
+
 
 class GradientSystem(NamedTuple):
     """What computes the gradient of the batch, and for which parameters."""
@@ -112,7 +115,19 @@ def pipeline(batch: dict[str, Tensor], targets: float, kind: Any, count: int) ->
         schedule.step(*([] if rank else [batch["input_ids"]]), **given, return_outputs=False)
         dist.all_reduce(tied.grad)
 
-    return GradientSystem(stage, backward, adamw(stage))
+    system = GradientSystem(stage, backward, adamw(stage))
+    step(system)  # The first step also infers the stages' shapes and makes the optimizer's state.
+    return system
+
+
+def fastest_pipeline(batch: dict[str, Tensor], targets: float, max_bytes: int) -> tuple[GradientSystem, dict[int, Any]]:
+    """Return the fastest 1F1B pipeline within this step memory, and what `step` gave for each microbatch count."""
+    samples = len(batch["input_ids"])
+    counts = [samples // size for size in PIPELINE_MICROBATCH_SIZES if size < samples and samples % size == 0]
+    systems = {count: pipeline(batch, targets, Schedule1F1B, count) for count in counts}
+    trials = {count: step(system) for count, system in systems.items()}
+    fitting = {count: seconds for count, (seconds, peak) in trials.items() if peak <= max_bytes}
+    return systems[min(fitting, key=fitting.get, default=max(counts))], trials
 
 
 def first_step(system: GradientSystem) -> tuple[int, Tensor]:
@@ -161,9 +176,8 @@ def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: i
     about["gradient_error"] = max(scripts.gather(float((found - wanted).norm() / wanted.norm())))
     del found, wanted
     step(systems[OURS])  # The first update is followed by an audit. The time of all checks is reported apart.
-    for name, kind, microbatches in ((VANILLA, ScheduleGPipe, 1), ("1F1B", Schedule1F1B, batch_size)):
-        systems[name] = pipeline(both, targets, kind, microbatches)
-        step(systems[name])  # The first step also infers the stages' shapes and makes the optimizer's state.
+    systems[VANILLA] = pipeline(both, targets, ScheduleGPipe, 1)
+    systems["1F1B"], about["pipeline_trials"] = fastest_pipeline(both, targets, needed // 2)
     rows = take_turns(systems, rounds, lambda name, number: step(systems[name]))
     about |= {"check_seconds": engine.runtime.check_seconds, "schedule": str(engine.schedule)}
     scripts.store_case(path, rate or "unlimited link", {**scripts.conditions(), **about, "rows": rows})
