@@ -290,6 +290,32 @@ def test_an_audit_keeps_the_activations_of_the_plain_loop_on_the_host():
     assert found.peak < wanted.peak
 
 
+@pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.25), (0, None), ("unknown", 1)])
+@on_cuda
+def test_an_audit_takes_at_most_half_of_the_free_memory_of_the_host(free, share):
+    """``free`` is in multiples of what the plain loop saves for its backward."""
+
+    def count(tensor):
+        sizes.append(tensor.nbytes)
+        return tensor.detach()
+
+    def available_bytes(device):
+        assert device.type == "cpu"
+        if free == "unknown":
+            raise ValueError("this is not Linux")
+        return free * sum(sizes)
+
+    (model, plain), batch, sizes = pair("bert"), move(batch_of("bert", 0, 64), CUDA), []
+    with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
+        plain_backward(plain, batch)
+    small_host = mock.patch.multiple(spilling, MIN_SPILLED_BYTES=0, available_bytes=available_bytes)
+    with as_large_model(), small_host, wavelet.Wavelet(model, None, loss) as engine:
+        engine.backward(batch)
+    assert_close(gradients(model), gradients(plain))
+    assert engine.schedule.computed < 0.75, engine.schedule
+    assert (engine.schedule.audit and engine.schedule.audit.share) == share, engine.schedule
+
+
 def contrastive(model, batch):
     vectors = model.bert(batch["input_ids"], batch["attention_mask"]).last_hidden_state[:, 0]
     return F.cross_entropy(vectors @ vectors.T / 64, torch.arange(len(vectors), device=vectors.device))

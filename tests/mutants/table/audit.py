@@ -192,6 +192,13 @@ MUTANTS = [
         f"{LIMITS}::test_a_small_disk_makes_it_audit_fewer_samples",
     ),
     Mutant(
+        "audit-full-host",
+        "engine/synchronous/audit/spilling.py",
+        "if self._room_on_host < 0:",
+        "if False:",
+        "tests/engine/synchronous/test_gpu.py::test_an_audit_takes_at_most_half_of_the_free_memory_of_the_host",
+    ),
+    Mutant(
         "audit-recheck",
         "engine/synchronous/recovery.py",
         "attempt.choice.forget_checks()",

@@ -65,6 +65,13 @@ MUTANTS = [
     ),
     Mutant(
         "check-zero-gradient",
+        CHECK,
+        "has_passed_before=bool(evidence.weightings)",
+        "has_passed_before=True",
+        f"{SPLITTING_GUARDS}::test_a_check_without_a_gradient_allows_nothing",
+    ),
+    Mutant(
+        "probe-zero-gradient",
         PROBE,
         "raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_",
         "Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_",

@@ -59,7 +59,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
 
     Raises:
         Refused: that could not be undone.
-        OSError: the disk is full.
+        OSError: the disk or the host's memory is full.
     """
     model = workspace.model
     activations = Spill((*model.parameters, *model.module.buffers()))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import math
 import shutil
 import tempfile
 import weakref
@@ -22,11 +23,14 @@ from torch import Tensor, UntypedStorage
 from wavelet._utils._torch.autograd import not_a_users_hook
 from wavelet._utils._torch.interception import saved_tensor_hooks, without_modes
 from wavelet._utils._torch.tensors import has_storage, storage_id, version_of, without_dispatch_modes
+from wavelet.waves.memory.available import available_bytes
 
 MIN_SPILLED_BYTES = 2**16
 """Smaller tensors stay in memory. Together they are a small part, and each costs two system calls."""
 _PART_OF_DISK = 0.5
 """Of its free space, so that other programs can still write."""
+_PART_OF_HOST = 0.5
+"""Of its free memory. A GPU may have more than its host, and Linux kills a process that takes too much."""
 _IN_MEMORY = ("tmpfs", "ramfs")
 _ON_DISK = "/var/tmp"
 """Linux keeps this folder on a disk even where it has ``/tmp`` in memory."""
@@ -50,7 +54,7 @@ Packed = Tensor | _InFile | _OnHost
 
 
 class Spill:
-    """One temporary file, which is made at the first write.
+    """One temporary file, which is made at the first write, and a limited part of the host's memory.
 
     Args:
         resting: tensors that are in memory anyway, such as weights.
@@ -61,6 +65,7 @@ class Spill:
         self._file: Any = None
         self._capacity = 0
         self._end = 0
+        self._room_on_host: float | None = None  # known from the first copy on
         self._failure: OSError | None = None
         # Several operators may save one storage. For each, this has its version and where it was then written.
         self._written: weakref.WeakKeyDictionary[UntypedStorage, tuple[int, int]] = weakref.WeakKeyDictionary()
@@ -73,12 +78,12 @@ class Spill:
 
     @not_a_users_hook
     def pack(self, tensor: Tensor) -> Packed:
-        """Return what `unpack` needs. A full disk shows only in `require_complete`, so the forward runs to its end."""
+        """Return what `unpack` needs. A lack of room shows only in `require_complete`, so the forward can finish."""
         with without_modes(), without_dispatch_modes():
             if not self._is_spilled(tensor):
                 return tensor.detach()
             if not tensor.is_cpu:
-                return _OnHost(tensor.detach().cpu(), tensor.device)
+                return _OnHost(self._copy_to_host(tensor), tensor.device)
             view = tensor.storage_offset(), tensor.shape, tensor.stride()
             return _InFile(self._store(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, view)
 
@@ -96,7 +101,7 @@ class Spill:
             return torch.empty(0, dtype=packed.dtype, device="cpu").set_(storage, *packed.view)
 
     def require_complete(self) -> None:
-        """Raise an `OSError` if any tensor could not be written."""
+        """Raise an `OSError` if any tensor could not be kept."""
         if self._failure is not None:
             raise OSError(*self._failure.args)
 
@@ -110,6 +115,16 @@ class Spill:
         if not is_dense or tensor.is_conj() or tensor.is_neg():  # those two flags are not in the storage
             return False
         return storage_id(tensor) not in self._resting and tensor.untyped_storage().nbytes() >= MIN_SPILLED_BYTES
+
+    def _copy_to_host(self, tensor: Tensor) -> Tensor:
+        """Return a copy, or an empty tensor once there is no room, which `unpack` then refuses to use."""
+        if self._room_on_host is None:
+            self._room_on_host = _PART_OF_HOST * _free_on_host()
+        self._room_on_host -= tensor.nbytes
+        if self._room_on_host < 0:
+            self._failure = OSError(errno.ENOMEM, "The host has too little free memory")
+            return torch.empty(0, device="cpu")
+        return tensor.detach().cpu()
 
     def _store(self, tensor: Tensor) -> int:
         """Write a tensor's storage unless the file has it as it is now, and return where it starts."""
@@ -135,6 +150,13 @@ class Spill:
         self._file.seek(self._end)
         self._end += self._file.write(_memory_of(storage))
         self._file.flush()  # so that a full disk shows here
+
+
+def _free_on_host() -> float:
+    try:
+        return available_bytes(torch.device("cpu"))
+    except ValueError:  # Only Linux tells. Elsewhere an allocation that fails makes the audit take fewer samples.
+        return math.inf
 
 
 def _close(file: Any) -> None:
