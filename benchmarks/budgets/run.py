@@ -40,7 +40,7 @@ from wavelet.tools.report.machine import peak_resident_bytes
 MIB = 2**20
 LIMIT = 3072
 CASES = {
-    "distilbert": (320, "1.3GiB", (8, 16, 32, 64)),
+    "distilbert": (320, "1.3GiB", (4, 8, 16, 32, 64)),
     "lora": (64, "1.5GiB", (1, 2, 4)),
     "minilm": (320, "420MiB", ()),
 }

@@ -3,7 +3,8 @@
     python benchmarks/simulated_ranks/run.py [RESULTS]
 
 Its inputs are the two rows without exchange and a bare all-reduce on the link. Nothing is fitted to the rows that it
-predicts. The comparison covers the batches that the rows without exchange have run.
+predicts. The comparison covers the batches that the rows without exchange have run, with their checks and audits.
+The figures for more ranks leave those out, since they are far rarer in a long run than in its first steps.
 """
 
 from __future__ import annotations
@@ -47,8 +48,7 @@ def simulate(case: dict[str, Any], row: str) -> tuple[float, list[float]]:
     typical = workload.layers.compute
     steps = [step for ranks in local["rounds"] for step in zip(*(each["seconds"] for each in ranks), strict=True)]
     paired = fmean(seconds(replace(cluster, speeds=tuple(typical / each for each in step))) for step in steps)
-    variation = tuple(each / typical for step in steps for each in step)
-    return paired, [seconds(cluster.resized(count), variation) for count in NUM_RANKS]
+    return paired, [seconds(cluster.resized(count), workload.layers.variation) for count in NUM_RANKS]
 
 
 def main() -> None:
