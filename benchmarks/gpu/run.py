@@ -87,7 +87,7 @@ def counted(model: nn.Module, backward: Callable[[], object]) -> dict[str, int]:
 
 
 def study(job: GpuJob) -> dict[str, Any]:
-    """Return the counts of the plain loop, and of the engine in its first batch and in one without checks."""
+    """Return the counts of the plain loop, and of the engine in its first batch and after that."""
     with torch.device("meta"):
         model = job.make()
     model, batch = model.to_empty(device="cuda").train(), batch_of(job)
@@ -102,11 +102,7 @@ def study(job: GpuJob) -> dict[str, Any]:
 
     found = {"job": job.name, "plain": counted(model, plain)}
     with wavelet.Wavelet(model, None, loss, autocast=job.autocast) as engine:
-        found["first"] = counted(model, lambda: engine.backward(batch))
-        check_seconds = None
-        while check_seconds != engine.runtime.check_seconds:  # an audit that had no room is tried again
-            check_seconds = engine.runtime.check_seconds
-            found["default"] = counted(model, lambda: engine.backward(batch))
+        found |= {name: counted(model, lambda: engine.backward(batch)) for name in ("first", "default")}
     return found | {"schedule": str(engine.schedule)}
 
 

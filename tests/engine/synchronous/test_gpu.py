@@ -292,7 +292,7 @@ def test_an_audit_keeps_the_activations_of_the_plain_loop_on_the_host():
 
 @pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.25), (0, None), ("unknown", 1)])
 @on_cuda
-def test_an_audit_takes_at_most_half_of_the_free_memory_of_the_host(free, share):
+def test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host(free, share):
     """``free`` is in multiples of what the plain loop saves for its backward."""
 
     def count(tensor):
@@ -309,11 +309,25 @@ def test_an_audit_takes_at_most_half_of_the_free_memory_of_the_host(free, share)
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
         plain_backward(plain, batch)
     small_host = mock.patch.multiple(spilling, MIN_SPILLED_BYTES=0, available_bytes=available_bytes)
-    with as_large_model(), small_host, wavelet.Wavelet(model, None, loss) as engine:
+    with as_large_model(), small_host, wavelet.Wavelet(model, None, loss, budget="1GiB") as engine:
         engine.backward(batch)
     assert_close(gradients(model), gradients(plain))
     assert engine.schedule.computed < 0.75, engine.schedule
     assert (engine.schedule.audit and engine.schedule.audit.share) == share, engine.schedule
+
+
+@on_cuda
+def test_without_a_budget_an_audit_leaves_on_the_gpu_what_the_host_cannot_hold():
+    peaks = []
+    for free in (2**40, 0):
+        (model, plain), batch = pair("bert"), move(batch_of("bert", 0, 64), CUDA)
+        plain_backward(plain, batch)
+        host = mock.patch.multiple(spilling, MIN_SPILLED_BYTES=0, available_bytes=mock.Mock(return_value=free))
+        with as_large_model(), host, wavelet.Wavelet(model, None, loss, microbatches=4) as engine:
+            peaks.append(counted(engine.backward, batch).peak)
+        assert_close(gradients(model), gradients(plain))
+        assert engine.schedule.audit.share == 1
+    assert peaks[1] > 1.5 * peaks[0], peaks
 
 
 def contrastive(model, batch):

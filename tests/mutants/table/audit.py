@@ -194,9 +194,9 @@ MUTANTS = [
     Mutant(
         "audit-full-host",
         "engine/synchronous/audit/spilling.py",
-        "if self._room_on_host < 0:",
-        "if False:",
-        "tests/engine/synchronous/test_gpu.py::test_an_audit_takes_at_most_half_of_the_free_memory_of_the_host",
+        "if self._room_on_host >= 0:",
+        "if True:",
+        "tests/engine/synchronous/test_gpu.py::test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host",
     ),
     Mutant(
         "audit-recheck",

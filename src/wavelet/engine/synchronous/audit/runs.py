@@ -62,8 +62,9 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
         OSError: the disk or the host's memory is full.
     """
     model = workspace.model
-    activations = Spill((*model.parameters, *model.module.buffers()))
-    results = Spill()
+    has_budget = workspace.options.request is not None
+    activations = Spill((*model.parameters, *model.module.buffers()), may_fill_gpu=not has_budget)
+    results = Spill(may_fill_gpu=not has_budget)
     with ExitStack() as stack:
         stack.callback(activations.close)
         stack.enter_context(model.without_ddp())

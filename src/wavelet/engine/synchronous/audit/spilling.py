@@ -58,9 +58,11 @@ class Spill:
 
     Args:
         resting: tensors that are in memory anyway, such as weights.
+        may_fill_gpu: whether a tensor stays on its GPU if the host has no room for it.
     """
 
-    def __init__(self, resting: Iterable[Tensor] = ()) -> None:
+    def __init__(self, resting: Iterable[Tensor] = (), *, may_fill_gpu: bool) -> None:
+        self._may_fill_gpu = may_fill_gpu
         self._resting = {storage_id(tensor) for tensor in resting if has_storage(tensor)}
         self._file: Any = None
         self._capacity = 0
@@ -83,7 +85,7 @@ class Spill:
             if not self._is_spilled(tensor):
                 return tensor.detach()
             if not tensor.is_cpu:
-                return _OnHost(self._copy_to_host(tensor), tensor.device)
+                return self._offload(tensor)
             view = tensor.storage_offset(), tensor.shape, tensor.stride()
             return _InFile(self._store(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, view)
 
@@ -116,15 +118,17 @@ class Spill:
             return False
         return storage_id(tensor) not in self._resting and tensor.untyped_storage().nbytes() >= MIN_SPILLED_BYTES
 
-    def _copy_to_host(self, tensor: Tensor) -> Tensor:
-        """Return a copy, or an empty tensor once there is no room, which `unpack` then refuses to use."""
+    def _offload(self, tensor: Tensor) -> Packed:
+        """Copy a tensor from a GPU to the host, if that still has room."""
         if self._room_on_host is None:
             self._room_on_host = _PART_OF_HOST * _free_on_host()
         self._room_on_host -= tensor.nbytes
-        if self._room_on_host < 0:
-            self._failure = OSError(errno.ENOMEM, "The host has too little free memory")
-            return torch.empty(0, device="cpu")
-        return tensor.detach().cpu()
+        if self._room_on_host >= 0:
+            return _OnHost(tensor.detach().cpu(), tensor.device)
+        if self._may_fill_gpu:
+            return tensor.detach()
+        self._failure = OSError(errno.ENOMEM, "The host has too little free memory")
+        return _OnHost(torch.empty(0, device="cpu"), tensor.device)  # `unpack` raises before it reads this
 
     def _store(self, tensor: Tensor) -> int:
         """Write a tensor's storage unless the file has it as it is now, and return where it starts."""
