@@ -1,6 +1,6 @@
 """Runs the sections of docs/benchmarks.md one after the other, and skips those that have finished before.
 
-python benchmarks/sections.py DATA [short budgets-lora] [--again]
+python benchmarks/sections.py DATA [short trainers-grpo] [--again]
 
 A name selects that section and all that begin with it and a hyphen. Without DATA, the script lists the sections.
 A section has finished when its output is in build/bench/NAME.log.
@@ -50,11 +50,8 @@ SECTIONS = {
     "trainers-sft": f"{_TRAINERS} sft-packing-long",
     "trainers-grpo": f"{_TRAINERS} grpo",
     "trainers-qlora": "benchmarks/trainers/run.py DATA --rounds 12 --cases qlora",
-    "budgets-distilbert": "benchmarks/budgets/run.py DATA --cases distilbert",
-    "budgets-lora": "benchmarks/budgets/run.py DATA --cases lora --batch-size 32",
-    "budgets-others": "benchmarks/budgets/run.py DATA --cases resnet50 minilm",
-    "contrastive-cached": "benchmarks/contrastive/run.py DATA --cases cached",
-    "contrastive-scaling": "benchmarks/contrastive/run.py DATA --cases scaling --rounds 2",
+    "budgets": "benchmarks/budgets/run.py DATA --cases distilbert",
+    "contrastive": "benchmarks/contrastive/run.py DATA --cases cached",
     "two_ranks": (
         "benchmarks/two_ranks/run.py DATA --cases minilm-500mbit --rows ddp trimmed default plain computation "
         "--rounds 6 --side-rounds 3"
