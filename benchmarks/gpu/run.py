@@ -2,7 +2,7 @@
 
     python benchmarks/gpu/run.py
 
-The models have their real sizes, but only integers are computed, so checks and audits are taken to pass. They do for
+The models have their real sizes, but only integers are computed, so the sampled check is taken to pass. It does for
 small models of the same families in the tests. Lengths are spread evenly over each job's range.
 """
 
@@ -87,7 +87,7 @@ def counted(model: nn.Module, backward: Callable[[], object]) -> dict[str, int]:
 
 
 def study(job: GpuJob) -> dict[str, Any]:
-    """Return the counts of the plain loop, and of the engine in its first batch and after that."""
+    """Return the counts of the plain loop, and of the engine in its first batch and in one without checks."""
     with torch.device("meta"):
         model = job.make()
     model, batch = model.to_empty(device="cuda").train(), batch_of(job)
@@ -102,7 +102,11 @@ def study(job: GpuJob) -> dict[str, Any]:
 
     found = {"job": job.name, "plain": counted(model, plain)}
     with wavelet.Wavelet(model, None, loss, autocast=job.autocast) as engine:
-        found |= {name: counted(model, lambda: engine.backward(batch)) for name in ("first", "default")}
+        found["first"] = counted(model, lambda: engine.backward(batch))
+        check_seconds = None
+        while check_seconds != engine.runtime.check_seconds:  # without floats an audit may be inconclusive, and recur
+            check_seconds = engine.runtime.check_seconds
+            found["default"] = counted(model, lambda: engine.backward(batch))
     return found | {"schedule": str(engine.schedule)}
 
 
