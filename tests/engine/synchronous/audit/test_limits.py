@@ -132,6 +132,14 @@ def test_a_small_disk_makes_it_audit_fewer_samples(all_spilled, monkeypatch):
     assert 0 < engine.schedule.audit.share < 1
 
 
+def test_a_disk_that_fills_while_a_budget_is_measured_makes_it_audit_fewer_samples(all_spilled, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: mock.Mock(free=MIB))
+    model = Text(width=32)
+    with wavelet.Wavelet(model, None, classify, budget=2 * MIB) as engine:
+        assert_plain(engine, model, classify, texts(size=96, longest=30), path="split skipping")
+    assert 0 < engine.schedule.audit.share < 1
+
+
 def test_a_full_disk_costs_only_the_audit_and_lets_the_forward_end(all_spilled, monkeypatch, caplog):
     def loss(model, batch):
         running.append(batch)

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -129,9 +130,14 @@ class BatchComparison:
             self._run(self._context.batch)
             return None
 
-        def peak_of(size: int) -> int:
-            with record_heap(self._workspace.model.device) as heap:
-                self._run_plainly(parts.part_of(rows, choice, size).rows.batch)
+        def peak_of(size: int) -> float:
+            try:
+                with record_heap(self._workspace.model.device) as heap:
+                    self._run_plainly(parts.part_of(rows, choice, size).rows.batch)
+            except OSError:  # the disk or the host has no room for that many
+                if size == fewest:
+                    raise
+                return math.inf
             return max(mark.peak for mark in heap.marks)
 
         fewest = min(rows.size, parts.fewest_samples(choice))

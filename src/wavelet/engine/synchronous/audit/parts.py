@@ -68,9 +68,10 @@ def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) ->
     return choice._replace(split=of_part, schedule=schedule)
 
 
-def most_samples(total: int, fewest: int, room: float, peak_of: Callable[[int], int]) -> int:
+def most_samples(total: int, fewest: int, room: float, peak_of: Callable[[int], float]) -> int:
     """Return how many samples fit in ``room``, by measuring ever more of them; 0 if not even the ``fewest`` do."""
-    earlier_size = earlier_peak = 0
+    earlier_size = 0
+    earlier_peak = 0.0
     fitting = 0
     for size in _sizes(fewest, total):
         peak = peak_of(size)
