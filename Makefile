@@ -26,11 +26,18 @@ demo: .venv/ready  ## fine-tune pretrained MiniLM for a minute or two, with the 
 # Three tests at a time, because some wait more than they compute. CI's log keeps the durations of the slowest.
 PYTEST_OPTIONS := --numprocesses 3 --dist load --maxschedchunk 1 --durations 20
 
-test: .venv/ready  ## every mechanism and every regression test
-	$(BIN)/pytest $(PYTEST_OPTIONS) --quick
+test: .venv/ready  ## the first tier: every mechanism and every guard once, in about five minutes
+	$(BIN)/pytest $(PYTEST_OPTIONS) --tier=first
 
-test-all: test-quantized  ## also the remaining model families, seeds and rank combinations
+test-second-tier: .venv/ready  ## the other tests of CI
+	$(BIN)/pytest $(PYTEST_OPTIONS) --tier=second
+
+test-all: test-quantized  ## both tiers, and the remaining model families, seeds and rank combinations
 	$(BIN)/pytest $(PYTEST_OPTIONS)
+
+durations: .venv/ready  ## renew the recorded durations of the tests, on two idle cores: [TIERS=first]
+	for tier in $(or $(TIERS),first second); do $(BIN)/pytest $(PYTEST_OPTIONS) --tier=$$tier --record-durations || exit; done
+	$(BIN)/pytest tests/tiers/test_limit.py
 
 # They have a folder of their own, since transformers and peft would import them in every process of the other tests.
 .venv/quantized: .venv/ready
@@ -40,13 +47,6 @@ test-all: test-quantized  ## also the remaining model families, seeds and rank c
 .PHONY: test-quantized
 test-quantized: .venv/quantized  ## skipping in the layers of bitsandbytes and torchao
 	PYTHONPATH=$< HF_HUB_OFFLINE=1 $(BIN)/pytest tests/waves/skipping/test_quantized.py
-
-CORE_TESTS := tests/test_imports.py tests/waves/test_executor.py tests/engine/synchronous/test_shared_model.py \
-	$(addprefix tests/waves/microbatches/test_,same_gradient.py sampled_check.py) \
-	$(addprefix tests/waves/skipping/test_,skipping.py skipping_together.py channels_last.py)
-
-test-core: .venv/ready  ## splitting, skipping and the waves on one rank, in about two minutes
-	$(BIN)/pytest --numprocesses 2 --quick $(CORE_TESTS)
 
 .PHONY: mutants
 mutants: .venv/ready  ## disable each guard of the gradient in turn, and require that its test fails
@@ -60,14 +60,14 @@ sanitizers: .venv/ready  ## the C++ kernels' tests under AddressSanitizer and UB
 		$(BIN)/python -m pytest --capture=sys tests/devices/test_attention.py tests/devices/test_products.py -k "not portable"
 
 TORCH_VERSIONS ?= 2.8.0 2.16.0
-VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/utils
+VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/_utils
 
 torch-versions: $(TORCH_VERSIONS:%=test-torch-%)  ## the core tests on the oldest and the newest torch (gigabytes each)
 
 test-torch-%:
 	$(PYTHON) -m venv .venv/torch-$*
 	.venv/torch-$*/bin/pip install --quiet --no-compile 'torch==$*' -e '.[dev]'
-	.venv/torch-$*/bin/pytest $(PYTEST_OPTIONS) --quick $(VERSION_TESTS)
+	.venv/torch-$*/bin/pytest $(PYTEST_OPTIONS) --tier=both $(VERSION_TESTS)
 
 # The minimums are read from pyproject.toml, so pip fails if two extras name different ones for a library.
 LOWEST_VERSIONS = $(shell grep -oE '"(transformers|accelerate|peft|lightning)>=[0-9.]+"' pyproject.toml | sed 's/>=/==/')
@@ -104,4 +104,4 @@ bench-asynchronous: .venv/ready  ## speed and loss of the asynchronous rules on 
 docs: .venv/docs  ## build the documentation into site/
 	$(BIN)/mkdocs build --strict
 
-.PHONY: help setup demo test test-all test-core torch-versions lowest-versions test-ray check bench bench-all bench-pretrained bench-asynchronous docs
+.PHONY: help setup demo test test-second-tier test-all durations torch-versions lowest-versions test-ray check bench bench-all bench-pretrained bench-asynchronous docs

@@ -58,6 +58,7 @@ extra_css:
 
 exclude_docs: |
   outside.py
+  /pictures/*.py
 
 not_in_nav: |
   /benchmarks/

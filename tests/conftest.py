@@ -23,6 +23,7 @@ settings.register_profile("short", max_examples=40, deadline=None, derandomize=T
 settings.register_profile("long", max_examples=20_000, deadline=None)
 settings.load_profile("short")  # before pytest reads --hypothesis-profile
 
+from tests.support.processes import forked_worker, share_servers
 from wavelet import Wavelet
 from wavelet._utils._torch import self_tests
 from wavelet.devices import cpu
@@ -30,9 +31,7 @@ from wavelet.engine import autotune
 from wavelet.testing import as_large_model
 from wavelet.tools.bench import launch
 
-from .processes import forked_worker, share_servers
-
-pytest_plugins = ["pytester", "tests.tiers"]
+pytest_plugins = ["pytester", "tests.tiers.plugin"]
 MANY_MODULES = 50
 """Fewer new modules do not slow the later collections as much as one more collection takes."""
 
@@ -117,6 +116,17 @@ def no_thread_left():
     yield
     left = [thread.name for thread in threading.enumerate() if thread.name.startswith("wavelet ")]
     assert not left, f"threads left: {left}"
+
+
+@pytest.fixture(autouse=True)
+def _without_audits(request, monkeypatch):
+    """``@pytest.mark.without_audits(reason)`` makes ``audit=None`` the default; with ``cases``, only for those ids."""
+    marker = request.node.get_closest_marker("without_audits")
+    if marker is None:
+        return
+    assert marker.args, "say why the test needs audits off"
+    if "cases" not in marker.kwargs or request.node.callspec.id in marker.kwargs["cases"]:
+        monkeypatch.setitem(Wavelet.__init__.__kwdefaults__, "audit", None)
 
 
 @pytest.fixture

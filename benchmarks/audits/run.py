@@ -26,7 +26,7 @@ from wavelet.devices.allocator import give_back
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.tools.bench.scripts import call, print_markdown, read_cases, run_script, store_case
 from wavelet.tools.report.machine import peak_resident_bytes
-from wavelet.waves.microbatches.microbatch import elements_of
+from wavelet.waves.batch.cost import elements_of
 
 RUNS = 300, 3000
 TRAINED_STEPS = 3

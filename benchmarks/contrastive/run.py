@@ -22,7 +22,8 @@ from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from trainers import run as trainers
+from helpers.trainer_cases import MINILM
+from helpers.trainer_sides import BANKING, TrainerSide, run_sides
 
 CASES = "cached", "scaling"
 TUNED_SIZES = 16, 8
@@ -30,7 +31,7 @@ TUNED_SIZES = 16, 8
 
 
 def pairs_of(folder: Path, count: int) -> dict[str, list[str]]:
-    with (folder / trainers.BANKING).open(encoding="utf-8", newline="") as file:
+    with (folder / BANKING).open(encoding="utf-8", newline="") as file:
         rows, by_intent, draw = list(csv.DictReader(file)), defaultdict(list), random.Random(0)
     for row in rows:
         by_intent[row["category"]].append(row["text"])
@@ -44,8 +45,8 @@ def train(side: dict[str, Any], systems: dict[str, tuple[int, dict[str, Any]]]) 
     from datasets import Dataset
     from sentence_transformers.sentence_transformer import losses
 
-    own = trainers.TrainerSide.begin(side)
-    (size, options), model = systems[own.name], st.SentenceTransformer(trainers.MINILM, device="cpu")
+    own = TrainerSide.begin(side)
+    (size, options), model = systems[own.name], st.SentenceTransformer(MINILM, device="cpu")
     given: dict[str, Any] = {"model": model, "train_dataset": Dataset.from_dict(pairs_of(own.data, size * own.steps))}
     if own.in_waves:
         given |= {"loss": losses.MultipleNegativesRankingLoss(model), "wavelet_options": options}
@@ -57,7 +58,7 @@ def train(side: dict[str, Any], systems: dict[str, tuple[int, dict[str, Any]]]) 
 def compare(title: str, systems: dict[str, tuple[int, dict[str, Any]]], data: Path, rounds: int) -> dict[str, Any]:
     """Print each system's speed in steps, relative to the first one's."""
     sources = {name: "" if "budget" in options else None for name, (_, options) in systems.items()}
-    reports = trainers.run_sides(train, sources, data, rounds + 1, 1, systems=systems)
+    reports = run_sides(train, sources, data, rounds + 1, 1, systems=systems)
     seconds = {name: [each["seconds"] for each in found] for name, found in reports.items()}
     first, rows = next(iter(seconds.values())), []
     for name, own in seconds.items():

@@ -60,7 +60,7 @@ def _case(kind: str, update: str, folder: Path, hosts: Hosts) -> dict[str, Any]:
     failing = 0 if kind == "kill-first" else 1
     inside = {"kill-first": "kill", "cut": "outside", "interrupt": "outside", "disk": "outside"}.get(kind, kind)
     marker = folder / "marker"
-    arguments = ["train", str(HERE / "mortal.py"), "--steps", "100000", "--update", update]
+    arguments = ["train", str(HERE.parent / "helpers" / "failing_job.py"), "--steps", "100000", "--update", update]
     if kind == "disk":
         (folder / "small").mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16k", "tmpfs", folder / "small"], check=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import re
 import shutil
 import statistics
 import subprocess
@@ -31,13 +32,14 @@ from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from trainers import run as trainers
+from helpers.trainer_cases import CASES
+from helpers.trainer_sides import TrainerSide, run_sides
 
 RUN_STEPS = 300
 TRAINERS = "trainer", "sft-lora", "dpo"
 
 
-def own_loop(name: str, side: trainers.TrainerSide, run_steps: int) -> None:
+def own_loop(name: str, side: TrainerSide, run_steps: int) -> None:
     """Train a pretrained job. Its last turn makes the checks of the remaining batches, without training on them."""
     torch.set_flush_denormal(True)
     if side.name == "tuned":
@@ -70,9 +72,9 @@ def check_without_training(runtime: Any, batch: Any) -> None:
 def train(side: dict[str, Any], case: str, run_steps: int) -> None:
     """The worker of one system."""
     if case in suite.JOBS:
-        own_loop(case, trainers.TrainerSide.begin(side), run_steps)
+        own_loop(case, TrainerSide.begin(side), run_steps)
     else:
-        trainers.train_case(side, case)
+        CASES[case][1](TrainerSide.begin(side))
 
 
 def summary_of(reports: list[Any], per_round: int, *, is_job: bool, charges: bool) -> dict[str, Any]:
@@ -89,9 +91,9 @@ def summary_of(reports: list[Any], per_round: int, *, is_job: bool, charges: boo
 
 def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, *, charges: bool) -> dict[str, Any]:
     is_job = case in suite.JOBS
-    per_round = suite.JOBS[case].steps if is_job else trainers.CASES[case][2]
+    per_round = suite.JOBS[case].steps if is_job else CASES[case][2]
     run_steps = RUN_STEPS if charges else 0
-    reports = trainers.run_sides(train, sources, data, rounds + 1 + is_job, per_round, case=case, run_steps=run_steps)
+    reports = run_sides(train, sources, data, rounds + 1 + is_job, per_round, case=case, run_steps=run_steps)
     others = {name: summary_of(each, per_round, is_job=is_job, charges=charges) for name, each in reports.items()}
     now = others.pop("now")
     relative = {
@@ -117,25 +119,35 @@ def share_harness(earlier: Path) -> None:
     """Give an earlier tree the same jobs and the same harness, which import the library under its paths."""
     from wavelet._moved import PATHS  # not at the top, since the earlier tree imports this script too
 
-    is_regrouped = (earlier / "tools").exists()
-    shared = ("jobs", "tools") if is_regrouped else ("jobs", "tools", "_utils")
-    renamed = {new: old for old, new in PATHS.items() if not (is_regrouped or new.startswith(shared))}
+    shared = ("jobs", "tools") if (earlier / "tools").exists() else ("jobs", "tools", "_utils")
+    old_paths = {new: old for old, new in PATHS.items()}
+
+    def as_imported(match: re.Match[str]) -> str:
+        """Take back the moves of a module, the latest first, until the earlier tree has it."""
+        path = match[0]
+        while not path.startswith(shared) and not has_module(earlier, path):
+            moved = max((new for new in old_paths if f"{path}.".startswith(f"{new}.")), key=len, default=None)
+            if moved is None:  # it is new, so the earlier tree's workers must not import this file
+                break
+            path = old_paths[moved] + path.removeprefix(moved)
+        return path
+
     for package in shared:
         shutil.copytree(Path(wavelet.__file__).parent / package, earlier / package, dirs_exist_ok=True)
         for file in (earlier / package).rglob("*.py"):
-            text = file.read_text("utf-8")
-            for new in sorted(renamed, key=len, reverse=True):
-                text = text.replace(f"from wavelet.{new}", f"from wavelet.{renamed[new]}")
-            file.write_text(text, "utf-8")
+            file.write_text(re.sub(r"(?<=from wavelet\.)[\w.]+", as_imported, file.read_text("utf-8")), "utf-8")
+
+
+def has_module(package: Path, path: str) -> bool:
+    location = package.joinpath(*path.split("."))
+    return location.is_dir() or location.with_suffix(".py").is_file()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
     parser.add_argument("data", type=Path)
-    parser.add_argument(
-        "--cases", nargs="+", choices=[*suite.JOBS, *trainers.CASES], default=[*suite.IN_MEAN, *TRAINERS]
-    )
+    parser.add_argument("--cases", nargs="+", choices=[*suite.JOBS, *CASES], default=[*suite.IN_MEAN, *TRAINERS])
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--json", type=Path, help="long.json with --loops, short.json with --between-checks")
     parser.add_argument("--loops", action="store_true", help="also run the plain loop, as written and tuned")

@@ -35,8 +35,8 @@ from wavelet.waves.loss import split_result
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from models.families import NUM_SAMPLES, Family, families
-from models.held import most_held
+from helpers.families import NUM_SAMPLES, Family, families
+from helpers.held_memory import most_held
 
 COLUMNS = ("model", "speed", "low–high", "plain ms", "extra ms", "gradient", "as if large", "reproducible", "memory")
 

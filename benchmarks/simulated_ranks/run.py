@@ -25,7 +25,7 @@ from wavelet.tools.bench import scripts
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from two_ranks.systems import elapsed
+from helpers.two_ranks import elapsed
 
 INPUTS = {"ddp": "plain", "default": "computation"}
 TITLES = {"ddp": "DDP", "default": "Wavelet"}

@@ -36,7 +36,7 @@ from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from two_ranks.systems import BUCKETS_MB, Batch, Ddp, best_ddp, clock, fresh
+from helpers.two_ranks import BUCKETS_MB, Batch, Ddp, best_ddp, clock, fresh
 
 BATCH_SIZE, LEARNING_RATE = 16, 2e-4
 """Two ranks together have the batch and the learning rate of benchmarks/accuracy/run.py."""

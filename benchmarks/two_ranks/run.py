@@ -35,7 +35,7 @@ from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from two_ranks.systems import BUCKETS_MB, Batch, best_ddp, clock, elapsed, fresh, megabytes, timed
+from helpers.two_ranks import BUCKETS_MB, Batch, best_ddp, clock, elapsed, fresh, megabytes, timed
 
 
 class LinkCase(NamedTuple):

@@ -16,9 +16,31 @@ PATHS: dict[str, str] = {
     "_torch": "_utils._torch",
     "bench": "tools.bench",
     "cli": "tools.cli",
+    "engine.synchronous.accumulated": "engine.synchronous.update.accumulated",
+    "engine.synchronous.attempt": "engine.synchronous.attempts.attempt",
+    "engine.synchronous.batch_weight": "engine.synchronous.update.batch_weight",
     "engine.synchronous.budget.caches": "engine.synchronous.caches",
     "engine.synchronous.budget.footprint": "waves.memory.footprint",
+    "engine.synchronous.choice": "engine.synchronous.choosing.choice",
+    "engine.synchronous.chooser": "engine.synchronous.choosing.chooser",
+    "engine.synchronous.closure": "engine.synchronous.update.closure",
+    "engine.synchronous.correction": "engine.synchronous.ranks.correction",
+    "engine.synchronous.earlier": "engine.synchronous.attempts.earlier",
+    "engine.synchronous.fast_paths": "engine.synchronous.choosing.fast_paths",
+    "engine.synchronous.gathering": "engine.synchronous.ranks.gathering",
+    "engine.synchronous.gradient": "engine.synchronous.attempts.gradient",
+    "engine.synchronous.peers": "engine.synchronous.ranks.peers",
+    "engine.synchronous.recovery": "engine.synchronous.attempts.recovery",
+    "engine.synchronous.released": "engine.synchronous.choosing.released",
     "engine.synchronous.rewriter": "engine.synchronous.fast_paths",
+    "engine.synchronous.rollback": "engine.synchronous.attempts.rollback",
+    "engine.synchronous.sharded": "engine.synchronous.ranks.sharded",
+    "engine.synchronous.shares": "engine.synchronous.attempts.shares",
+    "engine.synchronous.shortcuts": "engine.synchronous.choosing.shortcuts",
+    "engine.synchronous.updater": "engine.synchronous.update.updater",
+    "engine.synchronous.verifier": "engine.synchronous.attempts.attempt_verifier",
+    "engine.synchronous.whole_verification": "engine.synchronous.attempts.assignment_verification",
+    "engine.updates": "engine.optimizers",
     "exchange.sync.apart": "exchange.sync.local_updates",
     "exchange.sync.letters": "exchange.sync.async_messages",
     "exchange.transport.pulse": "exchange.transport.heartbeat",
@@ -43,12 +65,34 @@ PATHS: dict[str, str] = {
     "updates": "engine.updates",
     "updates.gradients": "devices.gradients",
     "updates.rules": "waves.update_rules",
+    "waves.checks.counts": "waves.batch.operator_counts",
+    "waves.checks.module_state": "waves.checks.module_changes",
+    "waves.microbatches.cost": "waves.batch.cost",
     "waves.microbatches.module_state": "waves.checks.module_state",
+    "waves.microbatches.outputs": "waves.microbatches.merging",
     "waves.microbatches.outside_ddp": "waves.checks.outside_ddp",
+    "waves.microbatches.padding": "waves.batch.padding",
     "waves.microbatches.projection": "waves.checks.projection",
+    "waves.microbatches.rows": "waves.batch.rows",
+    "waves.microbatches.samples": "waves.batch.samples",
     "waves.microbatches.sandbox": "waves.checks.sandbox",
+    "waves.microbatches.sharing": "waves.batch.sharing",
+    "waves.microbatches.verification": "waves.microbatches.forward_verification",
+    "waves.model_state": "waves.buffers_and_attributes",
+    "waves.observer": "waves.operator_observer",
+    "waves.skipping.attention": "waves.kernels.attention",
+    "waves.skipping.channels": "waves.kernels.channels_last",
+    "waves.skipping.dropout": "waves.kernels.dropout",
+    "waves.skipping.kernel": "waves.kernels.interface",
+    "waves.skipping.kernels": "waves.kernels.registry",
+    "waves.skipping.layouts": "waves.batch.layouts",
+    "waves.skipping.ledger": "waves.ledger",
+    "waves.skipping.products": "waves.kernels.products",
+    "waves.watcher": "waves.progress_events",
 }
-"""Packages and modules that have moved whole. The old path gives the very same module, without a warning."""
+"""Packages and modules that have moved whole. The old path gives the very same module, without a warning.
+
+A new path may have moved again, and then has an entry of its own."""
 
 MODULES: dict[str, tuple[str, ...]] = {
     "arguments": ("engine.common.options", "engine.common.validation", "engine.asynchronous.validation"),
@@ -59,7 +103,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "life": ("engine.asynchronous.lifecycle", "engine.common.fork"),
     "making": ("engine.asynchronous.setup", "engine.common.meeting"),
     "measure": ("engine.measure", "engine.autotune"),
-    "parts": ("waves.microbatches.samples", "engine.asynchronous.division"),
+    "parts": ("waves.batch.samples", "engine.asynchronous.division"),
     "saving": ("engine.common.state",),
     "step": ("engine.common.step", "engine.asynchronous.step"),
     "tables": ("_utils.text.tables",),
@@ -111,7 +155,7 @@ MODULES: dict[str, tuple[str, ...]] = {
 
 NAMES: dict[str, str] = {
     "arguments.check_optimizer": "engine.asynchronous.validation:check_optimizer_copies",
-    "parts.joined": "waves.microbatches.outputs",
+    "parts.joined": "waves.microbatches.merging",
     "planning.Chain": "waves.memory.interlock",
     "planning.Interlock": "waves.memory.interlock",
     "planning.OtherWaits": "planning.overlap",
@@ -124,6 +168,10 @@ NAMES: dict[str, str] = {
     "planning.simulate": "waves.memory.seconds",
     "planning.worst_state": "waves.memory.interlock",
     "updates.check_optimizer": "engine.asynchronous.validation:check_optimizer_copies",
+    "engine.synchronous.ranks.ExchangePeers": "engine.synchronous.ranks.rank_sync",
+    "engine.synchronous.ranks.RankSync": "engine.synchronous.ranks.rank_sync",
+    "engine.synchronous.update.clip": "engine.synchronous.update.optimizer_step",
+    "engine.synchronous.update.step": "engine.synchronous.update.optimizer_step",
     "exchange.choice.AllReduce": "exchange.algorithms.all_reduce",
     "exchange.choice.check_exchange": "exchange.factory",
     "exchange.choice.choice_of": "exchange.parsing",
@@ -145,7 +193,7 @@ def current_path(path: str) -> str:
     parts = path.split(".")
     for length in range(len(parts), 0, -1):
         if (start := ".".join(parts[:length])) in PATHS:
-            return ".".join([PATHS[start], *parts[length:]])
+            return current_path(".".join([PATHS[start], *parts[length:]]))
     return path
 
 

@@ -13,12 +13,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 pytest.importorskip("memray")
 
-from models.held import most_held
+from helpers.held_memory import most_held
 
 CASES = [("digits-cnn", "1.0x"), ("digits-mobile", "1.25x"), ("char-lstm", "2.0x")]
 
 
-@pytest.mark.quick_cases("char-lstm-*")
+@pytest.mark.ci_cases("char-lstm-*")
 @pytest.mark.parametrize(("name", "budget"), CASES)
 def test_memray_sees_no_more_than_was_promised(name, budget):
     job = wavelet.jobs.load(name, seed=0, batch_size=None)

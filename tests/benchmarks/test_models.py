@@ -16,7 +16,7 @@ from wavelet.testing import as_large_model
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
-from models.families import NUM_SAMPLES, families
+from helpers.families import NUM_SAMPLES, families
 from models.run import gradient_error, reproducible
 
 WHOLE = ("ResNet", "U-Net", "VAE", "MoCo", "GAN", "weight and spectral", "compiled")
@@ -25,7 +25,7 @@ WITH_TOKENS = ("BERT", "GPT-2", "Llama")
 """Their texts have no padding, so they may skip nothing, but only after the comparison with the plain model."""
 
 
-@pytest.mark.quick_cases(
+@pytest.mark.ci_cases(
     "BERT*",
     "LSTM",
     "ResNet",
@@ -61,7 +61,7 @@ WITH_BLOCKS = ("BERT", "GPT-2", "Llama", "Mixtral", "T5", "ViT", "Whisper", "Res
 """The others have no block whose recomputation saves memory, so the test also forces it."""
 
 
-@pytest.mark.quick_cases(
+@pytest.mark.ci_cases(
     "GPT-2-1", "LSTM-None", "ResNet-*", "LoRA-None", "MoCo*", "activation*-1", "bf16-None", "embeddings*-None"
 )
 @pytest.mark.parametrize("microbatches", [1, None])

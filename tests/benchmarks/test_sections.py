@@ -31,7 +31,7 @@ def cases_of(group):
 def test_every_script_has_a_section():
     scripts = {path.parent.name for path in sections.ROOT.glob("benchmarks/*/run.py")}
     used = {Path(command.split()[0]).parent.name for command in sections.SECTIONS.values()}
-    assert scripts - used == {"hosts", "architectures"}, "one is a launcher, and the other has its own page"
+    assert scripts <= used
 
 
 def test_every_job_and_every_strategy_runs():

@@ -12,7 +12,7 @@ import torch
 
 import wavelet
 from tests.engine.test_saving import make
-from tests.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 
 from .folders import Numbered, fill, names, steps_in
 

@@ -12,16 +12,16 @@ from torch.utils.data import DataLoader
 
 import wavelet
 from tests.engine.test_saving import final, make, seed_all
-from tests.models import assert_same, batches, trained_weights
-from tests.pairs import pairwise
-from tests.processes import Process, started
+from tests.support.models import assert_same, batches, trained_weights
+from tests.support.pairs import pairwise
+from tests.support.processes import Process, started
 
 from .folders import Numbered, names, steps_in
 
 RULES = ["predicted", "synchronous", "neighbour"]
 
 
-@pytest.mark.quick_cases("predicted-2-2", "synchronous-2-1", "neighbour-1-1")
+@pytest.mark.ci_cases("predicted-2-2", "synchronous-2-1", "neighbour-1-1")
 @pairwise(rule=RULES, waves=(1, 2), accumulate=(1, 2))
 def test_continuing_is_bitwise_the_same(rule, waves, accumulate, tmp_path):
     """Adam, a scheduler, BatchNorm and dropout; of the steps saved, some are in an open round."""
@@ -75,7 +75,7 @@ def test_what_is_saved_is_of_its_step(slow_writing, asynchronous, tmp_path):
     assert_same(resumed[1], expected[1])
 
 
-@pytest.mark.quick_cases("*-0", "5-2")
+@pytest.mark.ci_cases("*-0", "5-2")
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("at", [3, 5, 8])
 def test_in_the_middle_of_a_pass(at, workers, tmp_path):
@@ -153,7 +153,7 @@ def train_and_save(folder, steps, out):
     checkpoints.close()
 
 
-@pytest.mark.quick_cases("0")
+@pytest.mark.ci_cases("0")
 @pytest.mark.skipif(sys.platform == "win32", reason="signals")
 @pytest.mark.parametrize("seed", range(3))
 def test_killed_at_random_moments(seed, tmp_path):

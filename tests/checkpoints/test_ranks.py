@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import wavelet
 from tests.engine.test_saving import final
 from tests.exchange.ranks import run, started
-from tests.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 from wavelet.exchange import Alone, LocalSGD
 from wavelet.jobs.job import set_seeds
 
@@ -101,7 +101,7 @@ def test_each_rank_goes_on_bitwise(saved):
         assert not torch.equal(resumed[0][rule][0][2][0], resumed[1][rule][0][2][0])
 
 
-@pytest.mark.quick_cases("synchronous", "neighbour")
+@pytest.mark.ci_cases("synchronous", "neighbour")
 @pytest.mark.parametrize("rule", RULES)
 def test_one_rank_takes_what_two_have_saved(rule, saved):
     folder, before = saved

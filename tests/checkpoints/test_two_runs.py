@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 import wavelet
-from tests.processes import Process
+from tests.support.processes import Process
 from wavelet.checkpoints import folder as folders
 
 from .folders import fill, names, steps_in

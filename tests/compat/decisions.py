@@ -15,7 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import Text, classify, logits, next_token, pooled, texts
+from tests.support.texts import Text, classify, logits, next_token, pooled, texts
 from wavelet.testing import as_large_model
 
 SAVED_AT, MORE_BATCHES = 3, 7

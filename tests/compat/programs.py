@@ -29,6 +29,7 @@ class Program:
     only: tuple = ()  # the releases that can run it, if not all
 
 
+WITH_MICROBATCHES = ("f827f5d", "78ecc17", "65ef36a")
 SYNCHRONOUS = {"update": "synchronous"}
 ONE_RANK = {
     "default": Program(),
@@ -44,8 +45,8 @@ ONE_RANK = {
     "synchronous-clipped": Program({**SYNCHRONOUS, "clip_grad_norm": 0.3}, scheduler=True),
     "synchronous-scaler": Program({**SYNCHRONOUS, "accumulate": 2}, scaler=True),
     "synchronous-batch-norm": Program(SYNCHRONOUS, batch_norm=True),
-    "microbatches": Program({"microbatches": 3}, only=("f827f5d", "78ecc17")),
-    "microbatches-predicted": Program({"microbatches": 2, "update": "predicted"}, only=("f827f5d", "78ecc17")),
+    "microbatches": Program({"microbatches": 3}, only=WITH_MICROBATCHES),
+    "microbatches-predicted": Program({"microbatches": 2, "update": "predicted"}, only=WITH_MICROBATCHES),
 }
 TWO_RANKS = {
     "all-reduce": Program({}, ("AllReduce", {})),
@@ -64,7 +65,7 @@ TWO_RANKS = {
     "celgc": Program({}, ("CELGC", {"period": 3, "max_norm": 0.005}), plain_sgd=True),
     "biased": Program({}, ("BiasedLocalSGD", {"period": 3, "periods": [3, 3]})),
     "dream-ddp": Program({}, ("DreamDDP", {"period": 3, "measure": False})),
-    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("cfec9d5", "f827f5d", "78ecc17")),
+    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("cfec9d5", "f827f5d", "78ecc17", "65ef36a")),
 }
 TRAIN_FLAGS = {"default": [], "synchronous": ["--update", "synchronous"]}
 JSON_COMMANDS = {

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from wavelet._utils.formats.engine_state import upgrade_engine_state
+from wavelet.waves.ledger import NEEDS_SKIPPED
 from wavelet.waves.microbatches.leaks import READS_PADDING
-from wavelet.waves.skipping.ledger import NEEDS_SKIPPED
 
 from . import decisions
 

@@ -43,7 +43,7 @@ def test_flags_keep_their_defaults(old):
             assert now[command].get(flag) in (default, "None"), (command, flag)
 
 
-@pytest.mark.parametrize("commit", ["cfec9d5", "f827f5d", "78ecc17"])
+@pytest.mark.parametrize("commit", ["cfec9d5", "f827f5d", "78ecc17", "65ef36a"])
 def test_every_module_of_a_release_imports(recordings, commit):
     names = json.loads((recordings / commit / "surface.json").read_text())["modules"]
     assert all(map(importlib.import_module, names))
@@ -60,7 +60,7 @@ def test_documented_paths_of_moved_packages_are_the_same_modules_and_do_not_warn
         from wavelet.replicas import face
         assert old is new and Schedule is wavelet.Schedule and face.__name__.endswith("asynchronous.user_state")
         assert (Link.__module__, Chooser.__module__) == (
-            "wavelet.planning.simulation.cluster", "wavelet.engine.synchronous.chooser"
+            "wavelet.planning.simulation.cluster", "wavelet.engine.synchronous.choosing.chooser"
         )
     """
     subprocess.run([sys.executable, "-W", "error::DeprecationWarning:__main__", "-c", code], check=True)

@@ -129,7 +129,7 @@ def random_case(seed):
     return Case(tensors, random_strides(draw, samples, heads, queries, value_size), options)
 
 
-@pytest.mark.quick_cases("native", "portable")
+@pytest.mark.ci_cases("native", "portable")
 @pytest.mark.parametrize("name", ["native", "portable", "4-lanes", "16-lanes"])
 def test_the_error_is_at_most_twice_that_of_torch(name, every_nth):
     ours = functools.partial(attend, implementation_named(name))

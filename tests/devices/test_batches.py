@@ -18,8 +18,8 @@ from transformers import BatchEncoding
 from transformers.modeling_outputs import BaseModelOutput
 
 import wavelet
-from tests.models import assert_same, batches, mlp, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, mlp, trained_weights
+from tests.support.oracle import Serial
 from wavelet import devices
 from wavelet.devices import move
 

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 import wavelet
-from tests.models import batches, loss, mlp
-from tests.processes import completed
+from tests.support.models import batches, loss, mlp
+from tests.support.processes import completed
 
 FAULTS = """
 import resource, threading, torch
@@ -79,7 +79,7 @@ for name in originals:
     setattr(torch.cuda, name, forbidden(name))
 sys.path.insert(0, {root!r})
 import wavelet
-from tests.models import mlp, loss, batches
+from tests.support.models import mlp, loss, batches
 for checkpointing in (None, "plain"):
     for rule in ("neighbour", "synchronous", "delayed"):
         model = mlp(depth=1, checkpointing=checkpointing)

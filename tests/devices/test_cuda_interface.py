@@ -8,8 +8,8 @@ import torch
 import wavelet
 import wavelet.devices.cuda
 from tests.engine.asynchronous.user_changes import RULES
-from tests.models import assert_same, batches, loss, mlp, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.oracle import Serial
 from wavelet.devices.cuda import Cuda
 from wavelet.waves.memory.gates import Passage
 from wavelet.waves.memory.interlock import Interlock
@@ -39,7 +39,7 @@ def train(machine, model, *, make_optimizer=momentum, data=None, loss_function=l
     return sorted(set(machine.faults))
 
 
-@pytest.mark.quick_cases("*-2-separate", "predicted-*")
+@pytest.mark.ci_cases("*-2-separate", "predicted-*")
 @pytest.mark.parametrize(("waves", "streams"), [(1, "separate"), (2, "shared"), (2, "separate"), (3, "separate")])
 @pytest.mark.parametrize("rule", RULES)
 def test_every_read_of_another_waves_tensors_is_ordered(machine, rule, streams, waves):
@@ -76,7 +76,7 @@ def test_options_are_ordered_too(machine, options):
     assert train(machine, mlp(depth=1), waves=3, streams="separate", **options) == []
 
 
-@pytest.mark.quick_cases("2-*")
+@pytest.mark.ci_cases("2-*")
 @pytest.mark.filterwarnings("ignore:the model is one block")  # where the stand-in's seconds say so
 @pytest.mark.parametrize(("waves", "budget"), [(2, "1.5x"), (3, "1x")])
 def test_a_budget_is_ordered_too_and_changes_no_bit(machine, waves, budget):

@@ -9,8 +9,8 @@ import transformers
 import wavelet
 from tests.emulated_cuda.api import PROPERTIES
 from tests.emulated_cuda.worker import on_cuda
-from tests.on_gpu import CUDA, batch_of, loss
-from tests.texts import assert_plain
+from tests.support.on_gpu import CUDA, batch_of, loss
+from tests.support.texts import assert_plain
 from wavelet.devices import move
 from wavelet.devices.gpu_rates import possible_rates
 

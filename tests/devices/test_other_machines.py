@@ -11,12 +11,12 @@ import transformers
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import wavelet
-from tests.texts import assert_plain
+from tests.support.texts import assert_plain
 from wavelet.devices import allocator, make_own_device, move
 from wavelet.devices.cuda import Cuda
 
 
-@pytest.mark.quick_cases("4-False", "64-True")
+@pytest.mark.ci_cases("4-False", "64-True")
 @pytest.mark.parametrize("fast_attention", [False, True])
 @pytest.mark.parametrize("threads", [4, 16, 64])
 def test_padding_is_skipped_with_any_number_of_threads(threads, fast_attention):

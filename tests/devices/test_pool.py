@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import completed, run_code, started
+from tests.support.processes import completed, run_code, started
 from wavelet.devices import allocator
 
 HERE = Path(__file__).parent

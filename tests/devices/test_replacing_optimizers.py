@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import wavelet
-from tests.models import assert_same, batches, loss, mlp, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.oracle import Serial
 
 
 class Momentum(torch.optim.Optimizer):
@@ -106,7 +106,7 @@ OPTIMIZERS = [
 ]
 
 
-@pytest.mark.quick_cases("*delayed*", "*predicted*")
+@pytest.mark.ci_cases("*delayed*", "*predicted*")
 @pytest.mark.parametrize("optimizer_class", OPTIMIZERS)
 @pytest.mark.parametrize(("rule", "waves"), [("delayed", 2), ("delayed", 3), ("neighbour", 2), ("predicted", 3)])
 def test_replaced_tensors_are_freed_in_order_and_train_alike(machine, rule, waves, optimizer_class):

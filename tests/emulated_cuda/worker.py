@@ -14,7 +14,7 @@ import warnings
 import pytest
 import torch
 
-from tests.processes import Process
+from tests.support.processes import Process
 from wavelet import ScheduleWarning
 
 from . import install

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import batches, loss, mlp
+from tests.support.models import batches, loss, mlp
 
 
 def make(model=None, optimizer=None, loss_function=loss, **options):

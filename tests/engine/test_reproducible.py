@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import batches, loss, mlp
-from tests.timing import Delays, busy_cores
-from tests.torch_versions import needs_second_wave
+from tests.support.models import batches, loss, mlp
+from tests.support.timing import Delays, busy_cores
+from tests.support.torch_versions import needs_second_wave
 
 
 class SleepyBlock(nn.Module):
@@ -47,7 +47,7 @@ def run(seed, *, norm=True, checkpointing=None, overlaps=False, **options):
     return digest.hexdigest()
 
 
-@pytest.mark.quick_cases("*-2")
+@pytest.mark.ci_cases("*-2")
 @pytest.mark.parametrize("waves", [2, 3])
 @pytest.mark.parametrize("rule", ["predicted", "neighbour", "delayed"])
 def test_a_run(rule, waves):
@@ -56,14 +56,14 @@ def test_a_run(rule, waves):
 
 
 @needs_second_wave
-@pytest.mark.quick_cases("2")
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("waves", [2, 3])
 def test_a_run_under_the_default_rule(large_models, waves):
     torch.set_num_threads(waves)
     assert len({run(seed, norm=False, waves=waves, overlaps=True) for seed in range(3)}) == 1
 
 
-@pytest.mark.quick_cases("*plain*")
+@pytest.mark.ci_cases("*plain*")
 @pytest.mark.parametrize("autocast", [None, torch.bfloat16])
 @pytest.mark.parametrize("checkpointing", ["reentrant", "plain"])
 def test_a_run_that_recomputes(checkpointing, autocast):
@@ -72,7 +72,7 @@ def test_a_run_that_recomputes(checkpointing, autocast):
     assert len({run(seed, **options) for seed in range(3)}) == 1
 
 
-@pytest.mark.quick_cases("plain")
+@pytest.mark.ci_cases("plain")
 @pytest.mark.parametrize("checkpointing", [None, "plain"])
 def test_a_run_within_a_budget(large_models, checkpointing):
     """Batches wait in gates, in the middle of a forward."""

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import wavelet
-from tests.models import assert_same, batches, loss, mlp, trained_weights
-from tests.processes import completed
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.processes import completed
 
 RULES = ["predicted", "synchronous", "neighbour", "delayed"]
 
@@ -38,7 +38,7 @@ def seed_all():
     numpy.random.seed(7)
 
 
-@pytest.mark.quick_cases("*-3", "synchronous-*")
+@pytest.mark.ci_cases("*-3", "synchronous-*")
 @pytest.mark.parametrize("at", [0, 1, 2, 3, 8])
 @pytest.mark.parametrize("rule", RULES)
 def test_continuing_is_bitwise_the_same(rule, at, tmp_path):

@@ -6,7 +6,7 @@ trajectory t (and before it, for layer-wise mixing) a *mixer* may write the weig
 
 import torch
 
-from tests.oracle import Serial
+from tests.support.oracle import Serial
 
 
 class Rank(Serial):

@@ -12,8 +12,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from tests import processes
-from tests.models import assert_same
+from tests.support import processes
+from tests.support.models import assert_same
 from tests.tools.cli.conftest import command_line
 from wavelet import ScheduleWarning
 

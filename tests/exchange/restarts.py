@@ -12,7 +12,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from wavelet.checkpoints.outline import unpacked
 
-MORTAL = str(Path(__file__).resolve().parents[2] / "benchmarks" / "failures" / "mortal.py")
+MORTAL = str(Path(__file__).resolve().parents[2] / "benchmarks" / "helpers" / "failing_job.py")
 STEPS, EVERY = 60, 7
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import wavelet
-from tests import models, oracle
+from tests.support import models, oracle
 
 from .ranks import run
 
@@ -78,7 +78,7 @@ def cases(size, *, even=True):
     yield {"update": "neighbour", "waves": 2, "clip_grad_norm": 0.1, "optimizer": sgd, "counts": counts}
 
 
-@pytest.mark.quick_cases("False")
+@pytest.mark.ci_cases("False")
 @pytest.mark.parametrize("even", [True, False])
 def test_two_ranks_are_bitwise_the_oracle(even):
     wanted = list(cases(2, even=even))

@@ -6,7 +6,7 @@ import torch.distributed as dist
 from torch import nn
 
 import wavelet
-from tests import models
+from tests.support import models
 from wavelet.exchange import BMUF, AllReduce
 from wavelet.exchange.transport import ranks
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import wavelet
-from tests import models
+from tests.support import models
 from wavelet.exchange import AllReduce
 
 from .ranks import run_all

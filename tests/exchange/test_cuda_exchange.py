@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 
 import wavelet
-from tests import models, oracle
 from tests.devices import cuda_stand_in
 from tests.devices.cuda_stand_in import Event, Stream
+from tests.support import models, oracle
 from wavelet.engine.asynchronous import optimizer as optimizer_module
 from wavelet.exchange import BMUF, AllReduce, DreamDDP, LocalSGD, buckets, partial_sync
 from wavelet.exchange.transport import ranks as transport

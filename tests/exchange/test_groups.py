@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 import wavelet
-from tests import models
+from tests.support import models
 from wavelet.exchange import AllReduce, Alone
 
 from .ranks import run

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import wavelet
-from tests import models
+from tests.support import models
 from wavelet.devices import tensors_in
 from wavelet.exchange import BMUF, AllReduce, Alone, DreamDDP
 
@@ -50,7 +50,7 @@ def measure(rank, size, cases):
 
 
 def _measure(rank, update, kind, arguments):
-    from models.held import _peak_of
+    from helpers.held_memory import _peak_of
 
     before = bytes_of(storages())
     model = wide()

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 import wavelet
-from tests import models
+from tests.support import models
 from wavelet.exchange import AllReduce, Choice, Exchange, ExchangeRuntime, LocalSGD, Setting, Share
 
 from .ranks import run

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
-from tests.processes import completed, run_code
+from tests.support.processes import completed, run_code
 
 from .ranks import run
 

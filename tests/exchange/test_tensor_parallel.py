@@ -10,7 +10,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import wavelet
-from tests.texts import Text, assert_close, gradients, next_token, path_of, texts
+from tests.support.texts import Text, assert_close, gradients, next_token, path_of, texts
 from wavelet.exchange import AllReduce, Alone
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.testing import as_large_model

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import wavelet
-from tests import models
+from tests.support import models
 from wavelet.engine import autotune
 
 from .ranks import run

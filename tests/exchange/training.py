@@ -4,7 +4,7 @@ import torch
 from torch import nn
 
 import wavelet
-from tests import models
+from tests.support import models
 
 
 def sgd(parameters, lr=0.05):

@@ -10,10 +10,10 @@ from accelerate import Accelerator, DistributedType
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from tests import models
 from tests.exchange.ranks import assert_all_resume
+from tests.support import models
 from wavelet.integrations.accelerate import Waves
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 
 from .compare import PREDICTED, assert_close_weights, reset_accelerate, weights_of
 

@@ -20,7 +20,7 @@ from peft import LoraConfig
 from sentence_transformers.sentence_transformer import losses
 
 from tests.exchange.ranks import command
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 
 from .compare import ARGUMENTS, PREDICTED, assert_trains_alike
 
@@ -81,7 +81,7 @@ def test_sft_with_packing(tmp_path, strategy, splits):
     assert (schedules[0].microbatches > 1) == splits
 
 
-@pytest.mark.quick_cases("1", "3")
+@pytest.mark.ci_cases("1", "3")
 @pytest.mark.parametrize("last", range(1, 7))
 def test_dpo_with_every_size_of_last_batch(tmp_path, last):
     data = rows(6 + last, "prompt", "chosen", "rejected")

@@ -16,11 +16,11 @@ from torchmetrics import MetricCollection
 from torchmetrics.classification import MulticlassAccuracy
 
 import wavelet
-from tests import models
 from tests.exchange.ranks import command
+from tests.support import models
 from wavelet.integrations import pytorch_lightning as other_name
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 
 from .compare import PREDICTED, assert_close_weights, assert_same_logs, weights_of
 

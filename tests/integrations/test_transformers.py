@@ -18,10 +18,10 @@ from transformers import (
 )
 
 import wavelet
-from tests import models
 from tests.exchange.ranks import command
+from tests.support import models
 from wavelet.integrations.transformers import WaveletTrainer
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 
 from .compare import ARGUMENTS, PREDICTED, assert_trains_alike, weights_of
 
@@ -239,7 +239,7 @@ def compare(folder, model, data, *bases, options=None, **arguments):
     )
 
 
-@pytest.mark.quick_cases("1", "3", "8")
+@pytest.mark.ci_cases("1", "3", "8")
 @pytest.mark.parametrize("last", range(1, 9))
 def test_every_size_of_last_batch(tmp_path, last):
     first, _ = compare(tmp_path, classifier, classes(8 + last))

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import wavelet
 from tests.exchange.ranks import run
-from tests.oracle import taken_by
+from tests.support.oracle import taken_by
 from wavelet.jobs.balanced import _cut, _deal
 
 

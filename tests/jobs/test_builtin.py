@@ -80,14 +80,14 @@ def test_a_batch_larger_than_the_data_is_refused(name):
         load(name, batch_size=1000000)
 
 
-@pytest.mark.quick_cases("digits-cnn")
+@pytest.mark.ci_cases("digits-cnn")
 @ALL
 def test_the_training_loss_falls(name):
     losses = train(load(name, batch_size=8), 40)
     assert sum(losses[-8:]) < 0.95 * sum(losses[:8])
 
 
-@pytest.mark.quick_cases("char-lstm", "digits-cnn")
+@pytest.mark.ci_cases("char-lstm", "digits-cnn")
 @ALL
 def test_evaluation_repeats(name):
     job = load(name)

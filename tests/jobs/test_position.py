@@ -93,7 +93,7 @@ def set_random_states(states):
     numpy.random.set_state(states[2])
 
 
-@pytest.mark.quick_cases(
+@pytest.mark.ci_cases(
     "*-list", "*-no length", "*-random batches", "*-shuffled", "*-stateful", "*-with replacement", "5-workers"
 )
 @pytest.mark.parametrize("name", LOADERS)

@@ -1,6 +1,7 @@
 """Disables each guard of the gradient in turn, and requires that its test fails. The checkout is never changed."""
 
 import argparse
+import random
 import sys
 import tempfile
 import time
@@ -18,6 +19,8 @@ VERDICTS = {FAILED: "killed", PASSED: "SURVIVED", BROKEN: "BROKEN"}
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="mutants to run, or patterns such as 'skipper-*'")
+    parser.add_argument("--sample", type=int, metavar="N", help="run only so many of them, drawn at random")
+    parser.add_argument("--seed", type=int, default=0, help="of that sample (default: %(default)s)")
     parser.add_argument("--jobs", type=int, default=2, help="processes at a time (default: %(default)s)")
     parser.add_argument("--verbose", action="store_true", help="also show the failure that kills each mutant")
     options = parser.parse_args()
@@ -27,6 +30,10 @@ def main():
         if not matching([pattern]):
             parser.error(f"no mutant is named {pattern!r}")
     mutants = matching(options.names or ["*"])
+    if options.sample is not None:
+        if not 1 <= options.sample <= len(mutants):
+            parser.error(f"--sample must be from 1 to {len(mutants)}")
+        mutants = random.Random(options.seed).sample(mutants, options.sample)
     if defects := [f"{mutant.name}: {defect}" for mutant in mutants if (defect := defect_of(mutant))]:
         sys.exit("\n".join(["These mutants cannot be run:", *defects]))
 

@@ -1,6 +1,6 @@
 """Runs pytest in forked processes, each on a temporary copy of the checkout that may hold a mutant.
 
-The tests are copied with the source, so the ranks that `tests.processes` starts import the mutant too.
+The tests are copied with the source, so the ranks that `tests.support.processes` starts import the mutant too.
 """
 
 import contextlib
@@ -145,6 +145,7 @@ def _run_tests(tests, copy, sender):
     recorder = _Recorder()
     # pytest-timeout would report a hang as a failure, so the runner keeps the time itself.
     options = ["--timeout=0", "--tb=line", "-p", "no:cacheprovider", f"--basetemp={copy / 'temporary'}"]
+    options.append("--tier=first")  # exactly as `make test` runs them
     pytest.main([*options, *tests], plugins=[recorder])
     sys.stdout.flush()
     sender.send(tuple(recorder.outcome(tests)))

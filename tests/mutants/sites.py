@@ -6,11 +6,15 @@ from typing import NamedTuple
 from .mutant import PACKAGE, ROOT, source_of
 
 DEFAULT_PATH = (
+    "waves/batch/*.py",
     "waves/checks/*.py",
+    "waves/kernels/*.py",
     "waves/microbatches/*.py",
     "waves/skipping/*.py",
     "waves/graph.py",
-    "waves/observer.py",
+    "waves/ledger.py",
+    "waves/outputs.py",
+    "waves/operator_observer.py",
     "waves/weight_gradients.py",
     "engine/synchronous/**/*.py",
 )

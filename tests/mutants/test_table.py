@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.processes import completed
+from tests.support.processes import completed
 
 from .mutant import ROOT, Mutant, source_of
 from .sites import refusal_sites, sites_in
@@ -27,6 +27,10 @@ def test_each_snippet_occurs_once():
     counts = {entry: source_of(entry.file).count(entry.snippet) for entry in (*MUTANTS, *EXEMPTIONS)}
     wrong = [f"{count} times in {entry.file}: {entry.snippet!r}" for entry, count in counts.items() if count != 1]
     assert not wrong, "\n".join(["Update tests/mutants/table. These snippets occur", *wrong])
+
+
+def test_each_mutant_is_valid_code():
+    assert not {mutant.name: defect for mutant in MUTANTS if (defect := defect_of(mutant))}
 
 
 def collect(tests):

@@ -5,7 +5,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from tests.torch_versions import unfused_attention
+from tests.support.torch_versions import unfused_attention
 
 WORDS, WIDTH, CLASSES, CHANNELS = 19, 8, 4, 32
 NORMALIZATIONS = {

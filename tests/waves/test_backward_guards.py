@@ -7,7 +7,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import Text, assert_plain, classify, texts
+from tests.support.texts import Text, assert_plain, classify, texts
 from wavelet.waves.graph import Graph
 from wavelet.waves.weight_gradients import find_weight_gradients
 

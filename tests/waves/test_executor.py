@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import wavelet
-from tests import models
-from tests.models import assert_same, trained_weights
-from tests.texts import Text, assert_close, assert_plain, gradients, next_token, texts
-from tests.timing import Delays
-from tests.torch_versions import needs_second_wave
+from tests.support import models
+from tests.support.models import assert_same, trained_weights
+from tests.support.texts import Text, assert_close, assert_plain, gradients, next_token, texts
+from tests.support.timing import Delays
+from tests.support.torch_versions import needs_second_wave
 
 pytestmark = pytest.mark.usefixtures("large_models")
 
@@ -83,9 +83,10 @@ def test_random_sleeps_and_a_resume_change_no_bit(case):
     assert_same(train(2, data[3:], train(3, data[:3])[1])[0], wanted)
 
 
-@pytest.mark.quick_cases("0-backward", "1-forward", "3-*")
+@pytest.mark.ci_cases("0-backward", "1-forward", "3-*")
 @pytest.mark.parametrize("where", ["forward", "backward"])
 @pytest.mark.parametrize("microbatch", range(4))
+@pytest.mark.without_audits("the failing hook is a new line, for which the batch would be repeated before it fails")
 def test_an_error_reaches_the_caller_and_loses_nothing_else(where, microbatch):
     found = []
     for at in (-1, 4 + microbatch):
@@ -151,7 +152,7 @@ def test_refused_options(options, message):
 @needs_second_wave
 @pytest.mark.parametrize(("reentrant", "is_split"), [(None, True), (False, False), (True, False)])
 def test_without_padding_a_batch_is_split_only_if_it_gets_a_second_wave(monkeypatch, reentrant, is_split):
-    monkeypatch.setattr("wavelet.waves.microbatches.cost.Cost.overhead", lambda *_, **__: 20.0)
+    monkeypatch.setattr("wavelet.waves.batch.cost.Cost.overhead", lambda *_, **__: 20.0)
     model = Text(reentrant=reentrant)
     with wavelet.Wavelet(model, None, next_token) as engine:
         assert_plain(engine, model, next_token, texts(padding="none"), path="split" if is_split else "whole")

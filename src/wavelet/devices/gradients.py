@@ -137,3 +137,10 @@ def give_gradients(parameters: Sequence[nn.Parameter], gradients: Gradients) -> 
     """What `take_gradients` took; nothing for none."""
     for parameter, gradient in zip(parameters, gradients, strict=False):
         parameter.grad = gradient
+
+
+def has_nonzero(gradient: Tensor) -> Tensor:
+    """Return the answer as a tensor, so that the host need not wait for a GPU."""
+    if gradient.is_cpu and gradient.numel() and not gradient.is_complex():
+        return torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
+    return gradient.any()

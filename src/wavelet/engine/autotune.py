@@ -23,12 +23,12 @@ from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.replica import check_model, make_replicas
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.common.runtime import Runtime
-from wavelet.engine.updates import RULES
+from wavelet.engine.optimizers import RULES
+from wavelet.waves.batch.samples import Part, Samples
 from wavelet.waves.memory import Request
 from wavelet.waves.memory.budget import Budget
 from wavelet.waves.memory.plan import WORTH_A_WAVE, make_plan
 from wavelet.waves.memory.profile import Profile, Smaller, Timing
-from wavelet.waves.microbatches.samples import Part, Samples
 
 SECONDS_TO_COMPARE = 1.0
 ROUNDS = 3

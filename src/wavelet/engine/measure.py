@@ -15,7 +15,7 @@ from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.autotune import Make, copies, merged, profile_with, untouched
 from wavelet.engine.common.options import LossFunction
-from wavelet.engine.updates import Optimizers, together
+from wavelet.engine.optimizers import Optimizers, together
 from wavelet.exchange import Alone
 from wavelet.waves.loss import split_result
 from wavelet.waves.memory.profile import Profile, Smaller

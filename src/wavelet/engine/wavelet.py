@@ -19,15 +19,15 @@ from wavelet.engine.common.options import LossFunction, Options, Tuning
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import cloned, waves_of
 from wavelet.engine.common.step import Step
+from wavelet.engine.optimizers import Optimizers, together
 from wavelet.engine.synchronous.model import is_covered_by_ddp
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
-from wavelet.engine.updates import Optimizers, together
 from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
+from wavelet.waves.batch.rows import SplitFunction
 from wavelet.waves.memory import Request
 from wavelet.waves.memory.plan import Plan
-from wavelet.waves.microbatches.rows import SplitFunction
 from wavelet.waves.schedules import Schedule
 
 

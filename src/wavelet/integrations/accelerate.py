@@ -16,16 +16,15 @@ from wavelet._utils._torch.wrappers import JOIN, broadcast_buffers_if_due, only_
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction
-from wavelet.engine.synchronous import update
 from wavelet.engine.synchronous.model import ddp_modules, is_covered_by_ddp
+from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.integrations.ddp import averages_as_ddp, keeping, stands_for_ddp, with_timeout
 from wavelet.integrations.extras import needing
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
-from wavelet.waves.microbatches.cost import is_tiny
-from wavelet.waves.microbatches.microbatch import elements_of
+from wavelet.waves.batch.cost import elements_of, is_tiny
 from wavelet.waves.schedules import Schedule
 
 with needing(__name__, "wavelet-train[accelerate]"):
@@ -245,7 +244,7 @@ class Waves:
         if updates := self._accelerator.sync_gradients:
             if not self._gives_way():
                 self._gradient.finish_update()
-            update.clip(self._optimizer, self._max_norm)
+            optimizer_step.clip(self._optimizer, self._max_norm)
         result = self._plain_step(*args, **kwargs)
         if updates and self._scheduler is not None:
             self._scheduler.step()

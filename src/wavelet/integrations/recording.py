@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, NoReturn
 from torch import Tensor, nn
 
 from wavelet.devices import map_tensors
-from wavelet.waves.microbatches.outputs import SHAPES, is_cache
+from wavelet.waves.outputs import SHAPES, is_cache
 from wavelet.waves.refusal import Code, Refusal, Refused, Scope
 
 

@@ -20,7 +20,7 @@ from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import replaced, scale_of
-from wavelet.waves.checks.module_state import ModuleState
+from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.refusal import Code
 
 _LOGGING = ("log", "track_loss_components", "store_metrics")
@@ -126,7 +126,7 @@ def _unchanged(trainer: Any, recording: Recording) -> Iterator[None]:
     """Undo what a loss changes in the trainer's attributes, and then refuse to split."""
     holder = nn.Module()
     vars(holder).update(_containers("trainer", vars(trainer), depth=3))
-    state = ModuleState(holder)
+    state = ModuleChanges(holder)
     try:
         yield
     finally:

@@ -11,7 +11,7 @@ from torch.utils.data import Sampler
 
 from wavelet.exchange.choice import check_whole
 from wavelet.jobs.batches import num_ranks, own_rank
-from wavelet.waves.microbatches.samples import shared_out
+from wavelet.waves.batch.samples import shared_out
 
 
 class BalancedBatches(Sampler[list[int]]):

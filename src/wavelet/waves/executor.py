@@ -16,10 +16,10 @@ from wavelet._utils._torch.profiler import profiler_range
 from wavelet.devices import flushes_denormals
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.graph import Graph, interleave
+from wavelet.waves.progress_events import Watcher
 from wavelet.waves.refusal import Refusal
 from wavelet.waves.schedules import Action, Schedule
 from wavelet.waves.turns import NoProgressError, Stopped, Turns
-from wavelet.waves.watcher import Watcher
 
 
 class Forwarded(NamedTuple):

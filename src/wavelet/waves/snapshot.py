@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from wavelet._utils._torch.modules import buffer_table, hook_tables, parameter_table
 from wavelet._utils._torch.tensors import storage_id, version_of
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.waves.model_state import ABSENT, OF_EVERY_MODULE, Slot, cloned, is_simple
+from wavelet.waves.buffers_and_attributes import ABSENT, OF_EVERY_MODULE, Slot, cloned, is_simple
 
 _CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
 _GROWN_BY_SETUP = (dict, OrderedDict, list, set)

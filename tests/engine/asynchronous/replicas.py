@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import wavelet
-from tests import oracle
-from tests.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support import oracle
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 
 RULES = ["predicted", "neighbour"]
 

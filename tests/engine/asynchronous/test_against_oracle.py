@@ -4,9 +4,9 @@ import pytest
 import torch
 
 import wavelet
-from tests import oracle
-from tests.models import assert_same, batches, conv, loss, mlp, trained_weights
-from tests.pairs import pairwise
+from tests.support import oracle
+from tests.support.models import assert_same, batches, conv, loss, mlp, trained_weights
+from tests.support.pairs import pairwise
 
 from .user_changes import RULES, each_rule
 
@@ -102,7 +102,7 @@ def test_neighbour_with_plain_sgd_is_delayed_sgd_at_a_kth_of_the_rate(waves):
         torch.testing.assert_close(a, b, rtol=0, atol=2e-2)
 
 
-@pytest.mark.quick_cases("2")
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("d", [0, 1, 2, 3])
 def test_delayed_is_stable_up_to_the_published_rate(d):
     """On ½λx², λ = 1, serial SGD with delay d converges iff η < 2·sin(π/(2(2d+1))): 2, 1, 0.618, 0.445."""

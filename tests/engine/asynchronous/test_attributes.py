@@ -8,7 +8,7 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import wavelet
-from tests.models import batches, loss
+from tests.support.models import batches, loss
 
 pytestmark = pytest.mark.usefixtures("on_replicas")
 

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import assert_same, batches, conv, loss, mlp, trained_weights
-from tests.pairs import pairwise
+from tests.support.models import assert_same, batches, conv, loss, mlp, trained_weights
+from tests.support.pairs import pairwise
 from wavelet.engine.asynchronous import memory
 from wavelet.waves.memory.costs import SMALL_BYTES, chain_of
 from wavelet.waves.memory.search import best_interlock
@@ -34,7 +34,7 @@ def ledger_model(saved, *, pause=0.0, transient=0):
     return ledger, nn.Sequential(nn.Linear(8, 4), *blocks)
 
 
-@pytest.mark.quick_cases("predicted-2-1.0", "neighbour-3-*", "delayed-2-*")
+@pytest.mark.ci_cases("predicted-2-1.0", "neighbour-3-*", "delayed-2-*")
 @pytest.mark.parametrize(
     ("update", "waves", "ratio"),
     [(rule, 2, 1.0) for rule in RULES] + [("predicted", 2, 1.5), ("delayed", 3, 1.0), ("neighbour", 3, 1.9)],
@@ -88,7 +88,7 @@ SQUARE = [
 """Each two of a model, a rule, and waves with what they accumulate meet once."""
 
 
-@pytest.mark.quick_cases("conv-neighbour-*", "mlp-synchronous-*", "checkpointed-predicted-*", "reentrant-delayed-*")
+@pytest.mark.ci_cases("conv-neighbour-*", "mlp-synchronous-*", "checkpointed-predicted-*", "reentrant-delayed-*")
 @pytest.mark.parametrize(("model", "update", "waves", "accumulate", "budgets"), SQUARE)
 def test_a_budget_changes_no_bit(model, update, waves, accumulate, budgets):
     make = MODELS[model]

@@ -8,9 +8,9 @@ from torch import nn
 from torch._dynamo import eval_frame
 
 import wavelet
-from tests import oracle
-from tests.models import batches, loss, mlp, trained_weights
-from tests.torch_versions import IS_OLDEST
+from tests.support import oracle
+from tests.support.models import batches, loss, mlp, trained_weights
+from tests.support.torch_versions import IS_OLDEST
 from wavelet.engine.asynchronous.replica import check_model
 
 RULES = ["predicted", "neighbour"]
@@ -86,7 +86,7 @@ def check(build, rule, *, data=None, compiled=None, **options):
     assert all(p.grad is None for p in model.parameters())
 
 
-@pytest.mark.quick_cases("*neighbour*")
+@pytest.mark.ci_cases("*neighbour*")
 @pytest.mark.parametrize("backend", ["eager", "aot_eager"])
 @each_rule
 def test_compiled_replicas(rule, backend, monkeypatch):

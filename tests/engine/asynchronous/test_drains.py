@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.oracle import Serial
-from tests.pairs import pairwise
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.oracle import Serial
+from tests.support.pairs import pairwise
 
 from .user_changes import RULES, EngineTrainer, adam, each_rule, each_rule_in_2_and_3_waves, momentum, small
 

@@ -15,9 +15,9 @@ import pytest
 import torch
 
 import wavelet
-from tests.models import assert_same, batches, loss, mlp, trained_weights
-from tests.oracle import WHOLE_ROUNDS
-from tests.processes import completed
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.oracle import WHOLE_ROUNDS
+from tests.support.processes import completed
 from wavelet.engine.asynchronous import ordering
 from wavelet.waves import turns
 
@@ -391,7 +391,7 @@ def test_an_engine_that_is_collected_in_one_of_its_waves_says_what_is_lost():
 FORGOTTEN = """
 import sys, torch
 sys.path.insert(0, {root!r})
-from tests.models import mlp, loss, batches
+from tests.support.models import mlp, loss, batches
 import wavelet
 model = mlp()
 engine = wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=0.1), loss)

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import wavelet
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.oracle import Serial
 
 from .user_changes import RULES, momentum, small
 

@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import wavelet
-from tests import models, oracle
+from tests.support import models, oracle
 
 from .user_changes import momentum
 
@@ -66,7 +66,7 @@ class OfTrained(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.parametrize("update", wavelet.engine.updates.RULES)
+@pytest.mark.parametrize("update", wavelet.engine.optimizers.RULES)
 def test_an_optimizer_may_ask_which_parameters_train(update):
     found = []
     for kind in (torch.optim.SGD, OfTrained):

@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import wavelet
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.timing import Delays
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.timing import Delays
 
 from .user_changes import EngineTrainer, adam, each_rule, small
 
@@ -61,7 +61,7 @@ USES = {
 }
 
 
-@pytest.mark.quick_cases("*predicted*", "*delayed*")
+@pytest.mark.ci_cases("*predicted*", "*delayed*")
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 @each_rule
 def test_a_use_without_a_drain(rule, use):

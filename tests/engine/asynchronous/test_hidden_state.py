@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import assert_same, batches, loss, mlp
-from tests.torch_versions import IS_OLDEST
+from tests.support.models import assert_same, batches, loss, mlp
+from tests.support.torch_versions import IS_OLDEST
 
 pytestmark = pytest.mark.usefixtures("on_replicas")
 

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import batches, loss, mlp
+from tests.support.models import batches, loss, mlp
 
 pytestmark = pytest.mark.usefixtures("on_replicas")
 

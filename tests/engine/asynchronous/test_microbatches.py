@@ -6,11 +6,11 @@ import pytest
 import torch
 
 import wavelet
-from tests import models
 from tests.exchange.ranks import run
-from tests.texts import Text, assert_close, classify, next_token, pooled, texts
+from tests.support import models
+from tests.support.texts import Text, assert_close, classify, next_token, pooled, texts
 from wavelet.exchange.compression.gradients import Coarse
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 
 RULES = ("predicted", "neighbour", "delayed")
 

@@ -10,8 +10,8 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 import wavelet
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.oracle import Serial
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 
 from .optimizers import compare, each_rule, small
@@ -43,7 +43,7 @@ def groups_of_adam(parameters):
     return [{"params": [first], "lr": 0.02}, {"params": others, "betas": (0.5, 0.9)}]
 
 
-@pytest.mark.quick_cases("*predicted*", "*neighbour*")
+@pytest.mark.ci_cases("*predicted*", "*neighbour*")
 @pytest.mark.parametrize("name", TORCHS_OWN)
 @each_rule
 def test_optimizers_of_torch(rule, name):

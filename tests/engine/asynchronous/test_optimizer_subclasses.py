@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.oracle import Serial
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 
 from .optimizers import compare, each_rule, small

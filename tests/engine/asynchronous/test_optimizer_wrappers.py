@@ -3,8 +3,8 @@
 import torch
 
 import wavelet
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.oracle import Serial
 
 from .optimizers import compare, each_rule, small
 

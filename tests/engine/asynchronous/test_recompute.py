@@ -12,9 +12,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.models import Checkpointed, assert_same, batches, loss, mlp, trained_weights
-from tests.oracle import Serial
-from tests.pairs import pairwise
+from tests.support.models import Checkpointed, assert_same, batches, loss, mlp, trained_weights
+from tests.support.oracle import Serial
+from tests.support.pairs import pairwise
 from wavelet.waves.memory.interlock import Interlock
 
 pytestmark = pytest.mark.usefixtures("on_replicas")

@@ -9,8 +9,8 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parametrizations, prune
 
 import wavelet
-from tests import oracle
-from tests.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support import oracle
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 from wavelet.engine.asynchronous.replica import make_replicas
 
 from .replicas import compare, each_rule, momentum, small

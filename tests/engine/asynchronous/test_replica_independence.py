@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import assert_same, batches, loss, mlp, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.oracle import Serial
 from wavelet.engine.asynchronous.replica import make_replicas
 
 from .replicas import compare, momentum, small

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 import wavelet
-from tests import oracle
-from tests.models import assert_same, batches, loss, trained_weights
+from tests.support import oracle
+from tests.support.models import assert_same, batches, loss, trained_weights
 
 from .optimizers import each_rule, small
 

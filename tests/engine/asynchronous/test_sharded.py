@@ -9,8 +9,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 
 import wavelet
 from tests.exchange.ranks import run, run_all
-from tests.models import assert_same
-from tests.torch_versions import fully_shard
+from tests.support.models import assert_same
+from tests.support.torch_versions import fully_shard
 from wavelet.exchange import Alone, LocalSGD
 
 pytestmark = pytest.mark.distributed

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, dropout, normalize
 
 import wavelet
-from tests.models import batches
+from tests.support.models import batches
 
 from .test_parts import first_update, of_tokens
 from .user_changes import small

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import wavelet
-from tests.models import batches, loss, trained_weights
-from tests.oracle import Serial
-from tests.pairs import pairwise
-from tests.timing import Delays, busy_cores
+from tests.support.models import batches, loss, trained_weights
+from tests.support.oracle import Serial
+from tests.support.pairs import pairwise
+from tests.support.timing import Delays, busy_cores
 
 from .user_changes import RULES, EngineTrainer, change_groups, compare, each_rule, momentum, small
 

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 import wavelet
-from tests import oracle
-from tests.models import assert_same, batches, loss, trained_weights
-from tests.pairs import pairwise
+from tests.support import oracle
+from tests.support.models import assert_same, batches, loss, trained_weights
+from tests.support.pairs import pairwise
 
 from .user_changes import (
     RULES,

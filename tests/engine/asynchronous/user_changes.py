@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import wavelet
-from tests.models import assert_same, batches, loss, mlp, trained_weights
-from tests.oracle import Serial
+from tests.support.models import assert_same, batches, loss, mlp, trained_weights
+from tests.support.oracle import Serial
 
 RULES = ["predicted", "synchronous", "neighbour", "delayed"]
 each_rule = pytest.mark.parametrize("rule", RULES)

@@ -14,8 +14,8 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.emulated_cuda.worker import on_cuda
-from tests.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_of, pair, plain_backward
-from tests.texts import Text, assert_close, assert_plain, classify, gradients, texts
+from tests.support.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss, model_of, pair, plain_backward
+from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, texts
 from tests.waves.microbatches import test_random_losses
 from wavelet.devices import move
 from wavelet.engine.synchronous.audit import spilling
@@ -27,7 +27,7 @@ DTYPES = {"float32": None, "bfloat16": torch.bfloat16}
 TOLERANCES = {"float32": 1e-5, "bfloat16": 3e-2}
 
 
-@pytest.mark.quick_cases("bert-float32", "llama-bfloat16")
+@pytest.mark.ci_cases("bert-float32", "llama-bfloat16")
 @pytest.mark.parametrize("precision", DTYPES)
 @pytest.mark.parametrize("family", ["bert", "llama", "t5"])
 @on_cuda
@@ -46,7 +46,7 @@ def test_padding_is_skipped_with_two_more_waits_and_no_more_memory(family, preci
                 assert found.operations < 0.85 * wanted.operations, (found.operations, wanted.operations)
 
 
-@pytest.mark.quick_cases("4-*")
+@pytest.mark.ci_cases("4-*")
 @pytest.mark.parametrize("options", [{}, {"budget": "1x"}], ids=["skipping", "microbatches"])
 @pytest.mark.parametrize("seeds", [4, 16])
 @on_cuda
@@ -57,7 +57,7 @@ def test_random_losses_have_the_plain_gradient(options, seeds):
     assert sum(fast for _, fast in results) > 2 * len(results), results
 
 
-@pytest.mark.quick_cases("3-*")
+@pytest.mark.ci_cases("3-*")
 @pytest.mark.parametrize("options", [{}, {"budget": "1x"}], ids=["skipping", "microbatches"])
 @pytest.mark.parametrize("seeds", [3, 12])
 @on_cuda
@@ -98,7 +98,7 @@ def test_a_model_that_would_not_gain_runs_the_plain_loop_and_says_so():
     assert found.launches == wanted.launches + 2, "the loss and the buffers are copied"
 
 
-@pytest.mark.quick_cases("True")
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("scales", [False, True])
 @on_cuda
 def test_steps_give_the_plain_weights_and_a_state_that_the_plain_loop_resumes_without_waits(scales):
@@ -142,7 +142,7 @@ def test_the_scale_of_a_backward_stays_on_the_gpu():
     assert_close(gradients(model), gradients(plain))
 
 
-@pytest.mark.quick_cases("bfloat16")
+@pytest.mark.ci_cases("bfloat16")
 @pytest.mark.parametrize("precision", DTYPES)
 @on_cuda
 def test_the_trainer_logs_and_learns_the_same_with_two_more_waits(precision):
@@ -179,7 +179,7 @@ def reading_padding(model, batch):
     return F.cross_entropy(tokens[:, 0], batch["labels"]) + tokens[..., 0].square().mean() * (len(tokens) == 15)
 
 
-@pytest.mark.quick_cases("float32-ddp", "bfloat16-alone")
+@pytest.mark.ci_cases("float32-ddp", "bfloat16-alone")
 @pytest.mark.parametrize("wraps", [False, True], ids=["alone", "ddp"])
 @pytest.mark.parametrize("precision", DTYPES)
 @on_cuda
@@ -216,7 +216,8 @@ def test_a_write_that_only_the_gpu_sees_is_noticed(change):
         return loss(model, batch)
 
     model, plain = pair("llama")
-    with as_large_model(), wavelet.Wavelet(model, None, writing) as engine:
+    # The write is a new line, so an audit would find it before the guard does.
+    with as_large_model(), wavelet.Wavelet(model, None, writing, audit=None) as engine:
         for size in (16, 15):
             batch = batch_of("llama", 0, size)
             engine.backward(batch), plain_backward(plain, batch, loss=writing)
@@ -243,7 +244,7 @@ def test_dropout_acts_on_the_packed_tokens_and_a_recomputation_repeats_it(checkp
         assert_close(gradient(2, checkpoints), first, 0.1)
 
 
-@pytest.mark.quick_cases("bfloat16")
+@pytest.mark.ci_cases("bfloat16")
 @pytest.mark.parametrize("precision", DTYPES)
 @on_cuda
 def test_microbatches_weigh_by_class_weights(precision):

@@ -5,7 +5,7 @@ import torch
 
 import wavelet
 from tests.compat.decisions import contrastive, engine_of
-from tests.texts import Text, next_token, texts
+from tests.support.texts import Text, next_token, texts
 from wavelet.testing import as_large_model
 
 
@@ -30,7 +30,9 @@ def popping_labels(model, batch):
 @pytest.mark.parametrize("loss", [next_token, popping_labels])
 def test_trimming_counts_as_saved_work(loss):
     batch = texts(size=4, padding="fixed")
-    schedule = schedule_of(loss, batch, microbatches=4, waves=1, audit=None)
+    schedule = schedule_of(
+        loss, batch, microbatches=4, waves=1, audit=None
+    )  # an audit would end the line with its error
     assert schedule.computed == 1
     saved = f"{padding_of(batch):.0%} less work on tokens"
     assert str(schedule) == f"4 microbatches, 1 wave (serial), {saved}: the gradient matches the whole batch's"

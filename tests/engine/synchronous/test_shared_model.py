@@ -7,10 +7,10 @@ import torch
 from torch.nn import functional as F
 
 import wavelet
-from tests import models
-from tests.models import assert_same
-from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
-from tests.torch_versions import TICK_TOCK, needs_second_wave
+from tests.support import models
+from tests.support.models import assert_same
+from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
+from tests.support.torch_versions import TICK_TOCK, needs_second_wave
 from wavelet.devices import allocator
 
 

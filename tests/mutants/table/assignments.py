@@ -7,21 +7,21 @@ TESTS = "tests/waves/skipping/test_assignments.py"
 MUTANTS = [
     Mutant(
         "assignments-required",
-        "engine/synchronous/verifier.py",
+        "engine/synchronous/attempts/attempt_verifier.py",
         "self._verification.require_plain_attributes()",
         "pass",
         f"{TESTS}::test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops",
     ),
     Mutant(
         "assignments-other-changes",
-        "engine/synchronous/whole_verification.py",
+        "engine/synchronous/attempts/assignment_verification.py",
         "changed or ",
         "",
         f"{TESTS}::test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops",
     ),
     Mutant(
         "assignments-verified",
-        "engine/synchronous/whole_verification.py",
+        "engine/synchronous/attempts/assignment_verification.py",
         "raise Refused(Code.CHANGES_STATE",
         "Refused(Code.CHANGES_STATE",
         f"{TESTS}::test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops",

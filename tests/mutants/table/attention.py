@@ -3,8 +3,8 @@
 from ..mutant import Mutant
 
 ALONE = "tests/devices/test_attention.py"
-IN_ENGINE = "tests/waves/skipping/test_attention.py"
-KERNEL = "waves/skipping/attention.py"
+IN_ENGINE = "tests/waves/kernels/test_attention.py"
+KERNEL = "waves/kernels/attention.py"
 RANGES = "devices/attention/ranges.py"
 FUNCTION = "devices/attention/function.py"
 ARGUMENTS = "devices/attention/arguments.py"

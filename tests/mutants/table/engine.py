@@ -3,25 +3,25 @@
 from ..mutant import Mutant
 
 MODEL = "engine/synchronous/model.py"
-CHOOSER = "engine/synchronous/chooser.py"
-FAST_PATHS = "engine/synchronous/fast_paths.py"
-GRADIENT = "engine/synchronous/gradient.py"
-ROLLBACK = "engine/synchronous/rollback.py"
-CORRECTION = "engine/synchronous/correction.py"
-EARLIER = "engine/synchronous/earlier.py"
-RECOVERY = "engine/synchronous/recovery.py"
-SHARES = "engine/synchronous/shares.py"
-VERIFIER = "engine/synchronous/verifier.py"
-CHANNELS = "waves/skipping/channels.py"
+CHOOSER = "engine/synchronous/choosing/chooser.py"
+FAST_PATHS = "engine/synchronous/choosing/fast_paths.py"
+GRADIENT = "engine/synchronous/attempts/gradient.py"
+ROLLBACK = "engine/synchronous/attempts/rollback.py"
+CORRECTION = "engine/synchronous/ranks/correction.py"
+EARLIER = "engine/synchronous/attempts/earlier.py"
+RECOVERY = "engine/synchronous/attempts/recovery.py"
+SHARES = "engine/synchronous/attempts/shares.py"
+VERIFIER = "engine/synchronous/attempts/attempt_verifier.py"
+CHANNELS = "waves/kernels/channels_last.py"
 
-CHANNELS_LAST_TESTS = "tests/waves/skipping/test_channels_last.py"
-ENGINE_GUARDS = "tests/engine/synchronous/test_guards.py"
-FAULTS_TESTS = "tests/engine/synchronous/test_faults.py"
+CHANNELS_LAST_TESTS = "tests/waves/kernels/test_channels_last.py"
+ENGINE_GUARDS = "tests/engine/synchronous/choosing/test_guards.py"
+FAULTS_TESTS = "tests/engine/synchronous/attempts/test_own_faults.py"
 RECHECK_GUARDS = "tests/waves/microbatches/test_recheck_guards.py"
-SELF_TESTS = "tests/utils/test_self_tests.py"
+SELF_TESTS = "tests/_utils/test_self_tests.py"
 SHARED_MODEL_TESTS = "tests/engine/synchronous/test_shared_model.py"
 SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
-UNDOING_TESTS = "tests/engine/synchronous/test_undoing.py"
+UNDOING_TESTS = "tests/engine/synchronous/attempts/test_undoing.py"
 
 MUTANTS = [
     Mutant(
@@ -143,7 +143,7 @@ MUTANTS = [
         VERIFIER,
         "self._verification.require_same_buffers(",
         "(",
-        f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written buffer]",
+        f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[buffer's data]",
     ),
     Mutant(
         "gradient-failure-in-backward",

@@ -10,9 +10,9 @@ AS_RELEASED = "It repeats the choice of an earlier release, so that a resumed ru
 SKIPPER = "waves/skipping/skipper.py"
 CHECK = "waves/microbatches/check.py"
 SPLITTER = "waves/microbatches/splitter.py"
-CHOOSER = "engine/synchronous/chooser.py"
-SHARDED = "engine/synchronous/sharded.py"
-RELEASED = "engine/synchronous/released.py"
+CHOOSER = "engine/synchronous/choosing/chooser.py"
+SHARDED = "engine/synchronous/ranks/sharded.py"
+RELEASED = "engine/synchronous/choosing/released.py"
 PLANNER = "engine/synchronous/budget/planner.py"
 INDEPENDENCE = "engine/synchronous/inside/independence.py"
 SIZES = "engine/synchronous/inside/sizes.py"
@@ -48,8 +48,8 @@ EXEMPTIONS = [
     Exemption(
         "waves/microbatches/retry.py", "raise fault", "It raises a fault for tests. Otherwise the batch runs plainly."
     ),
-    Exemption("engine/synchronous/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
-    Exemption("engine/synchronous/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
+    Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
+    Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
     Exemption(CHOOSER, "BatchChoice.shortcut(context.batch, refusal)", SAVES_TIME),
     Exemption(CHOOSER, "Split.whole(batch, _NOT_WANTED)", "It follows the options."),
     Exemption(

@@ -11,8 +11,8 @@ CACHES = "engine/synchronous/caches.py"
 HISTORY = "engine/synchronous/inside/history.py"
 PROBE = "waves/checks/probe.py"
 
-INSIDE_GUARDS = "tests/engine/synchronous/test_inside_guards.py"
-INSIDE_TESTS = "tests/engine/synchronous/test_inside.py"
+INSIDE_GUARDS = "tests/engine/synchronous/inside/test_guards.py"
+INSIDE_TESTS = "tests/engine/synchronous/inside/test_same_gradient.py"
 
 MUTANTS = [
     Mutant(

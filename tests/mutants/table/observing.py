@@ -2,12 +2,12 @@
 
 from ..mutant import Mutant
 
-OBSERVER_TESTS = "tests/waves/test_observer.py"
+OBSERVER_TESTS = "tests/waves/test_operator_observer.py"
 LUCKY_MATCHES = "tests/waves/microbatches/test_lucky_matches.py"
 READS_TESTS = "tests/waves/skipping/test_reads.py"
 NO_TRACE = "tests/waves/skipping/test_no_trace.py"
-BUDGET_KEPT = "tests/engine/synchronous/test_budget_kept.py"
-CHANNELS_TESTS = "tests/waves/skipping/test_channels_last.py"
+BUDGET_KEPT = "tests/engine/synchronous/budget/test_kept.py"
+CHANNELS_TESTS = "tests/waves/kernels/test_channels_last.py"
 
 MUTANTS = [
     Mutant(
@@ -33,28 +33,28 @@ MUTANTS = [
     ),
     Mutant(
         "observer-undo",
-        "waves/microbatches/verification.py",
+        "waves/microbatches/forward_verification.py",
         "self._observer.undo()",
-        "pass",
+        "False",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[trimmed-through_data]",
     ),
     Mutant(
         "observer-write-in-microbatch",
-        "waves/microbatches/verification.py",
+        "waves/microbatches/forward_verification.py",
         "        self.require_same_parameters()\n",
         "",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[trimmed-through_data]",
     ),
     Mutant(
         "observer-write-found",
-        "waves/microbatches/verification.py",
+        "waves/microbatches/forward_verification.py",
         "_stay_whole(self._observer.written)",
         "pass",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[trimmed-into_out]",
     ),
     Mutant(
         "observer-write-while-skipping",
-        "engine/synchronous/verifier.py",
+        "engine/synchronous/attempts/attempt_verifier.py",
         "self._verification.require_same_parameters()",
         "pass",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[skipping-through_data]",
@@ -62,7 +62,7 @@ MUTANTS = [
     Mutant(
         "observer-under-fast-path",
         "waves/skipping/mode.py",
-        "observer.report(func, args, kwargs)",
+        "operator_observer.report(func, args, kwargs)",
         "pass",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[skipping-in_parts]",
     ),
@@ -75,42 +75,42 @@ MUTANTS = [
     ),
     Mutant(
         "observer-own-backward",
-        "waves/observer.py",
+        "waves/operator_observer.py",
         "func in BACKWARDS and not self._allows_backward",
         "False",
         f"{OBSERVER_TESTS}::test_a_backward_inside_the_loss_is_noticed_when_it_begins[trimmed-attack_with_backward]",
     ),
     Mutant(
         "observer-caught-backward",
-        "waves/observer.py",
+        "waves/operator_observer.py",
         "raise Refused(*self._refusal)",
         "pass",
         f"{OBSERVER_TESTS}::test_a_backward_inside_the_loss_is_noticed_when_it_begins[trimmed-caught_backward]",
     ),
     Mutant(
         "observer-new-kind",
-        "waves/observer.py",
+        "waves/operator_observer.py",
         "self.kinds.add(KIND_OF_FUNCTION[func])",
         "pass",
         f"{OBSERVER_TESTS}::test_sorting_without_a_gradient_is_noticed_when_it_begins",
     ),
     Mutant(
         "observer-negative-position",
-        "waves/observer.py",
+        "waves/operator_observer.py",
         "self.kinds.add(_FROM_END)",
         "pass",
         f"{OBSERVER_TESTS}::test_a_position_that_is_counted_from_the_end_keeps_the_padding",
     ),
     Mutant(
         "observer-torchs-encoder",
-        "waves/observer.py",
+        "waves/operator_observer.py",
         " and allows_function_mode(self._state.modules)",
         "",
         f"{OBSERVER_TESTS}::test_torchs_own_encoder_still_returns_zeros_at_the_padding[options0]",
     ),
     Mutant(
         "fast-path-torchs-encoder",
-        "engine/synchronous/fast_paths.py",
+        "engine/synchronous/choosing/fast_paths.py",
         "not allows_function_mode(self._model.all_modules())",
         "False",
         f"{OBSERVER_TESTS}::test_torchs_own_encoder_still_returns_zeros_at_the_padding[options1]",
@@ -201,14 +201,14 @@ MUTANTS = [
     ),
     Mutant(
         "layouts-unpadded-encoding",
-        "waves/skipping/layouts.py",
+        "waves/batch/layouts.py",
         "any(map(ids.equal, self._unpadded_fields))",
         "False",
         f"{READS_TESTS}::test_a_text_that_ends_with_the_padding_id_of_another_encoding_keeps_that_token",
     ),
     Mutant(
         "layouts-made-up-ids",
-        "waves/skipping/layouts.py",
+        "waves/batch/layouts.py",
         "None if may_be_made_up else ",
         "",
         f"{READS_TESTS}::test_a_tower_without_padding_does_not_get_that_of_the_other[False]",
@@ -243,21 +243,21 @@ MUTANTS = [
     ),
     Mutant(
         "gradient-cache-after-undo",
-        "engine/synchronous/gradient.py",
+        "engine/synchronous/attempts/gradient.py",
         "clear_cached_weights()  # a backward",
         "pass  # a backward",
         f"{NO_TRACE}::test_cached_parametrizations_do_not_outlive_an_abandoned_attempt",
     ),
     Mutant(
         "channels-one-image",
-        "waves/skipping/channels.py",
+        "waves/kernels/channels_last.py",
         "if outputs.grad_fn is not None:",
         "if False:",
         f"{CHANNELS_TESTS}::test_a_backward_gets_its_usual_layout[instance norm of one image]",
     ),
     Mutant(
         "channels-custom-backward",
-        "engine/synchronous/gradient.py",
+        "engine/synchronous/attempts/gradient.py",
         "protect_custom_backwards(loss, fast.ledger)",
         "pass",
         f"{CHANNELS_TESTS}::test_a_backward_gets_its_usual_layout[a custom backward that views its gradient]",

@@ -2,9 +2,9 @@
 
 from ..mutant import Mutant
 
-KERNEL = "waves/skipping/products.py"
+KERNEL = "waves/kernels/products.py"
 FUNCTION = "devices/products/function.py"
-LEFT_TO_TORCH = "tests/waves/skipping/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
+LEFT_TO_TORCH = "tests/waves/kernels/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
 DERIVATIVES = (
     "tests/devices/test_products.py::test_the_first_and_second_derivatives_and_batches_of_gradients_are_torchs"
 )
@@ -15,7 +15,7 @@ MUTANTS = [
         KERNEL,
         "if ledger.is_bounded:",
         "if False:",
-        "tests/waves/skipping/test_products.py::test_under_a_budget_trained_layers_stay_with_torch",
+        "tests/waves/kernels/test_products.py::test_under_a_budget_trained_layers_stay_with_torch",
     ),
     Mutant(
         "products-no-gradient",

@@ -3,7 +3,7 @@
 from ..mutant import Mutant
 
 SKIPPER = "waves/skipping/skipper.py"
-LEDGER = "waves/skipping/ledger.py"
+LEDGER = "waves/ledger.py"
 FAST_PATH = "waves/skipping/fast_path.py"
 PROBE = "waves/checks/probe.py"
 
@@ -30,7 +30,7 @@ MUTANTS = [
     ),
     Mutant(
         "skipper-extremes",
-        "waves/skipping/deferred.py",
+        "waves/checks/outliers.py",
         "torch.where(signs == 0, dense.detach(), extremes)",
         "dense.detach()",
         f"{FALSE_REFUSALS}::test_a_maximum_over_the_padding_still_shows_beside_such_a_loss",
@@ -89,7 +89,7 @@ MUTANTS = [
         PROBE,
         'raise Refused(Code.CHANGES_STATE, f"the forward changes {c',
         'Refused(Code.CHANGES_STATE, f"the forward changes {c',
-        f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[attribute]",
+        f"{SKIPPING_GUARDS}::test_a_forward_that_changes_the_model_gets_no_attempt_that_skips",
     ),
     Mutant(
         "skipper-earlier-graph",

@@ -7,15 +7,15 @@ DEFERRED = "waves/skipping/deferred.py"
 OPERATORS = "waves/skipping/operators.py"
 ARGUMENTS = "waves/skipping/arguments.py"
 PREFIXES = "waves/skipping/prefixes.py"
-LAYOUTS = "waves/skipping/layouts.py"
+LAYOUTS = "waves/batch/layouts.py"
 FUSED = "waves/skipping/fused.py"
 HEADS = "waves/skipping/heads.py"
-DROPOUT = "waves/skipping/dropout.py"
-CHANNELS = "waves/skipping/channels.py"
+DROPOUT = "waves/kernels/dropout.py"
+CHANNELS = "waves/kernels/channels_last.py"
 MIRROR = "waves/skipping/mirror.py"
 TENSORS = "_utils/_torch/tensors.py"
 
-CHANNELS_LAST_TESTS = "tests/waves/skipping/test_channels_last.py"
+CHANNELS_LAST_TESTS = "tests/waves/kernels/test_channels_last.py"
 GPU_TESTS = "tests/engine/synchronous/test_gpu.py"
 OPERATOR_GUARDS = "tests/waves/skipping/test_operator_guards.py"
 OUTSIDE_CODE_TESTS = "tests/waves/skipping/test_outside_code.py"
@@ -332,7 +332,7 @@ MUTANTS = [
         OPERATORS,
         "not self._are_real(layout, positions)",
         "False",
-        f"{OPERATOR_GUARDS}::test_padding_is_not_read_from_the_token_that_stands_for_it[selecting_padding]",
+        f"{OPERATOR_GUARDS}::test_flattened_padding_is_not_read_from_the_token_that_stands_for_it",
     ),
     Mutant(
         "operators-labelled-padding",
@@ -413,7 +413,7 @@ MUTANTS = [
     ),
     Mutant(
         "layouts-interrupted-prefix",
-        "waves/microbatches/sharing.py",
+        "waves/batch/sharing.py",
         ".cumprod(1)",
         "",
         f"{PREFIX_GUARDS}::test_equal_tokens_after_a_difference_are_no_prefix",

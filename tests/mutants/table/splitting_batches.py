@@ -2,18 +2,18 @@
 
 from ..mutant import Mutant
 
-VERIFICATION = "waves/microbatches/verification.py"
+VERIFICATION = "waves/microbatches/forward_verification.py"
 COEFFICIENTS = "waves/microbatches/coefficients.py"
-OUTPUTS = "waves/microbatches/outputs.py"
-PADDING = "waves/microbatches/padding.py"
-MODULE_STATE = "waves/checks/module_state.py"
+OUTPUTS = "waves/microbatches/merging.py"
+PADDING = "waves/batch/padding.py"
+MODULE_STATE = "waves/checks/module_changes.py"
 GRAPH = "waves/graph.py"
 WEIGHT_GRADIENTS = "waves/weight_gradients.py"
 RETRY = "waves/microbatches/retry.py"
 SNAPSHOT = "waves/snapshot.py"
 
 BACKWARD_GUARDS = "tests/waves/test_backward_guards.py"
-ENGINE_GUARDS = "tests/engine/synchronous/test_guards.py"
+ENGINE_GUARDS = "tests/engine/synchronous/choosing/test_guards.py"
 EVERY_BATCH_TESTS = "tests/waves/microbatches/test_every_batch.py"
 GPU_TESTS = "tests/engine/synchronous/test_gpu.py"
 PLATFORMS_TESTS = "tests/compat/test_platforms.py"
@@ -21,7 +21,7 @@ RECHECK_GUARDS = "tests/waves/microbatches/test_recheck_guards.py"
 SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
 SPLITTING_GUARDS = "tests/waves/microbatches/test_guards.py"
 TERM_GUARDS = "tests/waves/microbatches/test_term_guards.py"
-UNDOING_TESTS = "tests/engine/synchronous/test_undoing.py"
+UNDOING_TESTS = "tests/engine/synchronous/attempts/test_undoing.py"
 
 MUTANTS = [
     Mutant(
@@ -71,7 +71,7 @@ MUTANTS = [
         VERIFICATION,
         "changed := self._state.changed_buffer(waits=False)",
         'changed := ""',
-        f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written buffer]",
+        f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[buffer's data]",
     ),
     Mutant(
         "verification-changed-buffer-on-gpu",

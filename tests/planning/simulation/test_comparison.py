@@ -45,7 +45,7 @@ def test_without_a_network_to_wait_for_there_is_compute_alone(strategy):
         assert found.efficiency == pytest.approx(1)
 
 
-@pytest.mark.quick_cases("DDP", "local SGD*")
+@pytest.mark.ci_cases("DDP", "local SGD*")
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda strategy: strategy.name)
 def test_what_is_slower_is_never_faster(strategy):
     """A slower link, a longer latency, more ranks, a slower host, more and slower stragglers."""

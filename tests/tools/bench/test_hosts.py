@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import Process, run_code
+from tests.support.processes import Process, run_code
 from wavelet.planning.simulation.cluster_file import bits_per_second
 from wavelet.tools.bench import hosts as module
 from wavelet.tools.bench.hosts import Hosts, NetworkError, cores_of, ip, sweep, why_not
@@ -211,14 +211,14 @@ sys.exit(int(sys.argv[1]))
 def run_hosts(tmp_path, *arguments, code=0):
     worker = tmp_path / "worker.py"
     worker.write_text(WORKER)
-    command = [sys.executable, ROOT / "benchmarks/hosts/run.py", *arguments, "--", worker, str(code)]
+    command = [sys.executable, ROOT / "benchmarks/helpers/hosts.py", *arguments, "--", worker, str(code)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         printed = process.communicate()
     assert not namespaces(process.pid)
     return subprocess.CompletedProcess(command, process.returncode, *printed)
 
 
-@pytest.mark.only_in_test_all("hosts and torchrun each have quick tests of their own")
+@pytest.mark.only_in_test_all("hosts and torchrun each have tests of their own in CI")
 @needs_namespaces
 def test_torchrun_on_hosts(tmp_path):
     done = run_hosts(tmp_path, "--hosts", "2", "--rate", "1gbit")
@@ -237,7 +237,7 @@ def test_what_makes_no_sense_is_refused():
             Hosts(2, rate=rate)
     assert [bits_per_second(rate) for rate in ("8kbit", "1.5mbit", "10gbit")] == [8000, 1_500_000, 10**10]
     done = subprocess.run(
-        [sys.executable, ROOT / "benchmarks/hosts/run.py", "--rate", "5", "--", "x"],
+        [sys.executable, ROOT / "benchmarks/helpers/hosts.py", "--rate", "5", "--", "x"],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 2

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import completed
+from tests.support.processes import completed
 
 TINY = """
 import torch

@@ -13,7 +13,7 @@ from wavelet.tools.cli.app import run
 
 JOB = """
 import torch, wavelet
-from tests.on_gpu import batch_of, loss, model_of
+from tests.support.on_gpu import batch_of, loss, model_of
 
 def job():
     model = model_of("llama", device="cpu")

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from wavelet.devices import allocator
-from wavelet.engine.updates import RULES
+from wavelet.engine.optimizers import RULES
 from wavelet.tools.cli import doctor
 from wavelet.tools.cli.options import RuleOption
 

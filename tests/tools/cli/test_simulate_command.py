@@ -181,7 +181,7 @@ def test_the_page_says_where_the_example_takes_what(wavelet, tmp_path, monkeypat
     described = " ".join(page.partition("![")[2].partition("]")[0].split())
     for words in ("at 10 Mbit/s", "from 20 Mbit/s to 1 Gbit/s", "at 2 Gbit/s", "from 5 Gbit/s on"):
         assert words in described
-    monkeypatch.syspath_prepend(str(ROOT / "benchmarks" / "pictures"))
+    monkeypatch.syspath_prepend(str(ROOT / "docs" / "pictures"))
     picture = pytest.importorskip("which_strategy", exc_type=ImportError)
     rows = picture.rows_of(json.loads((tmp_path / "simulated.json").read_text()))
     labels = [text.get_text() for text in picture.draw(rows).axes[0].texts]

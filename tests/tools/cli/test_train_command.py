@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.processes import Process, completed, started, until
+from tests.support.processes import Process, completed, started, until
 from wavelet.tools.cli.options import CommandError, choose_device, load_job
 
 from .conftest import command_line, write_job

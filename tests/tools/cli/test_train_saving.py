@@ -13,7 +13,7 @@ import torch
 
 import wavelet as library
 from tests.exchange import ranks
-from tests.processes import started, until
+from tests.support.processes import started, until
 from wavelet.jobs import load as load_job
 from wavelet.tools.cli.app import run as run_command
 
@@ -70,7 +70,7 @@ def names(folder):
     return sorted(path.name for path in folder.iterdir() if path.name != ".lock")
 
 
-@pytest.mark.quick_cases("--update neighbour --acc*", "--update synchronous*", "--budget*")
+@pytest.mark.ci_cases("--update neighbour --acc*", "--update synchronous*", "--budget*")
 @pytest.mark.parametrize(
     "options",
     [

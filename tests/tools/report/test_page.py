@@ -12,7 +12,7 @@ from wavelet.tools.report.frontier import frontier_figure, gain_in_words
 from wavelet.tools.report.page import Page, Point, render_page
 from wavelet.tools.report.style import DARK, LIGHT
 from wavelet.tools.report.timeline import measured_spans, opening_in_words, predicted_spans, timeline_figure, views
-from wavelet.waves.watcher import Event
+from wavelet.waves.progress_events import Event
 
 POINTS = [
     Point("one wave", "one wave", 9 * MIB, 100.0, True),

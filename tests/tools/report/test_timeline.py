@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.tools.report.plans import plan, profile
 from wavelet.tools.report.timeline import TimelineSpan, level_at, measured_spans, memory_curve, peak_of, predicted_spans
 from wavelet.waves.memory.costs import one_wave_bytes
-from wavelet.waves.watcher import Event
+from wavelet.waves.progress_events import Event
 
 # Two blocks, two waves: batch 1 waits for batch 0 to come down before its second block.
 STORY = [

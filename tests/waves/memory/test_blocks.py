@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.models import Checkpointed
+from tests.support.models import Checkpointed
 from wavelet.waves.memory.blocks import BLOCKS, Call, CallRecorder, find_blocks, order_blocks
 
 CPU = torch.device("cpu")

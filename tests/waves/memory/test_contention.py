@@ -4,7 +4,7 @@ import pytest
 
 from wavelet.waves.memory.recorders import BlockSeconds
 from wavelet.waves.memory.seconds import contention_in, seconds_between
-from wavelet.waves.watcher import Event
+from wavelet.waves.progress_events import Event
 
 
 def batch(number, start, forward_done, backward_done, updates, update_done, *, waits=()):

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.models import assert_same, batches, conv, loss, mlp
+from tests.support.models import assert_same, batches, conv, loss, mlp
 from wavelet.waves.memory.edges import BlockEdges
-from wavelet.waves.watcher import Watcher
+from wavelet.waves.progress_events import Watcher
 
 WIDTH, SAMPLES = 256, 64
 LAYER = 4 * WIDTH * SAMPLES

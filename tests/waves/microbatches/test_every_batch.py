@@ -6,7 +6,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import WITHDRAWN, WORDS, Text, assert_plain, classify, logits, next_token, pooled, texts
+from tests.support.texts import WITHDRAWN, WORDS, Text, assert_plain, classify, logits, next_token, pooled, texts
 
 
 def each_sample(model, batch):
@@ -98,7 +98,7 @@ RARE = {
 }
 
 
-@pytest.mark.quick_cases("first0-later1-*", "first1-later2-*")
+@pytest.mark.ci_cases("first0-later1-*", "first1-later2-*")
 @pytest.mark.filterwarnings(WITHDRAWN)
 @pytest.mark.parametrize("name", RARE)
 @pytest.mark.parametrize("later", [[4], [0, 3, 6, 9], [0, 1, 3, 4, 6, 7, 9, 10]])
@@ -175,7 +175,7 @@ def test_a_weight_that_follows_a_schedule_is_not_checked_at_every_batch():
 @pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}])
 def test_a_sum_over_a_number_that_changes_with_each_batch_is_split(options, monkeypatch):
     """As the Trainer divides by the labels of all accumulated batches. The budget has no room to compare losses."""
-    monkeypatch.setattr("wavelet.waves.microbatches.cost.Cost.inference_bytes", lambda *_: 1e18)
+    monkeypatch.setattr("wavelet.waves.batch.cost.Cost.inference_bytes", lambda *_: 1e18)
     model, items = Text(), 0
 
     def loss(model, batch):

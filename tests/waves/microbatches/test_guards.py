@@ -9,8 +9,19 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.switches import switched
-from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, next_token, pooled, texts
+from tests.support.switches import switched
+from tests.support.texts import (
+    WORDS,
+    Text,
+    assert_close,
+    assert_plain,
+    classify,
+    gradients,
+    logits,
+    next_token,
+    pooled,
+    texts,
+)
 from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.refusal import Refused
 
@@ -224,6 +235,7 @@ def test_a_term_without_targets_leaves_the_check_undecided():
     assert "no targets for a term of the loss" in engine.schedule.reason
 
 
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_a_faint_gradient_at_the_padding_stops_the_trimming_at_the_first_check():
     def loss(model, batch):
         if not engine.checking:
@@ -245,6 +257,7 @@ def test_a_trained_tensor_in_the_batch_keeps_it_whole():
     assert "a tensor that requires a gradient" in engine.schedule.reason
 
 
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_a_forward_that_changes_the_model_gets_no_attempt_in_microbatches():
     """The verification of a batch would notice too, but cannot undo everything, such as a write to a parameter."""
 

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import Text, assert_plain, pooled, texts
+from tests.support.texts import Text, assert_plain, pooled, texts
 
 pytestmark = pytest.mark.usefixtures("large_models")
 REORDERINGS = {
@@ -43,7 +43,7 @@ def test_reordering_within_each_sample_is_split(reorder):
         assert_plain(engine, model, loss, texts(), path="split skipping")
         num_checks = engine.runtime.num_checks
         assert_plain(engine, model, loss, texts(), path="split skipping")
-    assert engine.runtime.num_checks == num_checks == 2
+    assert engine.runtime.num_checks == num_checks == 3  # of splitting, of skipping, and the audit
 
 
 @pytest.mark.parametrize(("others", "path"), [(None, "whole skipping"), (torch.arange(3), "split skipping")])

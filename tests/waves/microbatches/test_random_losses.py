@@ -175,7 +175,7 @@ def run_example(seed, device="cpu", batches=BATCHES, **options):
     return adds_up, split
 
 
-@pytest.mark.quick_cases("12")
+@pytest.mark.ci_cases("12")
 @pytest.mark.filterwarnings("ignore::wavelet.ScheduleWarning")
 @pytest.mark.parametrize("first", range(0, 48, 12))
 def test_every_step_has_the_plain_gradient_and_what_adds_up_is_split(first):

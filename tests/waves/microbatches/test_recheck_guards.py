@@ -5,13 +5,15 @@ import torch
 from torch.nn import functional as F
 
 import wavelet
-from tests.switches import RECHECK, switched
-from tests.texts import Text, assert_plain, classify, next_token, pooled, texts
+from tests.support.switches import RECHECK, switched
+from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
 from wavelet.waves.graph import Graph
 
 from .test_every_batch import Fused
 from .test_guards import SPLIT_ONLY
 from .test_sampled_check import coupled
+
+FIRST_REGULAR_AUDIT = 64
 
 
 def coupled_when_on(model, batch):
@@ -28,8 +30,32 @@ def assert_checked_again(first, second, loss=coupled_when_on):
             assert_plain(engine, model, loss, second, path="whole")
 
 
+@pytest.mark.without_audits("a passed audit puts off the check, as the next test shows")
 def test_the_check_is_repeated_after_some_batches():
     assert_checked_again([switched(False)] * RECHECK, switched(True))
+
+
+def test_by_default_a_coupling_that_runs_no_new_line_is_wrong_until_the_next_audit_which_says_since_when():
+    """This is the first case that the guarantee lists as unnoticed."""
+    model = Text(depth=1)
+    coupled_when_on(model, switched(True)).backward()
+    wanted = gradients(model)
+    with wavelet.Wavelet(model, None, coupled_when_on, **SPLIT_ONLY) as engine:
+        for number in range(FIRST_REGULAR_AUDIT):
+            model.zero_grad()
+            engine.backward(switched(number >= RECHECK))
+        with pytest.raises(AssertionError):
+            assert_close(gradients(model), wanted, 1e-2)
+        with pytest.warns(wavelet.ScheduleWarning, match="at batch 64.* since the audit of batch 0 may differ"):
+            assert_plain(engine, model, coupled_when_on, switched(True), path="whole")
+
+
+def test_with_an_audit_of_every_batch_that_coupling_is_caught_at_once():
+    model = Text(depth=1)
+    with wavelet.Wavelet(model, None, coupled_when_on, audit=1, **SPLIT_ONLY) as engine:
+        assert_plain(engine, model, coupled_when_on, switched(False), path="split trimmed")
+        with pytest.warns(wavelet.ScheduleWarning, match="at batch 1"):
+            assert_plain(engine, model, coupled_when_on, switched(True), path="whole")
 
 
 def test_the_check_is_repeated_for_a_new_batch_size():
@@ -86,6 +112,9 @@ def with_a_new_replay(model, batch):
 
 
 @pytest.mark.parametrize("loss", [with_a_new_operator, with_a_new_replay])
+@pytest.mark.without_audits(
+    "the verification must notice it, and an audit would come first", cases=["with_a_new_operator", "with_a_new_replay"]
+)
 def test_a_change_between_two_checks_is_repeated_whole(loss):
     model = Text(depth=1)
     with wavelet.Wavelet(model, None, loss, **SPLIT_ONLY) as engine:

@@ -10,9 +10,20 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.models import assert_same, trained_weights
-from tests.texts import WITHDRAWN, WORDS, Text, assert_close, assert_plain, classify, logits, next_token, pooled, texts
-from tests.torch_versions import TICK_TOCK
+from tests.support.models import assert_same, trained_weights
+from tests.support.texts import (
+    WITHDRAWN,
+    WORDS,
+    Text,
+    assert_close,
+    assert_plain,
+    classify,
+    logits,
+    next_token,
+    pooled,
+    texts,
+)
+from tests.support.torch_versions import TICK_TOCK
 
 
 def contrastive(model, batch):
@@ -83,7 +94,7 @@ def test_what_can_be_split_and_trimmed_is(name):
     assert (engine.schedule.computed < 1) == engine.schedule.trimmed == (name not in UNTRIMMED or "mean over" in name)
 
 
-@pytest.mark.quick_cases("tokens", "own weight", "last column", "contrastive")
+@pytest.mark.ci_cases("tokens", "own weight", "last column", "contrastive")
 @pytest.mark.filterwarnings(WITHDRAWN)
 @pytest.mark.parametrize("name", LOSSES)
 def test_random_losses_paddings_layouts_and_sizes(name):

@@ -8,19 +8,20 @@ import torch
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import WORDS, Text, assert_plain, classify, logits, next_token, pooled, texts
-from tests.torch_versions import TICK_TOCK
-from wavelet.waves.microbatches import cost
+from tests.support.switches import RECHECK
+from tests.support.texts import WORDS, Text, assert_plain, classify, logits, next_token, pooled, texts
+from tests.support.torch_versions import TICK_TOCK
+from wavelet.waves.batch import cost
 
 
 def checked_batches(loss, batches, model=None):
-    """Return the numbers of the batches at which a check ran."""
+    """Return the numbers of the batches at which the gradient check ran."""
     model, numbers = model or Text(depth=1), []
     with wavelet.Wavelet(model, None, loss, skip=False) as engine:
         for number, batch in enumerate(batches):
-            before = engine.runtime.num_checks
+            before = engine.runtime.chooser.splitter.num_checks
             engine.backward(batch)
-            numbers += [number] * (engine.runtime.num_checks - before)
+            numbers += [number] * (engine.runtime.chooser.splitter.num_checks - before)
     return numbers
 
 
@@ -30,14 +31,20 @@ def coupled(model, batch, strength):
     return F.cross_entropy(scores - strength * scores.detach().mean(0), batch["classes"])
 
 
+@pytest.mark.without_audits("a passed audit puts off the check")
 def test_checks_come_early_and_then_rarely():
     assert checked_batches(classify, [texts()] * 70) == [0, 8, 64]
+
+
+def test_while_whole_batches_pass_their_audits_the_check_is_not_repeated():
+    assert checked_batches(classify, [texts()] * (RECHECK + 1)) == [0]
 
 
 def test_an_undecided_check_backs_off():
     assert checked_batches(lambda model, batch: 0 * classify(model, batch), [texts()] * 30) == [0, 1, 5, 8]
 
 
+@pytest.mark.without_audits("the audit of batch 64 would come before the check")
 def test_a_later_check_that_withdraws_a_pass_says_since_when():
     model, strength = Text(depth=1), 0.0
     with wavelet.Wavelet(model, None, lambda model, batch: coupled(model, batch, strength)) as engine:

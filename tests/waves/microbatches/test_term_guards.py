@@ -11,8 +11,8 @@ import torch
 from wavelet.exchange.counts import REPORTED, SAMPLES
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.coefficients import Coefficients, matching_forms
+from wavelet.waves.microbatches.merging import merge_outputs
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
-from wavelet.waves.microbatches.outputs import merge_outputs
 from wavelet.waves.microbatches.terms import read_terms
 from wavelet.waves.refusal import Refused
 

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import Text, assert_close, gradients, logits, path_of, texts
+from tests.support.texts import Text, assert_close, gradients, logits, path_of, texts
 
 
 def loss_of(scores, batch):
@@ -94,6 +94,7 @@ def test_bookkeeping_is_no_obstacle_to_skipping(loss):
 
 @pytest.mark.parametrize("on_from", [0, 1])
 @pytest.mark.parametrize("loss", [count_of_activations, written_after_assignment, moving_average, queue_in_place])
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops(loss, on_from):
     schedules = schedules_of(loss, on_from=on_from, microbatches=1, skip=True)
     assert list(map(path_of, schedules)) == ["whole skipping"] * on_from + ["whole"] * (3 - on_from)

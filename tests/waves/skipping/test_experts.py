@@ -7,8 +7,8 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import WORDS, assert_plain, classify, texts
-from tests.torch_versions import IS_OLDEST
+from tests.support.texts import WORDS, assert_plain, classify, texts
+from tests.support.torch_versions import IS_OLDEST
 
 WIDTH, EXPERTS = 16, 4
 

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import WORDS, Text, assert_plain, logits, texts
+from tests.support.texts import WORDS, Text, assert_plain, logits, texts
 from wavelet.waves.skipping import deferred
 
 
@@ -46,6 +46,7 @@ def test_a_maximum_over_the_padding_still_shows_beside_such_a_loss():
 
 
 @pytest.mark.parametrize(("cancels", "path"), [(True, "whole skipping"), (False, "whole")])
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_a_small_difference_passes_only_if_rounding_moves_the_plain_gradient_as_far(cancels, path, monkeypatch):
     def loss(model, batch):
         offset = torch.full((WORDS,), 3000.0 * cancels)  # adding and subtracting it loses the last bits

@@ -8,8 +8,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.switches import RECHECK, switched
-from tests.texts import WORDS, Text, assert_close, assert_plain, gradients, logits, texts
+from tests.support.switches import RECHECK, switched
+from tests.support.texts import WORDS, Text, assert_close, assert_plain, gradients, logits, texts
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.waves.skipping.deferred import Deferred
 
@@ -79,6 +79,19 @@ def test_the_check_keeps_all_tokens(case):
     with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
         assert_plain(engine, model, loss, texts(), path="whole")
     assert reason in engine.schedule.reason
+
+
+@pytest.mark.without_audits("an audit would refuse the attempt before it counts, as the check does")
+def test_a_forward_that_changes_the_model_gets_no_attempt_that_skips():
+    model, real_calls = Text(depth=1), []
+
+    def loss(model, batch):
+        real_calls.extend([] if engine.checking else [None])
+        return keeping_a_statistic(model, batch)
+
+    with wavelet.Wavelet(model, None, loss, fast_dropout=False, **WHOLE) as engine:
+        engine.backward(texts())
+    assert len(real_calls) == 1
 
 
 def test_the_check_does_not_use_up_a_graph_from_before_the_call():
@@ -225,6 +238,14 @@ def with_a_written_buffer(model, batch):
     return F.cross_entropy(scores[:, 0] * model.statistic.item(), batch["classes"])
 
 
+def with_a_buffer_written_through_data(model, batch):
+    """That leaves its version as it is, so only its values show the write."""
+    scores = logits(model, batch)
+    if batch["is_on"]:
+        model.statistic.data.copy_(mean_with_padding(scores))
+    return F.cross_entropy(scores[:, 0] * model.statistic.item(), batch["classes"])
+
+
 def with_a_caught_refusal(model, batch):
     scores = logits(model, batch)
     if batch["is_on"]:
@@ -251,11 +272,13 @@ REFUSED_IN_A_BATCH = {
     "ranking": (with_a_ranking, "ranks or counts tokens by their activations"),
     "selection by activations": (with_a_selection_by_activations, "ranks or counts tokens by their activations"),
     "written buffer": (with_a_written_buffer, "the forward changes 'statistic'"),
+    "buffer's data": (with_a_buffer_written_through_data, "the forward changes 'statistic'"),
     "caught refusal": (with_a_caught_refusal, "runs a backward of its own"),
 }
 
 
 @pytest.mark.parametrize("case", REFUSED_IN_A_BATCH)
+@pytest.mark.without_audits("the verification must notice it, and an audit would come first", cases=["buffer's data"])
 def test_a_change_between_two_checks_is_repeated_with_all_tokens(case):
     loss, reason = REFUSED_IN_A_BATCH[case]
     model = Text(depth=1)
@@ -266,6 +289,7 @@ def test_a_change_between_two_checks_is_repeated_with_all_tokens(case):
     assert reason in engine.schedule.reason
 
 
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_a_write_to_unpadded_tokens_does_not_reach_an_operator_from_before_it():
     """Without padding, the tensor that the loss writes to is the packed matrix itself."""
 
@@ -289,6 +313,7 @@ def test_a_deferred_tensor_has_no_address():
         deferred.data_ptr()
 
 
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_batch_norm_keeps_all_tokens_even_before_it_is_used():
     def loss(model, batch):
         scores = logits(model, batch)

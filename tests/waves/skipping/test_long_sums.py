@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import WORDS, assert_plain, texts
+from tests.support.texts import WORDS, assert_plain, texts
 
 CLASSES, WIDTH = 50_000, 64
 

@@ -8,7 +8,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import WORDS, Layer, assert_plain, texts
+from tests.support.texts import WORDS, Layer, assert_plain, texts
 
 
 class Decoder(nn.Module):

@@ -7,7 +7,7 @@ from torch.nn import functional as F
 from torch.nn.utils import parametrizations, parametrize
 
 import wavelet
-from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, path_of, texts
+from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, path_of, texts
 
 from .test_skipping import WHOLE
 from .test_skipping_together import answers

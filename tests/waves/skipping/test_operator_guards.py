@@ -11,11 +11,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.switches import switched
-from tests.texts import WORDS, Text, assert_plain, logits, texts
+from tests.support.switches import switched
+from tests.support.texts import WORDS, Text, assert_plain, logits, texts
+from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.kernels.dropout import Mask, attention
 from wavelet.waves.skipping import heads
-from wavelet.waves.skipping.dropout import Mask, attention
-from wavelet.waves.skipping.layouts import Padding
 
 from .test_skipping import WHOLE
 from .test_skipping_together import Head
@@ -136,11 +136,29 @@ def labelling_padding(model, batch):
 
 
 @pytest.mark.parametrize("loss", [selecting_padding, labelling_padding])
+@pytest.mark.without_audits(
+    "the verification must notice it, and an audit would come first", cases=["labelling_padding"]
+)
 def test_padding_is_not_read_from_the_token_that_stands_for_it(loss):
     model = Text(depth=1)
     with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
         assert_plain(engine, model, loss, switched(False), path="whole skipping")
         assert_plain(engine, model, loss, switched(True), path="whole")
+
+
+def test_flattened_padding_is_not_read_from_the_token_that_stands_for_it():
+    """The indexes of flattened tokens are not verified, since an expert may take padding and put it back."""
+
+    def loss(model, batch):
+        scores = logits(model, batch)
+        num_samples, width, _ = scores.shape
+        positions = width * torch.arange(num_samples) + (width - 1) * batch["is_on"]
+        return F.cross_entropy(scores.view(-1, WORDS)[positions], batch["classes"])
+
+    model = Text(depth=1)
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        assert_plain(engine, model, loss, switched(False, padding="fixed"), path="whole skipping")
+        assert_plain(engine, model, loss, switched(True, padding="fixed"), path="whole")
 
 
 HEADS = {
@@ -184,6 +202,7 @@ def test_a_fused_head_that_is_hooked_is_not_postponed():
     assert "fused heads" not in engine.schedule.rewritten
 
 
+@pytest.mark.without_audits("the verification must notice it, and an audit would come first")
 def test_a_fused_head_does_not_read_labels_that_were_written_after_its_call():
     def loss(model, batch):
         labels = batch["ids"].flatten().clone()

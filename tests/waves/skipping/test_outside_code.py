@@ -12,7 +12,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 import wavelet
-from tests.texts import Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
+from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
 from tests.waves.microbatches.test_same_gradient import contrastive
 
 from .test_skipping import WHOLE, Doubled
@@ -68,7 +68,7 @@ def test_a_model_without_tokens_repeats_one_batch_and_then_keeps_torchs_dropout(
     with wavelet.Wavelet(model, None, loss, microbatches=1, fast_dropout=True) as engine:
         for _ in range(3):
             engine.backward(batch)
-    assert (len(runs), len(calls)) == (3, 4)
+    assert (len(runs), len(calls)) == (3, 5)  # the two more are the audit's plain loop and the attempt that fails
     found = gradients(model)
     torch.manual_seed(0)
     for _ in range(3):

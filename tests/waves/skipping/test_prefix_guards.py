@@ -6,9 +6,9 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import WORDS, assert_plain, texts
-from wavelet.waves.skipping.layouts import Padding
-from wavelet.waves.skipping.ledger import PREFIXES
+from tests.support.texts import WORDS, assert_plain, texts
+from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.ledger import PREFIXES
 
 from .test_skipping import WHOLE
 from .test_skipping_together import Scaled, answers
@@ -100,6 +100,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("case", CHANGES)
+@pytest.mark.without_audits("the verification must notice it, and an audit would come first", cases=["gradient hook"])
 def test_samples_that_begin_to_differ_get_their_own_gradient(case):
     model = Causal(CHANGES[case])
     with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:

@@ -7,7 +7,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import WORDS, assert_plain, classify, texts
+from tests.support.texts import WORDS, assert_plain, classify, texts
 from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.skipping import quantized
 

@@ -6,8 +6,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import WORDS, Text, assert_plain, logits, pooled, texts
-from wavelet.waves.skipping.layouts import Padding
+from tests.support.texts import WORDS, Text, assert_plain, logits, pooled, texts
+from wavelet.waves.batch.layouts import Padding
 
 from .test_skipping import WHOLE
 
@@ -90,6 +90,9 @@ MASKS = {  # the side of the padding, and the arguments that hide it and that do
 
 
 @pytest.mark.parametrize("case", MASKS)
+@pytest.mark.without_audits(
+    "the verification must notice it, and an audit would come first", cases=["queries and keys"]
+)
 def test_attention_that_begins_to_see_the_padding_computes_all_tokens(case):
     side, hiding, showing = MASKS[case]
 

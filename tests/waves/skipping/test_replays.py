@@ -7,7 +7,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
-from tests.texts import Text, assert_close, classify, gradients, pooled, texts
+from tests.support.texts import Text, assert_close, classify, gradients, pooled, texts
 from wavelet._utils._torch.replays import noticing_replays
 
 WAYS = {
@@ -122,7 +122,7 @@ def test_a_replay_that_begins_between_two_checks(options):
         assert_same_masks(engine, model, loss, [texts(0)])
 
 
-@pytest.mark.quick_cases("only_after_other_dropout", "classify")
+@pytest.mark.ci_cases("only_after_other_dropout", "classify")
 @pytest.mark.parametrize("replay", [after_a_pass_in_the_loop, only_after_other_dropout, classify])
 def test_a_budget_recomputes_blocks_instead_of_splitting_the_replayed_call(replay):
     def loss(model, batch):

@@ -11,10 +11,21 @@ from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import wavelet
-from tests.models import assert_same, trained_weights
-from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, next_token, pooled, texts
+from tests.support.models import assert_same, trained_weights
+from tests.support.texts import (
+    WORDS,
+    Text,
+    assert_close,
+    assert_plain,
+    classify,
+    gradients,
+    logits,
+    next_token,
+    pooled,
+    texts,
+)
 from tests.waves.microbatches.test_same_gradient import contrastive
-from wavelet.waves.skipping.dropout import Mask, attention
+from wavelet.waves.kernels.dropout import Mask, attention
 
 WHOLE = {"microbatches": 1, "skip": True}
 
@@ -174,7 +185,7 @@ OTHERS = [  # each with the paddings at which nothing may be skipped, and the re
 POOLINGS = [*((loss, (), "") for loss in IGNORE_PADDING), *OTHERS]
 
 
-@pytest.mark.quick_cases("?", "1?", "2[0-2]")
+@pytest.mark.ci_cases("?", "1?", "2[0-2]")
 @pytest.mark.parametrize("seed", range(4 * len(POOLINGS)))
 def test_random_poolings_masks_and_layouts(seed):
     draw, (loss, refused_paddings, reason) = random.Random(seed), POOLINGS[seed % len(POOLINGS)]
@@ -245,6 +256,7 @@ def test_outputs_and_what_hooks_keep_have_the_plain_values():
     torch.testing.assert_close(kept[-2][real], kept[0][real])
 
 
+@pytest.mark.without_audits("the guard must notice it by itself, and an audit would cover for it")
 def test_an_output_at_the_padding_keeps_all_tokens():
     def loss(model, batch):
         return {"loss": classify(model, batch), "mean": logits(model, batch).mean()}

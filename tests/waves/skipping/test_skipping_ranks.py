@@ -10,12 +10,12 @@ import wavelet
 from tests.emulated_cuda import install
 from tests.emulated_cuda.worker import skip_without_emulation
 from tests.exchange.ranks import run, run_all
-from tests.models import assert_same
-from tests.texts import WORDS, Text, assert_close, classify, logits, schedule_as_large, texts
-from tests.torch_versions import fully_shard
+from tests.support.models import assert_same
+from tests.support.texts import WORDS, Text, assert_close, classify, logits, schedule_as_large, texts
+from tests.support.torch_versions import fully_shard
 from tests.waves.microbatches.test_same_gradient import contrastive
 from wavelet.exchange import AllReduce, LocalSGD
-from wavelet.waves.skipping.dropout import Mask
+from wavelet.waves.kernels.dropout import Mask
 
 from .test_skipping import Products, labelled
 
@@ -81,7 +81,7 @@ CASES = [
 ]
 
 
-@pytest.mark.quick_cases(
+@pytest.mark.ci_cases(
     "own leak accumulated",
     "strategy whole leak",
     "DDP whole leak accumulated",

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils import checkpoint
 
 import wavelet
-from tests.texts import (
+from tests.support.texts import (
     WITHDRAWN,
     WORDS,
     Text,
@@ -23,9 +23,9 @@ from tests.texts import (
     next_token,
     texts,
 )
-from tests.torch_versions import TICK_TOCK
+from tests.support.torch_versions import TICK_TOCK
 from tests.waves.microbatches.test_same_gradient import contrastive
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 from wavelet.waves.skipping import heads
 
 from .test_skipping import SIZES, WHOLE, Doubled, Products, labelled

@@ -28,9 +28,9 @@ from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.wave import Wave
 from wavelet.engine.common.options import LossFunction
 from wavelet.exchange import Exchange
+from wavelet.waves.batch.samples import Part
+from wavelet.waves.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
 from wavelet.waves.loss import num_targets, split_result
-from wavelet.waves.microbatches.samples import Part
-from wavelet.waves.model_state import ABSENT, BufferSlots, Slot, write
 from wavelet.waves.snapshot import Snapshot
 
 

@@ -20,7 +20,7 @@ from wavelet.waves.memory.edges import BlockEdges
 from wavelet.waves.memory.gates import Passage
 from wavelet.waves.memory.plan import Plan, make_plan
 from wavelet.waves.memory.request import Request
-from wavelet.waves.watcher import Event, timed
+from wavelet.waves.progress_events import Event, timed
 
 BATCHES_TO_TIME = 6
 """The batches per wave, after planning, on which the waves' contention is measured."""

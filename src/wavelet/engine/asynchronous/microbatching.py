@@ -15,22 +15,22 @@ from wavelet.devices import Cpu, Device
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.chooser import Chooser
+from wavelet.engine.optimizers import together
+from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.updates import together
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 from wavelet.waves.loss import num_targets
+from wavelet.waves.microbatches.forward_verification import ForwardVerification
+from wavelet.waves.microbatches.merging import merge_outputs
 from wavelet.waves.microbatches.microbatch import Result
-from wavelet.waves.microbatches.outputs import merge_outputs
 from wavelet.waves.microbatches.retry import Retry, drop_frames, may_be_due_to_splitting
 from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
-from wavelet.waves.microbatches.verification import Verification
 from wavelet.waves.microbatches.weighting import all_shares, total_of, weighted
 from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.schedules import Schedule
@@ -89,7 +89,7 @@ class Microbatching:
                 evaluated = Evaluated(*run_loss(model, self._options, split.microbatches[0].batch))
                 break
             others, is_compiled, covers = list(model.others.values()), model.is_compiled(), not model.communicates
-            verification = Verification(
+            verification = ForwardVerification(
                 model.module, others, split.verdict, is_compiled=is_compiled, covers_model=covers
             )
             try:
@@ -141,7 +141,7 @@ class Microbatching:
             request = replace(request, threads=torch.get_num_threads(), overlaps=False)
         return chooser.split(context, request, retry)
 
-    def _evaluate(self, model: Model, split: Split, verification: Verification) -> Evaluated:
+    def _evaluate(self, model: Model, split: Split, verification: ForwardVerification) -> Evaluated:
         verdict, losses, weights, results = split.verdict, [], [], []
         for microbatch in split.microbatches:
             clear_cached_weights()  # microbatches would share their nodes

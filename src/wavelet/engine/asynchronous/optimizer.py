@@ -20,9 +20,14 @@ from wavelet._utils._torch.optimizers import drop_post_step_hooks, step_hook_tab
 from wavelet.devices import bytes_of, local
 from wavelet.devices.batches import holds_values, parts_of, reachable_tensors
 from wavelet.devices.gradients import Gradients, copy_all
-from wavelet.engine.updates.hyper_parameters import HyperParameters, changed_entries, read_hyper_parameters, same_value
-from wavelet.engine.updates.optimizer_state import spread_as
-from wavelet.engine.updates.several import members
+from wavelet.engine.optimizers.hyper_parameters import (
+    HyperParameters,
+    changed_entries,
+    read_hyper_parameters,
+    same_value,
+)
+from wavelet.engine.optimizers.optimizer_state import spread_as
+from wavelet.engine.optimizers.several import members
 
 Mapped = dict[Any, Any]
 """Maps an original, by its id or the address of its memory, to its copy."""

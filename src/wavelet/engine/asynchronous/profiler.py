@@ -18,7 +18,7 @@ from wavelet.waves.memory.edges import BlockEdges
 from wavelet.waves.memory.profile import NO_CONTENTION, Profile, Shapes, Timing, fits, model_print, shapes_in
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds, BytesRecorder, SecondsRecorder
 from wavelet.waves.memory.seconds import contention_in, seconds_between
-from wavelet.waves.watcher import Event, Watcher, timed
+from wavelet.waves.progress_events import Event, Watcher, timed
 
 Lesson = Literal["calls", "bytes", "seconds"]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.updates.hyper_parameters import HyperParameters
+from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 from wavelet.exchange import Count, Share
 
 _OFTEN = 3

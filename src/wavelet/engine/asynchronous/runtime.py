@@ -29,14 +29,14 @@ from wavelet.engine.common.options import Options
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device, waves_of
 from wavelet.engine.common.step import Step
-from wavelet.engine.updates import HyperParameters
+from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
+from wavelet.waves.batch.samples import Part
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
-from wavelet.waves.microbatches.samples import Part
 from wavelet.waves.microbatches.splitter import Splitter
+from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.watcher import Event
 
 
 class ReplicaRuntime(Runtime):

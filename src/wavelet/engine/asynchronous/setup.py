@@ -17,10 +17,10 @@ from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.wave import WaveGroup
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
-from wavelet.engine.updates import LossScale
+from wavelet.engine.optimizers import LossScale
 from wavelet.exchange import Exchange, Setting
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.waves.model_state import BufferSlots
+from wavelet.waves.buffers_and_attributes import BufferSlots
 
 
 class Machinery(NamedTuple):

@@ -26,10 +26,10 @@ from wavelet.engine.asynchronous.division import SplitFindings
 from wavelet.engine.asynchronous.replica import Replica, make_replicas
 from wavelet.engine.common.options import Options, Words
 from wavelet.exchange.transport.fsdp import is_sharded
+from wavelet.waves.batch.samples import Part, Samples
 from wavelet.waves.compiling import is_compiled
 from wavelet.waves.loss import num_targets, split_result
-from wavelet.waves.microbatches.outputs import joined
-from wavelet.waves.microbatches.samples import Part, Samples
+from wavelet.waves.microbatches.merging import joined
 
 SAMPLES_TO_TRY = 32
 LEAST_WITH_NOISE = 10

@@ -11,7 +11,7 @@ from typing import Any
 from wavelet.devices import HostValue
 from wavelet.engine.asynchronous.wave import WaveTask
 from wavelet.engine.common.step import LostBatchError, Step
-from wavelet.waves.microbatches.outputs import joined
+from wavelet.waves.microbatches.merging import joined
 from wavelet.waves.turns import Turns
 
 

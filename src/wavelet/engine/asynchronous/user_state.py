@@ -22,9 +22,9 @@ from wavelet.devices.fingerprint import fingerprints
 from wavelet.engine.asynchronous.guarded import Guard
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.updates import HyperParameters, changed_entries, members, read_hyper_parameters
+from wavelet.engine.optimizers import HyperParameters, changed_entries, members, read_hyper_parameters
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
-from wavelet.waves.model_state import Attributes, BufferSlots, Values, cloned, fits
+from wavelet.waves.buffers_and_attributes import Attributes, BufferSlots, Values, cloned, fits
 
 
 class UserState:

@@ -17,11 +17,11 @@ from wavelet.engine.asynchronous.ordering import OrderedTurns
 from wavelet.engine.asynchronous.recompute import guard_recomputation, note_recomputation, offer_between_blocks
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.updates import HyperParameters
+from wavelet.engine.optimizers import HyperParameters
 from wavelet.exchange import Share
 from wavelet.waves.compiling import is_compiled
+from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import NoProgressError, Stopped
-from wavelet.waves.watcher import Watcher
 
 
 def wave_name(index: int) -> str:

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from wavelet._version import __version__
 from wavelet.devices import tensors_in
 from wavelet.engine.common.options import Options
-from wavelet.engine.updates import Numbers, kind, read_hyper_parameters
+from wavelet.engine.optimizers import Numbers, kind, read_hyper_parameters
 from wavelet.exchange import Alone, Exchange, connect
 
 

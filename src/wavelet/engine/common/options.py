@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet.engine.common.validation import check_count
-from wavelet.engine.updates import UpdateSettings
+from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
 from wavelet.waves.memory import Request
 

@@ -13,11 +13,11 @@ from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine.common.options import Options
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_scheduler
-from wavelet.engine.updates import members
+from wavelet.engine.optimizers import members
 from wavelet.exchange import Exchange
 from wavelet.waves.memory.plan import Plan
+from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.watcher import Event
 
 _Self = TypeVar("_Self", bound="Runtime")
 

@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from wavelet._utils._torch.modules import Loss
 from wavelet._utils.text.warnings import TrainingWarning, warn
-from wavelet.engine.updates import UpdateSettings, members, rule_named
+from wavelet.engine.optimizers import UpdateSettings, members, rule_named
 
 MAX_WAVES = 64
 AUTO_RESYNC = 32

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.devices import map_tensors
-from wavelet.waves.microbatches.outputs import is_cache
+from wavelet.waves.outputs import is_cache
 from wavelet.waves.refusal import Code, Feature, Refused
 from wavelet.waves.skipping.deferred import Lazy
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from wavelet.engine.common.options import Tuning
 from wavelet.engine.synchronous.model import Model
-from wavelet.waves.microbatches.microbatch import elements_of
-from wavelet.waves.microbatches.padding import padding_ids_of
-from wavelet.waves.microbatches.rows import Rows, structure_of
+from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.padding import padding_ids_of
+from wavelet.waves.batch.rows import Rows, structure_of
 from wavelet.waves.refusal import Refusal
 
 

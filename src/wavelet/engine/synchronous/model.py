@@ -21,8 +21,8 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
+from wavelet.waves.buffers_and_attributes import BufferSlots
 from wavelet.waves.compiling import compiled_forward, has_compiled_parts
-from wavelet.waves.model_state import BufferSlots
 from wavelet.waves.refusal import Code, Refusal
 
 _MOSTLY_FROZEN = 0.25

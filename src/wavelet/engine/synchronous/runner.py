@@ -19,19 +19,19 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.attempt import Workspace
+from wavelet.engine.synchronous.attempts.attempt import Workspace
+from wavelet.engine.synchronous.attempts.recovery import Recovery
+from wavelet.engine.synchronous.attempts.rollback import Rollback
+from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.audit.auditor import Auditor, BatchAudit
 from wavelet.engine.synchronous.budget.planner import BudgetPlanner
-from wavelet.engine.synchronous.choice import BatchChoice
-from wavelet.engine.synchronous.chooser import Chooser
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.chooser import Chooser
+from wavelet.engine.synchronous.choosing.released import ReleasedSplit
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.peers import Peers
-from wavelet.engine.synchronous.recovery import Recovery
-from wavelet.engine.synchronous.released import ReleasedSplit
+from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
-from wavelet.engine.synchronous.rollback import Rollback
-from wavelet.engine.synchronous.shares import Shares
 from wavelet.exchange import Exchange
 from wavelet.waves import schedules
 from wavelet.waves.executor import Executor

@@ -22,27 +22,28 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.engine.common.validation import check_all_optimized, check_inside_model, needs_closure
-from wavelet.engine.synchronous import saving, update
-from wavelet.engine.synchronous.accumulated import Accumulated
-from wavelet.engine.synchronous.batch_weight import BatchWeight
-from wavelet.engine.synchronous.chooser import Chooser
-from wavelet.engine.synchronous.closure import update_with_closure
+from wavelet.engine.optimizers import members
+from wavelet.engine.synchronous import saving
+from wavelet.engine.synchronous.attempts.shares import Shares
+from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.correction import DdpPeers
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.peers import Peers
-from wavelet.engine.synchronous.ranks import ExchangePeers, RankSync
+from wavelet.engine.synchronous.ranks.correction import DdpPeers
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.synchronous.ranks.rank_sync import ExchangePeers, RankSync
+from wavelet.engine.synchronous.ranks.sharded import ShardedPeers, Sharding
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.engine.synchronous.runner import Runner
-from wavelet.engine.synchronous.sharded import ShardedPeers, Sharding
-from wavelet.engine.synchronous.shares import Shares
-from wavelet.engine.synchronous.updater import Updater
-from wavelet.engine.updates import members
+from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.synchronous.update.accumulated import Accumulated
+from wavelet.engine.synchronous.update.batch_weight import BatchWeight
+from wavelet.engine.synchronous.update.closure import update_with_closure
+from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError, Share
 from wavelet.waves.memory.plan import Plan
+from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.turns import NoProgressError
-from wavelet.waves.watcher import Event
 
 
 class SynchronousRuntime(Runtime):
@@ -63,7 +64,7 @@ class SynchronousRuntime(Runtime):
         self._calls = OneCall()
         self._hooks = ExitStack()
         if self._model.device.type == "cuda":
-            self._hooks.enter_context(update.counters_on_host(optimizer))
+            self._hooks.enter_context(optimizer_step.counters_on_host(optimizer))
         self._num_batches = 0
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
         self._is_closed = False
@@ -450,7 +451,7 @@ class SynchronousRuntime(Runtime):
                 with self._call():
                     self._begin_update(1)
                     self._updater.divide(ranks.finish())
-                    update.clip(self.optimizer, self._updater.max_norm(None))
+                    optimizer_step.clip(self.optimizer, self._updater.max_norm(None))
 
         def after(*_: Any) -> None:
             if not self._calls.is_entered:

@@ -10,9 +10,9 @@ from torch.optim import Optimizer
 from wavelet.devices import local
 from wavelet.devices.gradients import multiply_
 from wavelet.engine.common.state import map_state
+from wavelet.engine.optimizers import LossScale, changed_entries, kind, members
+from wavelet.engine.optimizers.optimizer_state import check_optimizer_state, load_optimizer_state, spread_as
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.updates import LossScale, changed_entries, kind, members
-from wavelet.engine.updates.optimizer_state import check_optimizer_state, load_optimizer_state, spread_as
 
 
 def save(model: Model, optimizer: Optimizer, scale: LossScale | None) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
 from wavelet.engine.common.options import Words
-from wavelet.engine.updates import rule_named
+from wavelet.engine.optimizers import rule_named
 from wavelet.integrations.asynchronous.views import metrics_of, view_of
 from wavelet.integrations.tools import is_check_copy, refuse_asynchronous
 

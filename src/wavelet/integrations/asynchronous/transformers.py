@@ -19,7 +19,7 @@ from transformers import TrainerCallback
 from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import Words
-from wavelet.engine.updates import rule_named
+from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
 from wavelet.integrations.tools import is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
 from wavelet.waves.loss import num_targets

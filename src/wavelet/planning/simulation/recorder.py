@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 from wavelet.devices import move, num_samples
 from wavelet.devices.device import autocasting
 from wavelet.engine.autotune import copies, untouched
-from wavelet.engine.synchronous import update
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
+from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.engine.wavelet import Wavelet
 from wavelet.exchange import Alone
 from wavelet.exchange.sync.rows import embeddings_of
@@ -89,8 +89,8 @@ class Recorder:
             replay.backward(loss)
             totals.append(_now(self._device) - start)
         start = _now(self._device)
-        update.clip(self._optimizer, options.settings.clip_grad_norm)
-        update.step(self._optimizer, fused=options.tuning.fused)
+        optimizer_step.clip(self._optimizer, options.settings.clip_grad_norm)
+        optimizer_step.step(self._optimizer, fused=options.tuning.fused)
         updating = _now(self._device) - start
         self._model.zero_grad()
 

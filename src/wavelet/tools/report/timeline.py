@@ -18,7 +18,7 @@ from wavelet.waves.memory.seconds import simulate
 if TYPE_CHECKING:
     from wavelet.waves.memory.plan import Plan
     from wavelet.waves.memory.profile import Profile
-    from wavelet.waves.watcher import Event
+    from wavelet.waves.progress_events import Event
 
 Kind = Literal["forward", "backward", "turn", "wait"]
 

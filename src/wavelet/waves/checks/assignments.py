@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.modules import noticing_assignments
 from wavelet._utils._torch.tensors import version_of
-from wavelet.waves.model_state import ABSENT
+from wavelet.waves.buffers_and_attributes import ABSENT
 from wavelet.waves.snapshot import is_same
 
 

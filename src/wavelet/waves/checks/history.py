@@ -139,8 +139,8 @@ def require_checked_operators(
 ) -> None:
     """Raise `Refused` if a loss has a kind of node that was neither ``checked`` nor ``added`` by Wavelet.
 
-    The kinds of operator that an `Observer` has ``observed`` count as nodes. The new kinds join ``checked``, since the
-    check that follows the refusal covers them.
+    The kinds of operator that an `OperatorObserver` has ``observed`` count as nodes. The new kinds join ``checked``,
+    since the check that follows the refusal covers them.
     """
     new = (operators_of(graph) | observed) - checked - added
     if new:

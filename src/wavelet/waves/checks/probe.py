@@ -32,7 +32,7 @@ from wavelet._utils._torch.autograd import clear_cached_weights, next_node_numbe
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device
 from wavelet.waves.checks.assignments import Assignments
-from wavelet.waves.checks.module_state import ModuleState, rehearsal
+from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
@@ -80,7 +80,7 @@ class Probe:
         output_tolerance: for the other outputs, which may be in 16 bits although the loss is not.
     """
 
-    def __init__(self, model: nn.Module, device: Device, state: ModuleState, *, is_sharded: bool = False) -> None:
+    def __init__(self, model: nn.Module, device: Device, state: ModuleChanges, *, is_sharded: bool = False) -> None:
         self._model = model
         self._device = device.device
         self._is_sharded = is_sharded

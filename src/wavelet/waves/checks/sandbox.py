@@ -36,8 +36,8 @@ from wavelet._utils._torch.tensors import (
 )
 from wavelet._utils.blame import delegate
 from wavelet.devices.quantized import has_packed_weight
+from wavelet.waves.batch.operator_counts import OperatorCounts
 from wavelet.waves.checks.arrangements import Arrangements
-from wavelet.waves.checks.counts import OperatorCounts
 from wavelet.waves.checks.dropout import DropoutMasks
 from wavelet.waves.refusal import Code, Refusal, Refused
 from wavelet.waves.write_log import WriteLog

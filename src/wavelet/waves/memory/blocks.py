@@ -12,7 +12,7 @@ from torch import nn
 
 from wavelet.waves.memory.edges import After, Before, WatchedForwards
 from wavelet.waves.memory.heap import Mark, record_heap
-from wavelet.waves.watcher import Watcher
+from wavelet.waves.progress_events import Watcher
 
 _FORWARD_DONE = "forward_done"
 

@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from wavelet.devices import tensors_in
-from wavelet.waves.watcher import Watcher
+from wavelet.waves.progress_events import Watcher
 
 
 class BlockEdges:

@@ -9,8 +9,8 @@ import torch
 
 from wavelet.devices import Device
 from wavelet.waves.memory.interlock import Chain, Interlock
+from wavelet.waves.progress_events import Event, Watcher
 from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Event, Watcher
 
 _NOBODY = math.inf
 

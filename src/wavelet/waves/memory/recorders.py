@@ -14,7 +14,7 @@ from torch import nn
 from wavelet._utils._torch.autograd import node_number
 from wavelet.devices import Device, bytes_of
 from wavelet.waves.memory.heap import record_heap
-from wavelet.waves.watcher import Watcher
+from wavelet.waves.progress_events import Watcher
 
 NODE_BYTES = 1300
 """Of a node of autograd, or of a gradient, with what hangs on it; measured with memray on models of 29 to 2,700."""

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.memory.profile import NO_CONTENTION, Contention
 from wavelet.waves.memory.recorders import BlockSeconds
-from wavelet.waves.watcher import Event
+from wavelet.waves.progress_events import Event
 
 WARM_UP, MEASURED = 12, 24
 """Batches; a multiple of 1, 2 and 3 waves. Schedules are periodic after a few rounds."""

@@ -29,24 +29,26 @@ from wavelet._utils.blame import delegate
 from wavelet.devices import move
 from wavelet.devices.device import Device, RandomState
 from wavelet.exchange.counts import SAMPLES
+from wavelet.waves.batch.cost import Cost, elements_of, work_of
+from wavelet.waves.batch.padding import IGNORED, Side, needed_widths
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.arrangements import Arrangements, reordering_of_samples, strides_over_padding
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import FLOOR, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
+from wavelet.waves.checks.sampling import narrowed, shortest_first
 from wavelet.waves.checks.sandbox import DroppedActivations, refusing_replays
 from wavelet.waves.graph import Graph
 from wavelet.waves.loss import num_targets, split_result
 from wavelet.waves.microbatches.coefficients import DIFFERENT_DIVISORS, matching_forms, require_same_terms, updated_form
-from wavelet.waves.microbatches.cost import Cost, work_of
 from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
-from wavelet.waves.microbatches.microbatch import Microbatch, Result, elements_of
-from wavelet.waves.microbatches.outputs import MergeRules, learn_merge_rules, without_caches
-from wavelet.waves.microbatches.padding import Side, needed_widths
-from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.microbatches.selecting import make_microbatch, narrowed, shortest_first
+from wavelet.waves.microbatches.merging import MergeRules, learn_merge_rules
+from wavelet.waves.microbatches.microbatch import Microbatch, Result
+from wavelet.waves.microbatches.selecting import make_microbatch
 from wavelet.waves.microbatches.terms import Terms, read_terms, term_gradients
 from wavelet.waves.microbatches.verdict import Evidence
-from wavelet.waves.microbatches.weighting import IGNORED, SUM, all_shares, known_shares
+from wavelet.waves.microbatches.weighting import SUM, all_shares, known_shares
+from wavelet.waves.outputs import without_caches
 from wavelet.waves.refusal import Code, Mismatch, Refused, Scope
 from wavelet.waves.weight_gradients import find_weight_gradients
 

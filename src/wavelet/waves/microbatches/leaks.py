@@ -21,9 +21,9 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import shape_of
 from wavelet.devices.host import send
+from wavelet.waves.batch.padding import Side
+from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.graph import Graph
-from wavelet.waves.microbatches.padding import Side
-from wavelet.waves.microbatches.rows import fields_of
 
 READS_PADDING = "the loss depends on the padding"
 _VIEWS = ("ViewBackward0", "UnsafeViewBackward0")

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from wavelet.devices import tensors_in
-from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.microbatches.terms import Terms
 
 
@@ -45,14 +42,3 @@ class Result(NamedTuple):
     reported: float | None
     outputs: Mapping[str, Any]
     terms: Terms | None = None
-
-
-def elements_of(batch: Any) -> int:
-    """Return the number of elements in a batch's tensors, which is the cost models' measure of its size.
-
-    A batch without any matrix may be tokenized by the loss, so its texts count as padded matrices of bytes.
-    """
-    tensors = tensors_in(batch)
-    if any(tensor.dim() > 1 for tensor in tensors):
-        return sum(tensor.numel() for tensor in tensors)
-    return sum(map(math.prod, shapes_in(batch)))

@@ -8,11 +8,12 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from wavelet.exchange.counts import REPORTED
-from wavelet.waves.microbatches import cost, sharing
+from wavelet.waves.batch import cost, sharing
+from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.padding import Side, sample_lengths
+from wavelet.waves.batch.rows import Rows, fields_of
 from wavelet.waves.microbatches.check import CheckLimit
-from wavelet.waves.microbatches.microbatch import Microbatch, elements_of
-from wavelet.waves.microbatches.padding import Side, sample_lengths
-from wavelet.waves.microbatches.rows import Rows, fields_of
+from wavelet.waves.microbatches.microbatch import Microbatch
 from wavelet.waves.microbatches.verdict import Evidence, Verdict
 from wavelet.waves.refusal import Code, Refusal
 

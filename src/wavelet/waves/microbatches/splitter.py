@@ -17,13 +17,13 @@ from dataclasses import replace
 
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.exchange.counts import REPORTED
+from wavelet.waves.batch.padding import Side, find_sides
+from wavelet.waves.batch.rows import Rows, fields_of
 from wavelet.waves.checks.probe import Checker, Probe
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.microbatches.check import Check
 from wavelet.waves.microbatches.leaks import READS_PADDING
-from wavelet.waves.microbatches.padding import Side, find_sides
-from wavelet.waves.microbatches.rows import Rows, fields_of
 from wavelet.waves.microbatches.selecting import make_microbatch
 from wavelet.waves.microbatches.split import NOT_FASTER, TOO_SMALL, Split, SplitRequest
 from wavelet.waves.microbatches.terms import OPAQUE

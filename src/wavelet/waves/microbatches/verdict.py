@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from wavelet.waves.batch.cost import Cost
+from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.microbatches.coefficients import Form
-from wavelet.waves.microbatches.cost import Cost
-from wavelet.waves.microbatches.outputs import MergeRules
-from wavelet.waves.microbatches.padding import Side
+from wavelet.waves.microbatches.merging import MergeRules
 from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 
 _FREE_RECHECKS = 2

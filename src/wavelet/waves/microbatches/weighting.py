@@ -13,15 +13,14 @@ from torch import Tensor
 
 from wavelet.devices.host import on_host
 from wavelet.exchange.counts import REPORTED, SAMPLES
+from wavelet.waves.batch.padding import IGNORED
+from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
-from wavelet.waves.microbatches.rows import fields_of
 
 SUM = "sum"
 """The weighting of a loss that is no mean: every microbatch has the share one."""
 DIVISOR = "the divisor of the loss"
 """The weighting by what the autograd graph shows that the loss is divided by."""
-IGNORED = -100
-"""The label that torch's losses ignore by default."""
 
 _MAX_FLOAT_DIMS = 2
 """Weights and masks have a value for each sample or token. Larger tensors are features, and slow to count."""

@@ -1,1 +1,1 @@
-"""Rewriting the operators of an unmodified forward: skipping needless tokens, and faster CPU kernels for the rest."""
+"""Rewriting the operators of an unmodified forward, so that it skips the tokens that the loss does not need."""

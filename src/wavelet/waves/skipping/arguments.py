@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.skipping.deferred import Deferred
-from wavelet.waves.skipping.layouts import Layout
 
 
 def operators_named(*names: str) -> set[Any]:

@@ -22,7 +22,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy
 import torch
 from torch import Tensor, nn
 
@@ -34,17 +33,16 @@ from wavelet._utils._torch.tensors import (
     wrapper_of,
 )
 from wavelet._utils.blame import delegate
-from wavelet.devices.host import send
+from wavelet.devices.gradients import has_nonzero
+from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.checks.outliers import standing_out
+from wavelet.waves.ledger import NEEDS_SKIPPED, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Refused
-from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import NEEDS_SKIPPED, PREFIXES, TOKENS, Ledger
 
 _MAX_DEPTH = 48
 """How many operators may wait behind each other. Each takes a few Python frames, and Python limits recursion."""
 _PREFIX_TOLERANCE = 1e-6
 """The relative difference up to which two copies of a prefix count as equal. Kernels may round rows differently."""
-_OUTLIER_FACTOR = 3
-"""A real value plus this many times the largest magnitude lies outside of all real values. Any factor above 2 does."""
 METADATA = {
     *(Tensor.size, Tensor.dim, Tensor.numel, Tensor.is_floating_point, Tensor.is_complex, Tensor.__len__),
     *(getattr(Tensor, name).__get__ for name in ("shape", "dtype", "device", "ndim", "layout", "requires_grad")),
@@ -239,7 +237,7 @@ class TokenRows:
         with self._context.modes():
             dense = values.index_select(0, layout.on_device.packed_row)
             if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
-                dense = _standing_out(dense, values.detach(), layout, in_range=ledger.fills_in_range)
+                dense = standing_out(dense, values.detach(), layout, in_range=ledger.fills_in_range)
 
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
@@ -266,13 +264,6 @@ class TokenRows:
         self.ledger.count_repeated(self.work * self._num_selected)
 
 
-def has_nonzero(gradient: Tensor) -> Tensor:
-    """Return the answer as a tensor, so that the host need not wait for a GPU."""
-    if gradient.is_cpu and gradient.numel() and not gradient.is_complex():
-        return torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
-    return gradient.any()
-
-
 def _are_rows_close(flat: Tensor, rows: Tensor, other_rows: Tensor) -> bool:
     """Whether two lists of rows of a matrix hold the same values up to rounding."""
     first = flat.index_select(0, rows)
@@ -280,28 +271,6 @@ def _are_rows_close(flat: Tensor, rows: Tensor, other_rows: Tensor) -> bool:
     if torch.equal(first, second):
         return True
     return bool(((first - second).abs().amax(1) <= _PREFIX_TOLERANCE * second.abs().amax(1)).all())
-
-
-def outliers(values: Tensor, layout: Layout) -> Tensor:
-    """Return what, when added, takes each feature of the skipped tokens above or below all real ones."""
-    return _OUTLIER_FACTOR * _signs_of_skipped(layout) * values.abs().amax(0)
-
-
-def _standing_out(dense: Tensor, values: Tensor, layout: Layout, *, in_range: bool) -> Tensor:
-    """Move the skipped tokens beyond the real ``values``, or only to each feature's largest or smallest."""
-    if not in_range:
-        return dense + outliers(values, layout)
-    signs = _signs_of_skipped(layout)
-    extremes = torch.where(signs > 0, values.amax(0), values.amin(0))
-    # The first term is exactly zero and only carries the gradient, so that rounding cannot leave the range.
-    return (dense + dense.detach().neg()) + torch.where(signs == 0, dense.detach(), extremes)
-
-
-def _signs_of_skipped(layout: Layout) -> Tensor:
-    """Return a column with a random sign for each skipped position, and zero for the others."""
-    generator = numpy.random.default_rng(0)  # torch's generator must not advance
-    signs = torch.from_numpy(generator.choice([-1, 1], (layout.size, 1)))
-    return send(signs * ~layout.real[:, None], layout.device)
 
 
 class Storage:

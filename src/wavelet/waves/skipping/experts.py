@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice, operators_named
 from wavelet.waves.skipping.deferred import TokenRows
-from wavelet.waves.skipping.layouts import Layout
 
 _MOVE_ROWS = operators_named(
     *("index_select", "gather", "take_along_dim", "flip", "roll"),

@@ -13,14 +13,14 @@ from torch import Tensor, nn
 from wavelet._utils._torch.tensors import is_last_held_elsewhere
 from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.devices import map_tensors
+from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.checks.history import require_checked_operators
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, blames_fast_path, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
-from wavelet.waves.skipping.kernels import KERNELS
-from wavelet.waves.skipping.layouts import Layout, Padding
-from wavelet.waves.skipping.ledger import COMPILED_FUNCTION, DROPOUT, PREFIXES, TOKENS, Ledger
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.operators import Skipping

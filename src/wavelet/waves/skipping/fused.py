@@ -19,9 +19,9 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.waves.faults import is_own_fault
+from wavelet.waves.ledger import FUSED_HEADS, Ledger
 from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.skipping.deferred import METADATA, CallContext, Lazy
-from wavelet.waves.skipping.ledger import FUSED_HEADS, Ledger
 
 
 class FusedCall:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 
 from wavelet.devices.gpu_rates import GpuRates, possible_rates
-from wavelet.waves.microbatches import cost
+from wavelet.waves.batch import cost
 
 EFFICIENCY = 0.7
 """The part of a GPU's peak rates that large kernels are assumed to reach."""

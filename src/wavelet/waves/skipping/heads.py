@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from wavelet.waves.kernels.products import fast_product
+from wavelet.waves.ledger import CHUNKS
 from wavelet.waves.skipping.deferred import TokenRows
-from wavelet.waves.skipping.ledger import CHUNKS
 from wavelet.waves.skipping.long_sums import with_enough_rows
-from wavelet.waves.skipping.products import fast_product
 from wavelet.waves.weight_gradients import continues_product
 
 MIN_CLASSES = 8192

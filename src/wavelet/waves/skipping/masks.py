@@ -22,10 +22,10 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import next_node_number, node_number
 from wavelet._utils._torch.interception import without_modes
+from wavelet.waves.batch.layouts import MASK, Layout, Padding, without_edge_run
 from wavelet.waves.graph import Graph
+from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code
-from wavelet.waves.skipping.layouts import MASK, Layout, Padding, without_edge_run
-from wavelet.waves.skipping.ledger import Ledger
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 

@@ -24,8 +24,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 from wavelet._utils._torch.tensors import tree_map_only, version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import describes_samples, known_values, on_host, send
+from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code
-from wavelet.waves.skipping.ledger import Ledger
 
 _NAMES = (
     *("__getitem__", "__setitem__", "view", "reshape", "flatten", "contiguous", "squeeze", "unsqueeze", "expand"),

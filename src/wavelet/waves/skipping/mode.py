@@ -40,17 +40,17 @@ from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_su
 from wavelet._utils._torch.wrappers import may_return_lazily
 from wavelet._utils.blame import delegate
 from wavelet.devices.quantized import is_quantized_operator
-from wavelet.waves import observer
+from wavelet.waves import operator_observer
+from wavelet.waves.batch import cost
+from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.faults import is_own_fault
-from wavelet.waves.microbatches import cost
+from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.dropout import Mask, attention
+from wavelet.waves.kernels.interface import Handler
+from wavelet.waves.kernels.registry import KERNELS, protect_custom_backwards
+from wavelet.waves.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code
-from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
-from wavelet.waves.skipping.dropout import Mask, attention
-from wavelet.waves.skipping.kernel import Handler
-from wavelet.waves.skipping.kernels import KERNELS, protect_custom_backwards
-from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
 from wavelet.waves.skipping.scope import BlockScope
 
 GRADIENT_HOOKS = {Tensor.register_hook, Tensor.retain_grad}
@@ -111,7 +111,7 @@ class Rewriting(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        observer.report(func, args, kwargs)
+        operator_observer.report(func, args, kwargs)
         if not self._layouts and func not in self._handlers:
             return self._call(func, args, kwargs)
         if is_quantized_operator(func, args):

@@ -29,6 +29,10 @@ from wavelet._utils._torch.tensors import GROUPED_PRODUCT, base_of, tree_leaves,
 from wavelet._utils.blame import delegate
 from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
+from wavelet.waves.batch.layouts import MIN_SHARED, Layout, Padding
+from wavelet.waves.kernels.dropout import Mask
+from wavelet.waves.kernels.products import fast_product
+from wavelet.waves.ledger import DROPOUT, FUSED_HEADS, NEEDS_SKIPPED, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping import counting, experts, quantized
 from wavelet.waves.skipping.arguments import (
@@ -38,17 +42,13 @@ from wavelet.waves.skipping.arguments import (
     operators_named,
 )
 from wavelet.waves.skipping.deferred import Deferred, Storage, TokenRows, computed
-from wavelet.waves.skipping.dropout import Mask
 from wavelet.waves.skipping.fused import FusedCall, PerToken
 from wavelet.waves.skipping.heads import chunked_cross_entropy
-from wavelet.waves.skipping.layouts import MIN_SHARED, Layout, Padding
-from wavelet.waves.skipping.ledger import DROPOUT, FUSED_HEADS, NEEDS_SKIPPED, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.skipping.long_sums import with_enough_rows
 from wavelet.waves.skipping.masks import MaskReader
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.prefixes import treats_alike
-from wavelet.waves.skipping.products import fast_product
 from wavelet.waves.skipping.rankings import COUNTS, RANKINGS, Rankings
 from wavelet.waves.skipping.reads import PaddingReads
 from wavelet.waves.skipping.scope import PackedTensor

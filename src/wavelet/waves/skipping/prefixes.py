@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from wavelet.waves.skipping.layouts import Layout
+from wavelet.waves.batch.layouts import Layout
 
 
 def treats_alike(layout: Layout, operands: Iterable[tuple[Tensor, Layout | None]], result: Any) -> bool:

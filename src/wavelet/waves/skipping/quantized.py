@@ -16,9 +16,9 @@ from typing import Any
 from torch import Tensor
 
 from wavelet._utils._torch.interception import without_modes
+from wavelet.waves.ledger import QUANTIZED, Ledger
 from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.skipping.deferred import TokenRows
-from wavelet.waves.skipping.ledger import QUANTIZED, Ledger
 
 
 def on_real_tokens(ledger: Ledger, layer: Callable[[Tensor], Any], rows: TokenRows, num_dims: int) -> TokenRows:

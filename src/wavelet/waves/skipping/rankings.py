@@ -12,11 +12,11 @@ from typing import Any
 
 from torch import Tensor
 
+from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.checks.arrangements import counts_down_rows
+from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.arguments import operators_named, ranks_features
-from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import Ledger
 
 RANKINGS = operators_named("sort", "argsort", "topk", "kthvalue", "median", "multinomial")
 COUNTS = operators_named("cumsum", "nonzero", "argwhere", "where", "bincount", "histc", "unique")

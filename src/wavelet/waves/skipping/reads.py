@@ -18,11 +18,11 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.host import send
+from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.ledger import NEEDS_SKIPPED, Ledger
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
 from wavelet.waves.skipping.deferred import computed
-from wavelet.waves.skipping.layouts import Layout
-from wavelet.waves.skipping.ledger import NEEDS_SKIPPED, Ledger
 from wavelet.waves.skipping.mirror import Mirror
 
 _ATTENTION_ARGUMENTS = "query", "key", "value", "attn_mask", "dropout_p", "is_causal"

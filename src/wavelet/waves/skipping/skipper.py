@@ -24,26 +24,25 @@ from torch import Tensor
 from wavelet._utils.blame import delegate
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import map_tensors, move
+from wavelet.waves.batch import cost
+from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.batch.padding import Side, find_sides
+from wavelet.waves.batch.rows import Rows, fields_of
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import FLOOR, Checker, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
 from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
+from wavelet.waves.checks.sampling import at_quantiles, narrowed, shortest_first
 from wavelet.waves.faults import is_own_fault
+from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION, TOKENS
 from wavelet.waves.loss import split_result
-from wavelet.waves.microbatches import cost
-from wavelet.waves.microbatches.microbatch import elements_of
-from wavelet.waves.microbatches.outputs import is_same_output, needs_padding, without_caches
-from wavelet.waves.microbatches.padding import find_sides
-from wavelet.waves.microbatches.rows import Rows, fields_of
-from wavelet.waves.microbatches.selecting import at_quantiles, narrowed, shortest_first
-from wavelet.waves.microbatches.verdict import Evidence
+from wavelet.waves.outputs import is_same_output, needs_padding, without_caches
 from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Scope, refusal_for, refused_feature
-from wavelet.waves.skipping.attention import FastAttention
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
-from wavelet.waves.skipping.kernels import KERNELS
-from wavelet.waves.skipping.layouts import Padding
-from wavelet.waves.skipping.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION, TOKENS
 from wavelet.waves.skipping.verdict import GUESSES
 
 _MAX_COMPUTED = 0.95
@@ -71,7 +70,8 @@ class SkipRequest(NamedTuple):
     Args:
         batch, rows: the batch, and its samples or why they cannot be told apart.
         path: with the parts that the options allow.
-        split: the evidence on which it is split, if it is. That shows that its samples are independent.
+        split_sides: the padding that is trimmed, or None unless it is split. Splitting shows that its samples are
+            independent.
         batch_number: for warnings.
         saving: surrounds the forwards of a check, to save memory.
         together: surrounds each phase of a check under FSDP, and raises on all ranks if it has raised on one.
@@ -80,7 +80,7 @@ class SkipRequest(NamedTuple):
     batch: Any
     rows: Rows | Refusal
     path: FastPath
-    split: Evidence | None
+    split_sides: Sequence[Side] | None
     batch_number: int
     saving: Callable[[], AbstractContextManager[Any]] = nullcontext
     together: Callable[[], AbstractContextManager[Any]] = nullcontext
@@ -178,7 +178,7 @@ class Skipper(Checker):
         with request.together():
             products = path.ledger.products
             # Narrowed samples have less padding than their batch, so any padding in them is enough.
-            is_narrowed = request.split is not None or path.is_on_gpu
+            is_narrowed = request.split_sides is not None or path.is_on_gpu
             skips_enough = products.computed - products.repeated < _MAX_COMPUTED * products.total
             if not skips_enough and not (is_narrowed and path.ledger.has_padding):
                 raise Refused(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", scope=Scope.UNTIL_RETRY)
@@ -329,28 +329,29 @@ def _checked_samples(request: SkipRequest, sharing: list[int]) -> Any:
 
     The rows in ``sharing`` have a common prefix, and are among them.
     """
-    rows, path, split = request.rows, request.path, request.split
+    rows, path = request.rows, request.path
+    is_split = request.split_sides is not None
     if isinstance(rows, Refusal):
         return request.batch
     # Two samples are enough if they are known to be independent, and their lengths are known before the loss runs.
-    is_pair_enough = split is not None and any(field.dim() > 1 for field in fields_of(request.batch).values())
+    is_pair_enough = is_split and any(field.dim() > 1 for field in fields_of(request.batch).values())
     count = 2 if is_pair_enough or (path.is_on_gpu and rows.size < _MIN_GPU_BATCH) else 4
     if rows.size <= count:
         return request.batch
 
     longer = 0.25 if path.is_bounded else 0.5
-    quantiles = [longer, 0.0] if split else [0.6, 0.0, 1.0, 0.3]
+    quantiles = [longer, 0.0] if is_split else [0.6, 0.0, 1.0, 0.3]
     is_memory_scarce = path.is_on_gpu or (path.is_bounded and bool(path.sharded))
     if is_memory_scarce:
         quantiles = [quantile / _SHORT_PART for quantile in quantiles]
-    sides = split.sides if split else find_sides(request.batch, path.padding_ids)
+    sides = find_sides(request.batch, path.padding_ids) if request.split_sides is None else request.split_sides
     order = shortest_first(rows, sides)
     chosen = at_quantiles(order, quantiles)
     rows_are_samples = rows.is_aligned and all(row < rows.size for row in sharing)
     if sharing and rows_are_samples:
         chosen = [*sharing, *reversed(chosen)]
     chosen = list(dict.fromkeys([*chosen, *order]))[:count]  # in a small batch several quantiles are one sample
-    return narrowed(rows, chosen, sides).batch if split or is_memory_scarce else rows.select(chosen)
+    return narrowed(rows, chosen, sides).batch if is_split or is_memory_scarce else rows.select(chosen)
 
 
 def _at_real_tokens(output: Any, paddings: Sequence[Tensor]) -> Any:

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.ledger import FUSED_HEADS, PREFIXES, QUANTIZED, TOKENS
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
-from wavelet.waves.skipping.ledger import FUSED_HEADS, PREFIXES, QUANTIZED, TOKENS
 
 GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 """The parts that are used only after a check has seen them at work."""

@@ -11,18 +11,19 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.engine.synchronous.test_budget import MIB
-from tests.engine.synchronous.test_inside import negatives
-from tests.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
-from tests.torch_versions import IS_OLDEST
+from tests.engine.synchronous.budget.test_choices import MIB
+from tests.engine.synchronous.inside.test_same_gradient import negatives
+from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
+from tests.support.torch_versions import IS_OLDEST
 from tests.waves.skipping.test_skipping_together import Head, answers
+from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.audit.comparison import BatchComparison, Inconclusive
 from wavelet.engine.synchronous.budget import meter
 from wavelet.engine.synchronous.inside.modules import InsideModules
-from wavelet.engine.synchronous.shares import Shares
 from wavelet.waves.backward import Backward
-from wavelet.waves.microbatches import selecting, verification
-from wavelet.waves.skipping import attention, channels, deferred, dropout, fast_path, fused, heads, operators
+from wavelet.waves.kernels import attention, channels_last, dropout
+from wavelet.waves.microbatches import forward_verification, selecting
+from wavelet.waves.skipping import deferred, fast_path, fused, heads, operators
 
 
 def convolutions():
@@ -122,7 +123,7 @@ FAULTS = {  # what is trained, where the fault is planted, and the path that is 
     "fused heads": ((causal, of_fused_head, answers), fused.FusedCall, "result", scaled, "whole skipping"),
     "fast dropout": (TEXT, dropout.Mask, "apply", scaled, "split skipping"),
     "fast attention": (ATTENDING, attention.FastAttention, "attend", scaled, "split skipping"),
-    "channels-last": (IMAGES, channels.ChannelsLast, "_convolution", scaled, "whole"),
+    "channels-last": (IMAGES, channels_last.ChannelsLast, "_convolution", scaled, "whole"),
     "trimming": (TEXT, selecting, "needed_widths", trimming_too_much, "split skipping"),
     "a second wave": (TEXT, Backward, "__init__", with_a_wrong_wave, "split skipping"),
     "microbatches inside modules": (LARGE_AND_WHOLE, InsideModules, "_second_pass", with_wrong_gradients, WHOLE),
@@ -147,7 +148,7 @@ def test_a_planted_fault_is_caught_before_it_counts_and_costs_only_its_feature(f
     with wavelet.Wavelet(model, None, loss, audit=1, **options) as engine:
         engine.backward(batch)  # the checks pass before the fault is there
         model.zero_grad()
-        for guarding in (fast_path, verification):
+        for guarding in (fast_path, forward_verification):
             monkeypatch.setattr(guarding, "require_checked_operators", lambda *_: None)
         monkeypatch.setattr(owner, name, plant(getattr(owner, name)))
         with pytest.warns(wavelet.ScheduleWarning, match=f"at batch 1, .* do without the feature '{feature}'"):
@@ -197,13 +198,13 @@ def test_a_budget_that_needs_a_wrong_recomputation_is_refused(monkeypatch):
 def test_channels_last_may_round_coarsely_only_if_it_was_asked_for_and_may_never_be_wrong():
     def rewritten(factor, **options):
         with (
-            mock.patch.object(channels.ChannelsLast, "_convolution", scaled(original, factor)),
+            mock.patch.object(channels_last.ChannelsLast, "_convolution", scaled(original, factor)),
             wavelet.Wavelet(convolutions(), None, of_images, **options) as engine,
         ):
             engine.backward(torch.randn(4, 3, 8, 8))
         return engine.schedule.rewritten
 
-    original = channels.ChannelsLast._convolution
+    original = channels_last.ChannelsLast._convolution
     assert rewritten(1) == ("channels-last",)
     assert rewritten(1.001, channels_last=True) == ("channels-last",)
     assert not rewritten(1.001)

@@ -12,11 +12,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.engine.synchronous.test_budget import MIB, peak  # noqa: F401
-from tests.models import assert_same
-from tests.texts import Text, assert_close, assert_plain, classify, gradients, next_token, texts
+from tests.engine.synchronous.budget.test_choices import MIB, peak  # noqa: F401
+from tests.support.models import assert_same
+from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, next_token, texts
+from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.audit import spilling
-from wavelet.engine.synchronous.shares import Shares
 from wavelet.waves.refusal import Code, Refused
 
 from .test_faults import convolutions, of_images

@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.exchange.ranks import run, run_all
-from tests.texts import Text, assert_close, gradients, path_of, pooled, schedule_as_large, texts
+from tests.support.texts import Text, assert_close, gradients, path_of, pooled, schedule_as_large, texts
 from wavelet.waves.skipping import deferred
 
 from .test_faults import late_mixup, scaled

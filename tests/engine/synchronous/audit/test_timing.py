@@ -6,9 +6,9 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
-from tests.texts import Text, assert_plain, classify, logits, pooled, texts
-from wavelet.engine.synchronous.choice import BatchChoice
-from wavelet.waves.microbatches import verification
+from tests.support.texts import Text, assert_plain, classify, logits, pooled, texts
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.waves.microbatches import forward_verification
 
 SPLIT = "split skipping"
 
@@ -99,7 +99,7 @@ def test_a_new_line_that_only_an_audit_finds_wrong_causes_no_warning(monkeypatch
 
     model = Text(depth=1)
     monkeypatch.setattr(BatchChoice, "forget_checks", lambda _: None)
-    monkeypatch.setattr(verification, "require_checked_operators", lambda *_: None)
+    monkeypatch.setattr(forward_verification, "require_checked_operators", lambda *_: None)
     with wavelet.Wavelet(model, None, loss) as engine:
         for step, path in enumerate((SPLIT, "whole")):  # noqa: B007
             assert_plain(engine, model, loss, texts(), path=path)

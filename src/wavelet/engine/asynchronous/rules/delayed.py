@@ -16,7 +16,7 @@ from wavelet._utils._torch import foreach
 from wavelet.devices.gradients import Gradients, of_trained
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy, stand_in
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.updates.hyper_parameters import HyperParameters
+from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 
 
 class Delayed(UpdateRule):

@@ -17,7 +17,7 @@ from wavelet._utils._torch import foreach
 from wavelet.devices.gradients import Gradients, mean_of_window, of_trained
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.updates.hyper_parameters import HyperParameters
+from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 
 
 class Neighbour(UpdateRule):

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from wavelet.devices.gradients import Gradients, copy_all
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy, stand_in
 from wavelet.engine.asynchronous.rules.whole_rounds import WholeRounds
-from wavelet.engine.updates.hyper_parameters import HyperParameters
+from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 
 
 class Predicted(WholeRounds):

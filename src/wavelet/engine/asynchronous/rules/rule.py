@@ -14,10 +14,10 @@ from wavelet._utils._torch import foreach
 from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients, add_, all_finite, divide_, give_gradients, multiply_, take_gradients
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
-from wavelet.engine.updates.hyper_parameters import HyperParameters, Numbers, read_hyper_parameters
-from wavelet.engine.updates.loss_scale import LossScale
-from wavelet.engine.updates.optimizer_state import check_optimizer_state, load_optimizer_state
-from wavelet.engine.updates.several import kind
+from wavelet.engine.optimizers.hyper_parameters import HyperParameters, Numbers, read_hyper_parameters
+from wavelet.engine.optimizers.loss_scale import LossScale
+from wavelet.engine.optimizers.optimizer_state import check_optimizer_state, load_optimizer_state
+from wavelet.engine.optimizers.several import kind
 from wavelet.exchange import Count, Exchange, Share
 from wavelet.waves.update_rules import UpdateSettings
 

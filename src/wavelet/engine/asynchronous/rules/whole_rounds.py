@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from wavelet.devices.gradients import Gradients, add_, take_gradients
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
-from wavelet.engine.updates.hyper_parameters import HyperParameters
+from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 from wavelet.exchange import Share
 
 

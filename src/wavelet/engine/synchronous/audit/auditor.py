@@ -22,15 +22,15 @@ from typing import Any
 
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
-from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import novelty
 from wavelet.engine.synchronous.audit.comparison import BatchComparison, Inconclusive
 from wavelet.engine.synchronous.audit.records import AuditRecord
-from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
 from wavelet.waves.schedules import Audit, Schedule
-from wavelet.waves.skipping.kernels import KERNELS
 
 logger = logging.getLogger("wavelet")
 _EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS

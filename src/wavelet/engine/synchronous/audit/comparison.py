@@ -14,19 +14,19 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from wavelet.devices import Device
-from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import parts
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences
 from wavelet.engine.synchronous.audit.runs import Reference, candidate_for, run_candidate, run_plainly
-from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.batch.padding import find_sides
+from wavelet.waves.batch.rows import Rows, fields_of
 from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
 from wavelet.waves.faults import is_own_fault, who_raised
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.memory.heap import record_heap
-from wavelet.waves.microbatches.padding import find_sides
-from wavelet.waves.microbatches.rows import Rows, fields_of
 from wavelet.waves.refusal import Code, Feature, Refused, Scope
 
 _MAX_ROUNDING_IN_16_BITS = 0.2

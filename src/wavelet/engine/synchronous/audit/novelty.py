@@ -9,11 +9,11 @@ import torch
 
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.batches import parts_of
-from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.model import Model
-from wavelet.waves.microbatches.padding import find_sides
-from wavelet.waves.microbatches.rows import Rows, fields_of
+from wavelet.waves.batch.padding import find_sides
+from wavelet.waves.batch.rows import Rows, fields_of
 
 _WIDER = 2
 """How many times as wide as any audited batch a batch must be to be new. A model may change its behaviour with the

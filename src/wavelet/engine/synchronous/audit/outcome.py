@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from wavelet.devices import tensors_in
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of
-from wavelet.waves.microbatches.outputs import without_caches
+from wavelet.waves.outputs import without_caches
 
 _SMALL = 1e-2
 """A loss or a statistic may be what is left of larger terms, so below this size differences count absolutely."""

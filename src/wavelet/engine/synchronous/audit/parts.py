@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 import torch
 
-from wavelet.engine.synchronous.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves import schedules
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.microbatches.microbatch import Microbatch
-from wavelet.waves.microbatches.rows import Rows
 from wavelet.waves.microbatches.splitter import weighted_split
 
 _GROWTH = 4

@@ -18,23 +18,23 @@ from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
 from wavelet.devices import Device, move
-from wavelet.engine.synchronous.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit.dropout import WithoutMasks
 from wavelet.engine.synchronous.audit.logits import reusing_gradients
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
-from wavelet.engine.synchronous.choice import BatchChoice
-from wavelet.engine.synchronous.correction import LocalPeers
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
-from wavelet.waves.checks.module_state import ModuleState, rehearsal
+from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.checks.projection import Projection, projected, projector
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
-from wavelet.waves.observer import allows_function_mode
+from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.refusal import Code, Refused
 
 
@@ -127,7 +127,7 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
 @contextmanager
 def _traceless(
     model: Model, device: Device, others: Iterable[nn.Module], *, watches: bool = True
-) -> Iterator[tuple[Sandbox, ModuleState]]:
+) -> Iterator[tuple[Sandbox, ModuleChanges]]:
     is_gathering = bool(model.sharded_modules())
     sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True)
     with ExitStack() as stack:

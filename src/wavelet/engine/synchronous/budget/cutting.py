@@ -11,10 +11,10 @@ from wavelet.engine.synchronous.budget.fitting import Fitting
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.engine.synchronous.budget.recompute import recomputable
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.batch.cost import largest_first
+from wavelet.waves.batch.padding import needed_widths, sample_lengths, trim
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.memory.footprint import Footprint
-from wavelet.waves.microbatches.cost import largest_first
-from wavelet.waves.microbatches.padding import needed_widths, sample_lengths, trim
-from wavelet.waves.microbatches.rows import Rows
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Evidence
 from wavelet.waves.skipping.fast_path import FastPath

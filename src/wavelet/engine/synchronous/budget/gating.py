@@ -21,9 +21,9 @@ from wavelet.waves.memory.edges import BlockEdges
 from wavelet.waves.memory.gates import NewPath, Passage
 from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.microbatches.split import Split
+from wavelet.waves.progress_events import Event, Watcher, timed
 from wavelet.waves.refusal import Code, Feature, Refused
 from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Event, Watcher, timed
 
 
 @dataclass

@@ -27,13 +27,13 @@ from wavelet.engine.synchronous.inside.history import ModuleHistory
 from wavelet.engine.synchronous.inside.independence import TWO_DO_NOT_FIT
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model
+from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.executor import Executor
 from wavelet.waves.memory.footprint import Footprint, elements, peak_of, single_block
 from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
-from wavelet.waves.microbatches.microbatch import elements_of
 from wavelet.waves.microbatches.retry import Retry, may_be_due_to_splitting
-from wavelet.waves.microbatches.rows import Rows
 from wavelet.waves.microbatches.split import SplitRequest
 from wavelet.waves.refusal import Code, Feature, Refusal, blames_fast_path, refused_feature
 from wavelet.waves.skipping.fast_path import FastPath

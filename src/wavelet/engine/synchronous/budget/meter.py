@@ -32,7 +32,9 @@ from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.backward import Accumulation, Backward
-from wavelet.waves.checks.module_state import rehearsal
+from wavelet.waves.batch.padding import with_padding
+from wavelet.waves.batch.rows import Rows
+from wavelet.waves.checks.module_changes import rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.executor import use_threads, without_autocast
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
@@ -43,13 +45,11 @@ from wavelet.waves.memory.footprint import Footprint, elements, single_block
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import NODE_BYTES, BlockBytes, BytesRecorder, SecondsRecorder
-from wavelet.waves.microbatches.padding import with_padding
-from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.observer import Observer
+from wavelet.waves.operator_observer import OperatorObserver
+from wavelet.waves.progress_events import Watcher
 from wavelet.waves.refusal import Feature, Refused
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Watcher
 
 _Result = TypeVar("_Result")
 _RETIMED = 3
@@ -222,7 +222,7 @@ class Meter:
             watcher.update_done()
         return edges.calls if counts_calls else {}
 
-    def _run_loss(self, batch: Any, observer: Observer) -> torch.Tensor:
+    def _run_loss(self, batch: Any, observer: OperatorObserver) -> torch.Tensor:
         """Call the loss function. What it writes to parameters is copied first, as it is in a real attempt."""
         has_fast_path = current_mode() is not None
         with nullcontext() if self._model.is_compiled() else observer.forward(has_mode=has_fast_path):
@@ -252,7 +252,7 @@ class Meter:
             self.seconds += time.perf_counter() - started
 
     @contextmanager
-    def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[tuple[ExitStack, Observer]]:
+    def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[tuple[ExitStack, OperatorObserver]]:
         """Surround a measurement, and give it a stack for what else it must undo, and the observer of its forward."""
         if self._last_error is not None:  # a forward that has raised may have left its activations in a reference cycle
             self._last_error = None
@@ -264,14 +264,14 @@ class Meter:
             self._last_error = id(error)
             raise
 
-    def _isolate(self, stack: ExitStack, *, has_gradients: bool) -> Observer:
+    def _isolate(self, stack: ExitStack, *, has_gradients: bool) -> OperatorObserver:
         """Keep a measurement from the modules' state, from the other ranks and from the gradients."""
         model = self._model
         is_compiled = model.is_compiled()
         others = list(model.others.values())
         state = stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
         state.add_named_by(self._options.loss)
-        observer = Observer(state)
+        observer = OperatorObserver(state)
         stack.callback(observer.undo)
         if has_other_ranks() and not is_compiled:  # they may not be measuring
             stack.callback(self._note_collectives, stack.enter_context(LocalCollectives()))

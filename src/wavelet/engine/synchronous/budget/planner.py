@@ -36,8 +36,8 @@ from wavelet.engine.synchronous.budget.inside import InsidePlanner, WholeBatchPl
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.engine.synchronous.budget.recompute import recomputable
 from wavelet.engine.synchronous.budget.resting import Resting
-from wavelet.engine.synchronous.choice import BatchChoice
-from wavelet.engine.synchronous.chooser import Chooser
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model

@@ -8,9 +8,9 @@ import torch
 from torch.optim import Optimizer
 
 from wavelet.devices import Device, bytes_of, tensors_in
+from wavelet.engine.optimizers import members
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.update import is_fused
-from wavelet.engine.updates import members
+from wavelet.engine.synchronous.update.optimizer_step import is_fused
 from wavelet.exchange import Exchange
 
 _BUFFER_COPIES = 4

@@ -17,11 +17,11 @@ from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device, move
 from wavelet.devices.device import RandomState
 from wavelet.engine.synchronous.model import Model
-from wavelet.waves.checks.module_state import ModuleState, rehearsal
+from wavelet.waves.batch.rows import Rows
+from wavelet.waves.buffers_and_attributes import Slot
+from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.waves.faults import is_own_fault
-from wavelet.waves.microbatches.rows import Rows
-from wavelet.waves.model_state import Slot
 from wavelet.waves.snapshot import Snapshot
 
 _SIMPLE = (bool, int, float, str, type(None))
@@ -46,7 +46,7 @@ def set_up(model: Model, device: Device, loss: Callable[[Any], Any], rows: Rows)
             forward(samples)
             new = {slot: value for slot, value in _contents(model).items() if value is not before.get(slot)}
             has_changed = bool(state.changed())
-            after_first = ModuleState(module)
+            after_first = ModuleChanges(module)
             forward(then)
             return new if has_changed and not after_first.changed() else None
 
@@ -60,7 +60,7 @@ def set_up(model: Model, device: Device, loss: Callable[[Any], Any], rows: Rows)
         return False  # the check has met the same error, and says so
 
     random_state = RandomState(device)
-    outside = ModuleState(module, others, covers_model=False)
+    outside = ModuleChanges(module, others, covers_model=False)
     with outside.watching():
         forward(first_two)
     outside.restore()

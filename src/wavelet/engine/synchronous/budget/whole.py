@@ -15,11 +15,11 @@ from torch import nn
 
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.engine.synchronous.inside.modules import InsideModules
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
 from wavelet.waves.memory.profile import fits, shapes_in
 from wavelet.waves.memory.recorders import BlockBytes
-from wavelet.waves.microbatches.rows import Rows
 from wavelet.waves.skipping.fast_path import FastPath
 
 _FIRST_SIZES = 2, 4

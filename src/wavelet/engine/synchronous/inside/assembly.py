@@ -33,8 +33,8 @@ from wavelet.engine.synchronous.inside.calls import (
     listed,
     rebuilt,
 )
-from wavelet.waves.microbatches.outputs import is_cache, is_same_output
-from wavelet.waves.microbatches.rows import fields_of
+from wavelet.waves.batch.rows import fields_of
+from wavelet.waves.outputs import is_cache, is_same_output
 from wavelet.waves.refusal import Code, Mismatch
 
 

@@ -28,10 +28,10 @@ from wavelet._utils._torch.tensors import version_of
 from wavelet._utils.blame import delegate
 from wavelet.devices import map_tensors
 from wavelet.engine.synchronous.caches import entries_of, with_copies
+from wavelet.waves.batch.padding import Side
+from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.memory.profile import Shapes
-from wavelet.waves.microbatches.outputs import is_cache
-from wavelet.waves.microbatches.padding import Side
-from wavelet.waves.microbatches.rows import fields_of
+from wavelet.waves.outputs import is_cache
 from wavelet.waves.refusal import Code, Refused
 
 _CONSTANTS = (bool, int, float, str, NoneType, enum.Enum, slice, torch.dtype, torch.device, nn.Module)

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from wavelet.engine.synchronous.inside.independence import Finding, SampleBytes
+from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.memory.footprint import Footprint
-from wavelet.waves.microbatches.cost import Cost
 from wavelet.waves.microbatches.verdict import cost_to_state
 from wavelet.waves.refusal import Feature, Refusal, refusal_from_state, refusal_to_state
 

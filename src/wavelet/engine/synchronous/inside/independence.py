@@ -26,16 +26,16 @@ from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.engine.synchronous.inside.assembly import Assembly, Placement, learn_placements
 from wavelet.engine.synchronous.inside.calls import ModuleCall, ModuleMicrobatch, ModuleResult, leaves_of
 from wavelet.engine.synchronous.inside.poison import reaches_other_samples
+from wavelet.waves.batch.cost import Cost, work_of
+from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.probe import Probe, probing
 from wavelet.waves.checks.projection import Projection
+from wavelet.waves.checks.sampling import at_quantiles
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
-from wavelet.waves.microbatches.cost import Cost, work_of
-from wavelet.waves.microbatches.outputs import is_same_output
-from wavelet.waves.microbatches.padding import Side
-from wavelet.waves.microbatches.selecting import at_quantiles
+from wavelet.waves.outputs import is_same_output
 from wavelet.waves.refusal import Code, Mismatch, Refusal, Refused, refusal_for
 from wavelet.waves.skipping.deferred import computed
 from wavelet.waves.skipping.fast_path import FastPath

@@ -41,17 +41,17 @@ from wavelet.engine.synchronous.inside.passes import Forwards, Passes, Recompute
 from wavelet.engine.synchronous.inside.sizes import Sizes
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves import schedules
-from wavelet.waves.checks.module_state import ModuleState
+from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.batch.padding import Side, find_sides
+from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.executor import Executor
 from wavelet.waves.faults import fault_report, is_own_fault, raises_faults
 from wavelet.waves.memory.footprint import Footprint
-from wavelet.waves.microbatches.padding import Side, find_sides
 from wavelet.waves.microbatches.retry import may_be_due_to_splitting
 from wavelet.waves.microbatches.split import SplitRequest
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, refusal_for
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
-from wavelet.waves.skipping.layouts import Layout
 
 ADDED_OPERATORS = frozenset({f"{Recomputed.__name__}Backward"})
 """The kinds of node that the graph of the loss has only because of this."""
@@ -243,7 +243,7 @@ class InsideModules:
         if len(footprint.measured) > num_measured:
             self.seconds += time.perf_counter() - started
 
-        state = ModuleState(call.module)
+        state = ModuleChanges(call.module)
         passes = Passes(forwards)
         assembly = passes.first(microbatches)
         if changed := state.changed():

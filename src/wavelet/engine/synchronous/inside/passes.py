@@ -43,13 +43,13 @@ from wavelet.waves.checks.projection import projected
 from wavelet.waves.executor import Executor, Forwarded
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.leaks import READS_PADDING
+from wavelet.waves.progress_events import Watcher
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.deferred import computed
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.snapshot import Snapshot
 from wavelet.waves.turns import Turns
-from wavelet.waves.watcher import Watcher
 
 _TOLERANCE_FACTOR = 10
 """A recomputed output may differ by so many times the check's tolerance, so that rounding does not fail a batch."""

@@ -14,13 +14,13 @@ from wavelet.engine.synchronous.inside.calls import ModuleMicrobatch, leaves_of
 from wavelet.engine.synchronous.inside.independence import sample_bytes
 from wavelet.engine.synchronous.inside.passes import Forwards, weighted_sum
 from wavelet.waves.backward import Accumulation, Backward
-from wavelet.waves.checks.module_state import rehearsal
+from wavelet.waves.batch import cost
+from wavelet.waves.checks.module_changes import rehearsal
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 from wavelet.waves.memory.footprint import Footprint, single_block
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.recorders import NODE_BYTES
-from wavelet.waves.microbatches import cost
 from wavelet.waves.microbatches.split import SplitRequest
 from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.turns import Turns

@@ -1,0 +1,144 @@
+"""Lets the sides of a comparison between trainers take turns, each in its own processes."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import random
+import socket
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+
+from wavelet.tools.bench import scripts
+from wavelet.tools.bench.launch import Workers, pause
+from wavelet.tools.bench.turns import take_turns
+from wavelet.tools.report.machine import peak_resident_bytes
+
+BANKING = "banking77-train.csv"
+GSM8K = "gsm8k-test.jsonl"
+PEER = "batch_rebalance"
+
+
+@dataclass
+class TrainerSide:
+    """One side of a case, in its own process."""
+
+    in_waves: bool
+    data: Path
+    folder: str
+    steps: int
+    per_round: int
+    name: str
+    done: int = 0
+    started: float = 0.0
+
+    @classmethod
+    def begin(cls, fields: dict[str, Any]) -> TrainerSide:
+        """In a worker, rebuild the side that `run_sides` has described, and set the seeds."""
+        transformers.set_seed(0)
+        return cls(**{**fields, "data": Path(fields["data"])})
+
+    def wait(self, report: Any = None) -> None:
+        """Report, and wait for the next turn."""
+        pause("round", report=report)
+        self.started = time.perf_counter()
+
+    def stepped(self, loss: float, engine: Any) -> None:
+        self.done += 1
+        if self.done % self.per_round == 0:
+            seconds = (time.perf_counter() - self.started) / self.per_round
+            report = {"seconds": seconds, "loss": loss, "peak_bytes": peak_resident_bytes()}
+            if engine is not None:
+                report |= {"schedule": str(engine.schedule), "checks": engine.runtime.num_checks}
+                report["check_seconds"] = engine.runtime.check_seconds
+            self.wait(report)
+
+    def rows(self, name: str) -> list[Any]:
+        with (self.data / name).open(encoding="utf-8", newline="") as file:
+            rows = list(csv.DictReader(file)) if name == BANKING else list(map(json.loads, file))
+        return random.Random(0).sample(rows, min(len(rows), 32 * self.steps))
+
+    def train(self, kind: Any, config: Any, batch: int, **given: Any) -> None:
+        """Run a Trainer with its default settings, apart from precision and reporting."""
+        if self.in_waves:
+            from wavelet.integrations.transformers import WaveletMixin
+
+            kind = type(kind.__name__, (WaveletMixin, kind), {})
+        side = self
+
+        class Turns(transformers.TrainerCallback):
+            def on_train_begin(self, *_: Any, **__: Any) -> None:
+                side.wait()
+
+            def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
+                if "loss" in logs:
+                    side.stepped(logs["loss"], getattr(made, "engine", None))
+
+        quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "logging_steps": 1}
+        if self.name == PEER:  # the same samples in a step, sorted into two microbatches of equal cost
+            batch //= 2
+            quiet |= {"train_sampling_strategy": "batch_rebalance", "gradient_accumulation_steps": 2}
+        args = config(
+            self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, bf16=False, **quiet
+        )
+        made = kind(args=args, callbacks=[Turns()], **given)
+        made.train()
+
+
+def environments(ranks: int) -> list[dict[str, str]]:
+    """Return what torchrun would give each rank on this machine; nothing for a single process."""
+    if ranks == 1:
+        return [{}]
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    threads = max(1, torch.get_num_threads() // ranks)
+    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": threads}
+    common |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), ranks)
+    return [{key: str(each) for key, each in {**common, "RANK": at, "LOCAL_RANK": at}.items()} for at in range(ranks)]
+
+
+def run_sides(
+    worker: Callable[..., None],
+    sources: dict[str, str | None],
+    data: Path,
+    turns: int,
+    per_round: int,
+    ranks: int = 1,
+    **arguments: Any,
+) -> dict[str, list[Any]]:
+    """Let the sides take turns, each in ``worker(side, **arguments)``, and return the reports of the slowest ranks.
+
+    ``sources`` gives each side the folder that it imports Wavelet from: "" for this tree, None to train without it.
+
+    Raises:
+        RunFailed: a side has failed.
+    """
+    sides: dict[str, Workers] = {}
+
+    def turn(name: str, number: int) -> Any:
+        time.sleep(0.05)  # until the other side's OpenMP threads stop spinning
+        return max((event["report"] for event in sides[name].turn()), key=lambda each: each["seconds"])
+
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        for name, source in sources.items():
+            launches, path = [], {"PYTHONPATH": source} if source else {}
+            for rank, variables in enumerate(environments(ranks)):
+                side = TrainerSide(
+                    source is not None, data, f"{folder}/{name}{rank}", turns * per_round, per_round, name
+                )
+                launches.append(
+                    scripts.launch_of(worker, os.environ | path | variables, side=asdict(side), **arguments)
+                )
+            sides[name] = stack.enter_context(Workers(launches, timeout=None))
+        for workers in sides.values():
+            workers.receive()
+        return take_turns(sides, turns, turn)

@@ -1,1 +1,0 @@
-"""Runs over several hosts, on one machine."""

@@ -1,1 +1,0 @@
-"""Does it work with the models that people have?"""

@@ -1,0 +1,30 @@
+"""Optimizer utilities for both runtimes: hyperparameters, loss scaling, saved state and lists of optimizers."""
+
+from __future__ import annotations
+
+from wavelet.engine.optimizers.hyper_parameters import (
+    HyperParameters,
+    Numbers,
+    changed_entries,
+    read_hyper_parameters,
+    same_value,
+)
+from wavelet.engine.optimizers.loss_scale import LossScale
+from wavelet.engine.optimizers.several import Optimizers, kind, members, together
+from wavelet.waves.update_rules import RULES, UpdateSettings, rule_named
+
+__all__ = [
+    "RULES",
+    "HyperParameters",
+    "LossScale",
+    "Numbers",
+    "Optimizers",
+    "UpdateSettings",
+    "changed_entries",
+    "kind",
+    "members",
+    "read_hyper_parameters",
+    "rule_named",
+    "same_value",
+    "together",
+]

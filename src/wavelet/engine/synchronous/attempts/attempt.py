@@ -1,0 +1,129 @@
+"""One attempt at a batch. It is undone unless it is committed.
+
+Undoing restores the gradients, the random state, and the attributes and buffers of the modules. There are two
+exceptions. A gradient that other ranks have got stays, since a `Correction` will cancel it. And a batch that runs as
+in the plain loop adds to the earlier gradients directly, so an error in its backward spoils them, as it does there.
+"""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import NamedTuple
+
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.attempts.gradient import BatchGradient
+from wavelet.engine.synchronous.attempts.rollback import Rollback
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.waves.executor import Executor
+from wavelet.waves.faults import is_own_fault
+from wavelet.waves.refusal import Refusal, Refused
+
+
+class Workspace(NamedTuple):
+    """The parts of an engine that all of its attempts use."""
+
+    model: Model
+    options: Options
+    executor: Executor
+    rollback: Rollback
+
+
+class Attempt:
+    """A context in which a batch runs in one way. ``is_repeated`` says whether an earlier attempt at it has failed.
+
+    Attributes:
+        gradient: the work; it exists once the context has been entered.
+        has_begun: whether it has been.
+        obstacle: why the batch has run in one wave in spite of its schedule, if it has.
+        was_sent: whether it was refused after other ranks had got its gradient, and they take a correction.
+    """
+
+    gradient: BatchGradient
+
+    def __init__(
+        self,
+        workspace: Workspace,
+        choice: BatchChoice,
+        request: GradientRequest,
+        peers: Peers,
+        *,
+        is_repeated: bool = False,
+    ) -> None:
+        self.workspace = workspace
+        self.choice = choice
+        self.request = request
+        self._peers = peers
+        self._is_repeated = is_repeated
+        self._has_run = False
+        self._is_committed = False
+        self.has_begun = False
+        self.was_sent = False
+        self.obstacle: Refusal | None = None
+
+    def __enter__(self) -> Attempt:
+        model, options, _, rollback = self.workspace
+        self._peers.begin()
+        self._restore = rollback.prepare(is_verified=self.choice.is_checked_split)
+        self.gradient = BatchGradient(
+            model, options, self.choice, self.request, self._peers, is_repeated=self._is_repeated
+        )
+        self.has_begun = True
+        return self
+
+    def run(self) -> None:
+        """Run all forwards and backwards. Each forward is verified as it ends."""
+        self.obstacle = self.workspace.executor.run(self.choice.schedule, self.gradient)
+        self._has_run = True
+
+    def verify(self) -> None:
+        """Raise `Refused` if the backwards have shown that the gradient is wrong."""
+        self.gradient.verify()
+
+    def commit(self) -> None:
+        """Add the gradient to the earlier ones for good."""
+        self.gradient.complete()
+        self.workspace.rollback.commit()
+        self._is_committed = True
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._is_committed:
+            return
+        is_with_other_ranks = self._has_run and self.gradient.is_shared and self._peers.can_correct
+        if is_with_other_ranks:
+            self._undo_all_but_gradient()
+        else:
+            self._undo()
+        self.was_sent = is_with_other_ranks and isinstance(error, Refused)
+        if error is None or self.was_sent:
+            return
+        if not self.choice.split.is_whole and hasattr(error, "add_note"):  # from Python 3.11 on
+            count = self.choice.schedule.microbatches
+            error.add_note(f"Wavelet ran this batch as {count} microbatches; microbatches=1 keeps it whole.")
+        if self.gradient.is_spoiled and self.request.on_spoiled is not None:
+            self.request.on_spoiled(error)
+
+    def can_be_repeated_after(self, error: Exception) -> bool:
+        """Whether it has left no trace, and has had a feature without which ``error`` might not be raised."""
+        if self.gradient.is_spoiled or self.gradient.is_shared:
+            return False
+        if not self.choice.split.is_whole or self.choice.fast is not None:
+            return True
+        # Microbatches inside modules turn what the user's code raises in them into refusals themselves.
+        return self.choice.inside is not None and (isinstance(error, Refused) or is_own_fault(error))
+
+    def _undo(self) -> None:
+        self.gradient.undo()
+        self._restore()
+
+    def _undo_all_but_gradient(self) -> None:
+        self.gradient.complete()
+        # DDP has finished this batch as on the other ranks, and must agree with them on its next broadcast.
+        wrappers = [(wrapper, dict(vars(wrapper))) for wrapper in self.workspace.model.wrappers]
+        self._undo()
+        for wrapper, attributes in wrappers:
+            vars(wrapper).update(attributes)

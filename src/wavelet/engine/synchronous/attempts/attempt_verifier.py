@@ -1,0 +1,121 @@
+"""The verifications of all features of one attempt, in their order. Each raises `Refused` if it must be abandoned."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+
+from torch import Tensor
+
+from wavelet._utils._torch.collectives import has_other_ranks
+from wavelet.devices.host import Alarms
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.attempts.assignment_verification import AssignmentVerification
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.inside.modules import ADDED_OPERATORS
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves.graph import Graph
+from wavelet.waves.microbatches.forward_verification import ForwardVerification
+from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.program import NewProgram
+from wavelet.waves.refusal import Refusal
+
+
+class AttemptVerifier:
+    """Verifies an attempt that may have to be repeated, and restores the modules if it is.
+
+    Attributes:
+        alarms: the failures that only a GPU knows of so far. All are read at once, so that the host waits only once.
+    """
+
+    def __init__(self, model: Model, options: Options, choice: BatchChoice) -> None:
+        self._model = model
+        self._choice = choice
+        self._new_program: Refusal | None = None
+        self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
+        make_verification: Callable[..., ForwardVerification] = ForwardVerification
+        fast = choice.fast
+        if fast is not None and fast.skips and choice.split.is_whole and not fast.sharded:  # FSDP assigns by itself
+            make_verification = partial(AssignmentVerification, fast.ledger)
+        self._verification = make_verification(
+            model.module,
+            list(model.others.values()),
+            choice.split.verdict,
+            is_compiled=model.is_compiled(),
+            loss=options.loss,
+            covers_model=choice.fast is not None or choice.inside is not None,
+            has_mode=choice.fast is not None,
+            alarms=self.alarms,
+            program=choice.program if choice.refuses_new_program else None,
+        )
+
+    def forward(self) -> AbstractContextManager[None]:
+        """Surround a call of the loss function."""
+        return self._verification.forward()
+
+    def after_forward(self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool) -> Result:
+        """Verify a forward, and return its result with what that has shown."""
+        choice, fast = self._choice, self._choice.fast
+        if fast is not None and fast.skips:
+            if choice.split.is_whole:  # microbatches are held to more, below
+                with fast.verifying():
+                    self._verification.require_same_parameters()
+                    self._verification.require_same_buffers(fast.ledger.note)
+                    if isinstance(self._verification, AssignmentVerification):
+                        self._verification.require_plain_attributes()
+            added = frozenset() if choice.inside is None else ADDED_OPERATORS
+            fast.before_backward(graph, is_whole=choice.split.is_whole, added=added)
+        if not choice.is_checked_split:
+            return result
+        rewritten = set() if fast is None else fast.added_operators
+        return self._verification.after_forward(result, loss, graph, is_last=is_last, added=rewritten)
+
+    def compare_program(self) -> None:
+        """After a forward, raise `NewProgram` if it has called anything that no audit has seen.
+
+        A batch that could not be repeated counts all the same, and the next one is audited.
+        """
+        choice, fast = self._choice, self._choice.fast
+        if choice.program is None:
+            return
+        used = set() if fast is None else {part.value for part in fast.ledger.used}
+        refusal = self._verification.add_to(choice.program, used)
+        if refusal is None or not choice.refuses_new_program:
+            return
+        if self._model.sharded_modules():  # the ranks vote, and all repeat the batch
+            self._new_program = refusal
+            return
+        # A check has shown that the loss calls no collective, and a backward of its own is stopped in the fast path.
+        is_checked = choice.is_checked_split or choice.skips
+        is_undone = fast is not None or choice.inside is not None or choice.recomputes
+        if is_checked or (is_undone and not has_other_ranks()):
+            raise NewProgram(*refusal)
+
+    def end_backwards(self) -> None:
+        """Add the alarms that the backwards have left."""
+        self._verification.add_leak_alarm()
+
+    def noted_failure(self) -> Refusal | None:
+        """Return a failure that was noted and not raised, because the forward had to go on or had already ended."""
+        fast, inside = self._choice.fast, self._choice.inside
+        if fast is not None and fast.ledger.failure:
+            return fast.ledger.failure
+        if inside is not None and inside.failure:
+            return inside.failure
+        return self._new_program
+
+    def after_backwards(self, *, can_repeat: bool) -> None:
+        """Verify the whole attempt, once the alarms have been read."""
+        fast, inside = self._choice.fast, self._choice.inside
+        if fast is not None:
+            fast.ledger.verify()
+        if inside is not None:
+            inside.verify()
+        self._verification.after_backwards(can_repeat=can_repeat)
+
+    def undo(self) -> None:
+        """Restore the modules. Later runs save those outside the model before the loss can touch them."""
+        for module in self._verification.written_others():
+            self._model.note_outside(module)
+        self._verification.undo()

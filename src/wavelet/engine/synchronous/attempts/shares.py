@@ -1,0 +1,96 @@
+"""Weighing the microbatches of one attempt, and putting their losses and outputs together.
+
+A backward starts before the later forwards have told their counts. So each microbatch is weighed against an estimate
+of the total, and the sum is corrected once at the end. For example, two microbatches are expected to have equal
+shares, and their losses report 30 and 10 tokens. The first implies a total of 60, so they are weighed by 30/60 and
+10/60, and the correction is 60/40.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.waves.microbatches.merging import merge_outputs
+from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.microbatches.weighting import count_of, total_of
+from wavelet.waves.refusal import Code, Refused, Scope
+
+
+class Shares:
+    """The results of an attempt's forwards. The attributes are final after the last one.
+
+    Args:
+        split, request: of the attempt.
+        is_averaged_at_once: whether the ranks average each microbatch's gradient, which none can correct afterwards.
+
+    Attributes:
+        factor: what the request has asked the batch's gradient to be multiplied by.
+        correction: what the sum of the microbatches' gradients must still be multiplied by.
+        outputs: of the whole batch.
+    """
+
+    def __init__(self, split: Split, request: GradientRequest, *, is_averaged_at_once: bool) -> None:
+        self._split = split
+        self._request = request
+        self._is_averaged_at_once = is_averaged_at_once
+        self._results: list[Result] = []
+        self._weights: list[float | None] = []
+        self._shares: list[float] = []
+        self._expected_total = 0.0
+        self.factor = 0.0
+        self.correction = 1.0
+        self.outputs: Mapping[str, Any] = {}
+
+    def add(self, result: Result, weight: float | None) -> float:
+        """Return the factor of the next microbatch's loss, given the ``"weight"`` that it has returned, if any."""
+        self._results.append(result)
+        self._weights.append(weight)
+        if self._split.is_whole:
+            self.outputs = result.outputs
+            self.factor = self._request.factor(weight, result.reported)
+            return self.factor
+
+        share = self._split.shares[len(self._shares)]
+        if self._is_averaged_at_once:
+            self._shares.append(share)
+            self.outputs = merge_outputs(self._results, None)
+            return share * self._request.factor(None, None)
+
+        count = count_of(result, self._split.weighting) if self._split.weighting else None
+        if count is not None:
+            self._expected_total = self._expected_total or count / (share or 1.0)
+            share = count / self._expected_total if count else 0.0
+        self._shares.append(share)
+        estimate = self._request.estimate or 1.0  # a gradient that was multiplied by zero could not be corrected
+        if len(self._shares) == len(self._split.microbatches):
+            self._finish(estimate)
+        return share * estimate
+
+    def has_earlier_share(self) -> bool:
+        """Whether any microbatch before the latest has counted."""
+        return any(self._shares[:-1])
+
+    def loss(self) -> Tensor:
+        """Return the loss of the whole batch."""
+        # Whatever has no share is left out, since a mean over no targets is NaN.
+        pairs = zip(self._results, self._shares, strict=False)
+        terms = [result.loss.reshape(()) * share for result, share in pairs if share]
+        return torch.stack(terms).sum() if terms else self._results[0].loss
+
+    def _finish(self, estimate: float) -> None:
+        verdict = self._split.verdict
+        total = sum(self._shares) if self._split.weighting else 1.0
+        if not total and verdict is not None:  # the plain loop may get NaN, or zero
+            raise Refused(Code.NO_TARGETS, "the batch has no targets", scope=Scope.THIS_BATCH)
+        total = total or 1.0
+        self._shares = [share / total for share in self._shares]
+        self.outputs = merge_outputs(self._results, verdict.evidence.outputs if verdict else None)
+        targets = total_of([result.reported for result in self._results])
+        self.factor = self._request.factor(total_of(self._weights), targets)
+        self.correction = self.factor / (estimate * total)

@@ -1,0 +1,1 @@
+"""Choosing how a batch runs: its microbatches, its fast path and its schedule."""

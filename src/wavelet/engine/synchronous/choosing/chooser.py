@@ -1,0 +1,355 @@
+"""Choosing the microbatches, the fast path and the schedule of each batch.
+
+The decisions come in that order, and each may run a check. None reads a clock: they follow from the model, the batch
+and the number of threads. For example, MiniLM with two threads and a batch of shape (32, 48) may get four trimmed
+microbatches, skipping with the fast dropout, and tick-tock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from wavelet._utils._torch import self_tests
+from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet.devices import Cpu, Device
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.fast_paths import FastPaths, is_lasting
+from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS, Shortcuts
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.loss import is_autocast
+from wavelet.engine.synchronous.model import Model
+from wavelet.exchange.counts import REPORTED
+from wavelet.waves import schedules
+from wavelet.waves.batch import cost
+from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.rows import Rows
+from wavelet.waves.checks.outside_ddp import CALLS_DDP
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.microbatches import weighting
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.split import Split, SplitRequest
+from wavelet.waves.microbatches.splitter import Splitter
+from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.refusal import Code, Feature, Refusal
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.schedules.builders import Tail
+from wavelet.waves.skipping.fast_path import FastPath
+
+_NOT_WANTED = Refusal(Code.NOT_WANTED, "the options ask for whole batches")
+_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
+_CASTS = Refusal(
+    Code.MORE_MEMORY, "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
+)
+_COMPILED = Refusal(Code.COMPILED, "the model is compiled, and microbatches of new shapes would compile it again")
+_TOO_MANY_KINDS = Refusal(
+    Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches have been checked"
+)
+_DOMINANT_SAMPLE = Refusal(Code.NOT_FASTER, "one sample has most of the work", Feature.SECOND_WAVE)
+_ABOUT_AS_LARGE = 0.8
+"""A last microbatch of at least this part of the one before it ends its forward when that one's backward ends."""
+
+
+class Chooser:
+    """Makes a `BatchChoice` for each batch.
+
+    Args:
+        model, device, options, waves: the engine's.
+        verdicts: to share with other choosers, if there are any.
+
+    Attributes:
+        verdicts: about splitting, for each kind of batch.
+        splitter, fast_paths: run the checks.
+        passes_ddp_late: whether DDP is called only after the forwards, so that those can be repeated.
+    """
+
+    def __init__(
+        self, model: Model, device: Device, options: Options, waves: int, verdicts: dict[str, Verdict] | None = None
+    ) -> None:
+        self._model = model
+        self._options = options
+        self._waves = waves
+        self._is_cpu = isinstance(device, Cpu)
+        self._shortcuts = Shortcuts()
+        self.verdicts = {} if verdicts is None else verdicts
+        self.splitter = Splitter(model.module, options.loss, device, model.others)
+        self.fast_paths = FastPaths(model, device, options)
+
+        tuning = options.tuning
+        has_budget = options.request is not None
+        # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
+        may_fill_memory = tuning.microbatches == "auto" and not has_budget
+        has_kernel = any(tuning.is_on(kernel.option) for kernel in KERNELS)
+        has_only_fast_path = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or has_kernel)
+        self._may_join = may_fill_memory and self._is_cpu
+        self._takes_shortcuts = tuning.microbatches in ("auto", 1) and not has_budget
+        self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)
+
+    def shortcut(self, context: BatchContext) -> BatchChoice | None:
+        """Return the plain loop's way if the batch needs no closer look."""
+        refusal = self._shortcuts.take(context) if self._takes_shortcuts else None
+        return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
+
+    def choose(self, context: BatchContext, retry: Retry) -> BatchChoice:
+        """Choose for a batch without a budget, given what its earlier attempts have given up."""
+        request = self.split_request(context)
+        split, verdict = self.split(context, request, retry)
+        if self._has_guessed_skipping(context, split, retry):
+            self.fast_paths.check(context, split, retry)
+            split, verdict = self.split(context, request, retry)
+        split, fast, unskipped = self.fast_path(context, split, verdict, retry)
+
+        split = split._replace(overlapped_bytes=context.overlapped_bytes)
+        # After an error the batch runs in one wave, as it does without a verdict.
+        schedule = self.schedule(split, verdict if retry.cause is None else None)
+        if schedule.waves > 1 and (refusal := _against_second_wave(split, schedule, request, retry)):
+            split = split.with_note(f"there is one wave because {refusal.text}")
+            schedule = schedules.serial(len(split.microbatches), torch.get_num_threads())
+        schedules.validate(schedule, microbatches=len(split.microbatches))
+
+        is_plain = fast is None and schedule.waves == 1 and not retry.refusals
+        if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(unskipped):
+            self._shortcuts.add(context, split.refusal._replace(text=split.reason))
+        return BatchChoice(split, schedule, verdict, fast=fast)
+
+    def split_request(self, context: BatchContext) -> SplitRequest:
+        """Return how the options and the device want a batch to be split."""
+        tuning = self._options.tuning
+        threads = torch.get_num_threads()
+        return SplitRequest(
+            count=None if tuning.microbatches == "auto" else tuning.microbatches,
+            min_count=1,
+            trim=tuning.trim,
+            threads=max(1, threads // 2),
+            overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
+            padding_ids=context.padding_ids,
+            can_repeat=context.can_repeat,
+            is_on_gpu=not self._is_cpu,
+            batch_number=context.number,
+        )
+
+    def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
+        """Split a batch as far as that is known to be right, or as the user has asked.
+
+        Returns:
+            The split, and the verdict on this kind of batch. That is None if no check of any feature may run.
+        """
+        batch = context.batch
+        if self._model.calls_outside_ddp():
+            return Split.whole(batch, CALLS_DDP), None
+        refusal = self._against_checks(context, request)
+        verdict = None if refusal else self._verdict_on(context)
+        if retry.must_stay_whole:
+            return Split.whole(batch, retry.refusals[Feature.SPLIT]), verdict
+        if request.count == 1:
+            return Split.whole(batch, _NOT_WANTED), verdict
+        if verdict is not None:
+            refusal = self._against_splitting(request, verdict, retry)
+        if refusal and request.count is None:
+            return Split.whole(batch, refusal), verdict
+
+        rows = context.rows
+        if isinstance(rows, Refusal):
+            if request.count:
+                raise ValueError(f"microbatches={request.count} was asked for, but {rows.text}.")
+            return Split.whole(batch, rows), verdict
+        if refusal:
+            split = Split.whole(batch, refusal)
+        else:
+            assert verdict is not None
+            split = self.checked_split(context, verdict, request, retry)
+
+        # A first check may just have shown either of these.
+        if split.verdict is not None and self._model.wrappers and self._casts_weights(split.verdict):
+            return Split.whole(batch, _CASTS), verdict
+        if self._model.calls_outside_ddp():
+            return Split.whole(batch, CALLS_DDP), None
+
+        if request.count and split.is_whole:
+            split = self._forced(rows, request.count, split)
+        return split, verdict
+
+    def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
+        """Split a batch against which nothing speaks but, perhaps, the gradient check."""
+        assert isinstance(context.rows, Rows)
+        request = replace(
+            request,
+            skipping=self.fast_paths.time_per_token(context, retry),
+            skipped=self.fast_paths.time_per_skipped_token(context),
+            prefixes=self.fast_paths.shared_prefixes(context),
+        )
+        with self._model.without_ddp():
+            split = self.splitter.split(context.rows, verdict, request)
+        if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):
+            return split.untrimmed(context.rows).with_note(f"padding stays because {refusal.text}")
+        return split
+
+    def fast_path(
+        self,
+        context: BatchContext,
+        split: Split,
+        verdict: Verdict | None,
+        retry: Retry,
+        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    ) -> tuple[Split, FastPath | None, Refusal | None]:
+        """Return ``split`` with any reason against skipping added to its own, the fast path, and that refusal."""
+        if verdict is None:
+            fast, unskipped = None, retry.refusals.get(Feature.TOKENS)
+        else:
+            fast, unskipped = self.fast_paths.choose(context, split, retry, saving)
+        if unskipped is not None and not unskipped.repeats(split.refusal):
+            consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
+            split = split.with_note(f"{consequence} because {unskipped.text}")
+        return split, fast, unskipped
+
+    def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
+        """Choose the order; ``shares_work`` says whether weight gradients may wait for the other wave."""
+        count = len(split.microbatches)
+        threads = torch.get_num_threads()
+        waves = self._num_waves()
+        may_overlap = count > 1 and split.verdict is not None  # a forced split may do anything in its forwards
+        if self._model.wrappers:  # DDP reduces in one backward, which must be autograd's own
+            return schedules.layer_by_layer(count, count, threads) if may_overlap else schedules.serial(count, threads)
+        joined = self._num_joined(split)
+        if joined > 1:
+            for_equal_waves = math.ceil(joined / waves) * waves
+            chosen = schedules.layer_by_layer(count, min(count, for_equal_waves), threads, waves)
+        elif waves > 1 and may_overlap:
+            chosen = schedules.tick_tock(count, threads, waves, self._tail(split, shares_work=shares_work))
+        elif waves > 1 and count == 1 and shares_work and self._may_split_backward(verdict):
+            chosen = schedules.split_backward(threads)
+        else:
+            return schedules.serial(count, threads)
+        return self._with_allowed_threads(chosen)
+
+    def counts(self, context: BatchContext, samples: int, targets: float | None) -> dict[str, float]:
+        """Return what a batch's loss may be a mean over; ``targets`` are those of its cross-entropy, if it is one."""
+        counts = {} if targets is None else {REPORTED: targets}
+        verdict = self.verdicts.get(context.kind) if self.verdicts else None  # a tiny model never needs the kind
+        if verdict is None or not verdict.evidence.weightings:
+            return counts
+        counts |= weighting.count(context.batch, samples, context.padding_ids)
+        return {name: count for name, count in counts.items() if name in verdict.evidence.weightings}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the checks have found, which decides how later batches run."""
+        return {
+            "verdicts": {kind: verdict.state_dict() for kind, verdict in self.verdicts.items()},
+            "skipping": self.fast_paths.state_dict(),
+            "shortcuts": self._shortcuts.state_dict(),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned, of which earlier releases saved only a part."""
+        self.verdicts = {kind: Verdict.from_state(stored) for kind, stored in state["verdicts"].items()}
+        self.fast_paths.load_state_dict(state.get("skipping", {}))
+        self._shortcuts.load_state_dict(state.get("shortcuts", {}))
+
+    def _verdict_on(self, context: BatchContext) -> Verdict:
+        if context.kind not in self.verdicts:
+            self.verdicts[context.kind] = Verdict()
+        return self.verdicts[context.kind]
+
+    def _against_checks(self, context: BatchContext, request: SplitRequest) -> Refusal | None:
+        """Return why the batch may have no feature that needs a check, if it may have none."""
+        if refusal := self._model.needs_plain_backward(may_join=self.passes_ddp_late):
+            return refusal
+        if self._model.is_compiled() and not request.count:
+            return _COMPILED
+        if context.kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
+            return _TOO_MANY_KINDS
+        return None
+
+    def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
+        """Return why the batch is not split whatever a check would show, if it is not."""
+        if refusal := retry.refusals.get(Feature.SPLIT):
+            return refusal
+        if refusal := self._model.batch_norm():
+            return refusal
+        if reason := self_tests.obstacle(self_tests.MICROBATCHES):
+            return Refusal(Code.TORCH_INTERFACE, reason)
+        if request.count or request.limit:  # the user or a budget wants microbatches even where they are slower
+            return None
+        if request.is_on_gpu:
+            return _ON_GPU
+        return _CASTS if self._model.wrappers and self._casts_weights(verdict) else None
+
+    def _has_guessed_skipping(self, context: BatchContext, split: Split, retry: Retry) -> bool:
+        """Whether the cost model has chosen the microbatches before any check has shown what skipping saves."""
+        has_asked_cost_model = split.verdict is not None or split.is_whole_because(Code.NOT_FASTER)
+        return has_asked_cost_model and self.fast_paths.time_per_token(context, retry) == 0
+
+    def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
+        """Split a batch that would stay whole, because the user has asked for ``count`` microbatches."""
+        min_rows = 2 if self._model.batch_norm() else 1  # it raises on one sample
+        possible = min(count, rows.size // min_rows)
+        if possible < count and self._model.communicates:
+            raise ValueError(
+                f"microbatches={count} needs a larger batch than {rows.size} samples, since every rank must run as "
+                "many backwards."
+            )
+        if possible < 2:
+            return whole
+        reason = f"microbatches={count} was asked for, although {whole.reason}"
+        warn(
+            f"{reason}. The gradient is the mean over the microbatches, and may differ from the whole batch's.",
+            ScheduleWarning,
+        )
+        groups = [group.tolist() for group in torch.arange(rows.size).tensor_split(possible)]
+        return Split.unchecked(rows, groups, reason)
+
+    def _num_waves(self) -> int:
+        return min(self._waves, torch.get_num_threads()) if self._is_cpu else 1  # one stream overlaps nothing
+
+    def _tail(self, split: Split, *, shares_work: bool) -> Tail:
+        """Choose how the last backward of tick-tock uses the threads that become idle."""
+        if not self._model.is_mostly_frozen():
+            return "shared" if shares_work else "unchanged"
+        # There are hardly any weight gradients to share. Taking all threads pays unless it means a long wait.
+        previous, last = (elements_of(microbatch.batch) for microbatch in split.microbatches[-2:])
+        return "alone" if self._options.tuning.all_threads and last >= _ABOUT_AS_LARGE * previous else "unchanged"
+
+    def _may_split_backward(self, verdict: Verdict | None) -> bool:
+        return verdict is not None and verdict.obstacle is None and not self._model.is_mostly_frozen()
+
+    def _num_joined(self, split: Split) -> int:
+        """Return how many microbatches the last backward must take together to hide what the ranks send."""
+        verdict = split.verdict
+        if not self._may_join or verdict is None or verdict.evidence.cost is None or self._casts_weights(verdict):
+            return 1
+        per_element = verdict.evidence.cost.per_element
+        works = [elements_of(microbatch.batch) * per_element for microbatch in split.microbatches]
+        return cost.num_joined(works, split.overlapped_bytes, torch.get_num_threads())
+
+    def _with_allowed_threads(self, schedule: Schedule) -> Schedule:
+        """Under ``all_threads=False`` an action that runs alone takes no more threads than the others."""
+        if self._options.tuning.all_threads:
+            return schedule
+        share = min(action.threads for action in schedule.actions)
+        return replace(schedule, actions=tuple(action._replace(threads=share) for action in schedule.actions))
+
+    def _casts_weights(self, verdict: Verdict) -> bool:
+        """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
+        measured = verdict.evidence.cost
+        return is_autocast(self._model, self._options) or (measured is not None and measured.casts_weights)
+
+
+def _against_second_wave(split: Split, schedule: Schedule, request: SplitRequest, retry: Retry) -> Refusal | None:
+    """Return why a batch runs in one wave although it could have this schedule, if it does."""
+    if refusal := retry.refusals.get(Feature.SECOND_WAVE):
+        return refusal
+    is_chosen_for_speed = schedule.name == "tick-tock" and request.count is None
+    return _DOMINANT_SAMPLE if is_chosen_for_speed and split.has_dominant_sample() else None
+
+
+def _will_stay_whole(split: Split, verdict: Verdict | None) -> bool:
+    """Whether the reason against splitting depends neither on one batch's data nor on a check that will be repeated."""
+    if verdict is None or not verdict.checks.has_run:
+        return True
+    return split.is_whole_because(Code.TOO_SMALL, Code.NOT_FASTER)

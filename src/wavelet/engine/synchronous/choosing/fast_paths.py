@@ -1,0 +1,253 @@
+"""Choosing the parts of the fast path for a batch: skipping, the fast dropout, the chunked loss and fast kernels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from wavelet._utils._torch import self_tests
+from wavelet.devices import Cpu, Device
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.loss import is_autocast
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves.batch import cost, sharing
+from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.compiling import has_compiled_parts
+from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PREFIXES, QUANTIZED, SELECTION, TOKENS
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.operator_observer import allows_function_mode
+from wavelet.waves.refusal import Code, Feature, Refusal
+from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.skipping.gpu_cost import LEAST_COMPUTED
+from wavelet.waves.skipping.masks import modules_with_masks
+from wavelet.waves.skipping.skipper import Skipper, SkipRequest
+from wavelet.waves.skipping.verdict import SkipVerdict
+
+_COMPILED = Refusal(Code.COMPILED, "a module is compiled", TOKENS)
+_AS_FAST = Refusal(Code.NOT_FASTER, "microbatches alone are predicted to be about as fast, in less memory", TOKENS)
+_SLOWER_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "skipping is predicted to gain nothing on a GPU", TOKENS)
+_TOO_LITTLE_PADDING = Refusal(
+    Code.TOO_LITTLE_TO_SKIP, "the batch has too little padding to gain from skipping on a GPU", TOKENS
+)
+_MORE_MEMORY = Refusal(
+    Code.MORE_MEMORY, "keeping the accumulated gradient apart would take more memory than the plain loop", TOKENS
+)
+_LARGER_THAN_IDLE = 2
+"""How many times as large as a batch in which nothing was rewritten a batch must be for another try."""
+
+
+def is_lasting(unskipped: Refusal | None) -> bool:
+    """Whether the reason against skipping, if there is one, is independent of the data of one batch."""
+    return unskipped is None or unskipped.code in (Code.COMPILED, Code.SLOWER_ON_GPU, Code.TOO_SMALL)
+
+
+class FastPaths:
+    """Makes the `FastPath` of each batch.
+
+    Attributes:
+        skipper: runs the checks.
+        verdicts: about the fast path, for each kind of batch.
+    """
+
+    def __init__(self, model: Model, device: Device, options: Options) -> None:
+        self._model = model
+        self._options = options
+        self._is_cpu = isinstance(device, Cpu)
+        self._has_budget = options.request is not None
+        self.skipper = Skipper(model.module, options.loss, device, model.others, allows_bookkeeping=True)
+        self.verdicts: dict[str, SkipVerdict] = {}
+
+    def wants_skipping(self) -> bool:
+        """Whether the options allow skipping, and the model has tokens that it can skip."""
+        if not (self._options.tuning.skip and self._model.has_tokens):
+            return False
+        return self._model.batch_norm() is None  # its statistics would include the skipped tokens
+
+    def obstacle(self, context: BatchContext, retry: Retry) -> Refusal | None:
+        """Return why no check could allow this batch to skip, if none could."""
+        return self._against_fast_path(context) or retry.refusals.get(TOKENS)
+
+    def time_per_token(self, context: BatchContext, retry: Retry) -> float | None:
+        """Return the relative time of a real token under skipping; 0 before its first check, and None without it."""
+        verdict = self.verdicts.get(context.kind)
+        if verdict is not None and verdict.refusal:
+            return None
+        if not self.wants_skipping() or self.obstacle(context, retry):
+            return None
+        return 0.0 if verdict is None else verdict.per_token
+
+    def time_per_skipped_token(self, context: BatchContext) -> float:
+        """Return it relative to that of a real token. It is lower if a check has seen the fast attention at work."""
+        verdict = self.verdicts.get(context.kind)
+        has_kernel = verdict is not None and FastAttention.added_operators <= verdict.added
+        return cost.SKIPPED_IN_ATTENTION_TOO if has_kernel and self._options.tuning.fast_attention else cost.SKIPPED
+
+    def shared_prefixes(self, context: BatchContext) -> sharing.Prefixes | None:
+        """Return a batch's tokens if they have common prefixes, and a check has allowed to compute those once."""
+        verdict = self.verdicts.get(context.kind)
+        if verdict is None or PREFIXES not in verdict.allowed(verdict.confirmed):
+            return None
+        return Padding(context.batch, context.padding_ids).prefixes()
+
+    def check(self, context: BatchContext, split: Split, retry: Retry) -> None:
+        """Run the check for skipping now."""
+        with self._model.without_ddp():
+            self.skipper.check(self.request(context, split, retry))
+
+    def choose(
+        self,
+        context: BatchContext,
+        split: Split,
+        retry: Retry,
+        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    ) -> tuple[FastPath | None, Refusal | None]:
+        """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
+        if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
+            return None, None
+        if not self.wants_skipping():
+            return self._without_skipping(context, split, retry), None
+        outcome = self.obstacle(context, retry) or self._skipping(context, split, retry, saving)
+        if isinstance(outcome, FastPath):
+            return outcome, None
+        if is_lasting(outcome):  # the same causes speak against the other parts
+            return None, outcome
+        return self._without_skipping(context, split, retry), outcome
+
+    def request(self, context: BatchContext, split: Split | None, retry: Retry) -> SkipRequest:
+        """Describe a batch that would skip; ``split`` is None if it will stay whole."""
+        tuning = self._options.tuning
+        sharded = self._model.sharded_modules()
+        parts = {TOKENS, SELECTION, *self._kernels(beside_skipping=True)}
+        if tuning.fast_dropout:
+            parts.add(DROPOUT)
+        if tuning.chunk_loss:
+            parts.add(CHUNKS)
+        if not sharded:  # it may fail on one rank alone
+            parts.add(QUANTIZED)
+        # These read values on the host, take memory that depends on them, and may fail on one rank alone.
+        if self._is_cpu and not self._has_budget and not sharded:
+            parts |= {PREFIXES, FUSED_HEADS}
+        # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
+        may_hook = not sharded and not self._has_budget
+        path = FastPath(
+            self._verdict_on(context),
+            parts - retry.refusals.keys(),
+            context.padding_ids,
+            sharded,
+            is_bounded=self._has_budget,
+            is_on_gpu=not self._is_cpu,
+            masked=modules_with_masks(self._model.all_modules()) if may_hook else (),
+        )
+        sides = split.verdict.evidence.sides if split is not None and split.verdict is not None else None
+        return SkipRequest(context.batch, context.rows, path, sides, context.number)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the verdicts as plain values."""
+        return {kind: verdict.state_dict() for kind, verdict in self.verdicts.items()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what `state_dict` returned."""
+        self.verdicts = {kind: SkipVerdict.from_state(stored) for kind, stored in state.items()}
+
+    def _skipping(
+        self, context: BatchContext, split: Split, retry: Retry, saving: Callable[[], AbstractContextManager[Any]]
+    ) -> FastPath | Refusal:
+        """Return how the batch skips or why it does not, after a check if one is due."""
+        if not split.needs_skipping:
+            return _AS_FAST
+        request = self.request(context, split, retry)._replace(saving=saving)
+        verdict = request.path.verdict
+        may_gain = self._never_gains_on_gpu(context, split, verdict) is None
+        if may_gain and self.skipper.is_due(request):
+            with self._model.without_ddp():
+                self.skipper.check(request)
+        outcome = self.skipper.plan(request)
+        if isinstance(outcome, Refusal):
+            return outcome
+        return (
+            self._never_gains_on_gpu(context, split, verdict)
+            or self._has_too_little_padding_for_gpu(context, split, verdict)
+            or outcome
+        )
+
+    def _never_gains_on_gpu(self, context: BatchContext, split: Split, verdict: SkipVerdict) -> Refusal | None:
+        """Return why the GPU's cost model advises against skipping whatever the padding is, if it does."""
+        if verdict.workload is None:
+            return None
+        if not self._is_faster_on_gpu(split, verdict, LEAST_COMPUTED):
+            return _SLOWER_ON_GPU
+        # Otherwise the earlier gradients are kept apart anyway, or not at all.
+        if context.accumulates and split.is_whole and not self._model.wrappers and not self._has_budget:
+            gradient_bytes = sum(parameter.nbytes for parameter in self._model.parameters if parameter.requires_grad)
+            is_cast = is_autocast(self._model, self._options)
+            if gradient_bytes > verdict.workload.activation_bytes(split.elements(), is_cast=is_cast):
+                return _MORE_MEMORY
+        return None
+
+    def _has_too_little_padding_for_gpu(
+        self, context: BatchContext, split: Split, verdict: SkipVerdict
+    ) -> Refusal | None:
+        """Return a refusal if this batch would not gain. That needs its values on the host."""
+        if verdict.workload is None:
+            return None
+        batches = (microbatch.batch for microbatch in split.microbatches)
+        real = sum(Padding(batch, context.padding_ids).real_share() * elements_of(batch) for batch in batches)
+        computed = real / max(1, split.elements()) * verdict.per_token
+        return None if self._is_faster_on_gpu(split, verdict, computed) else _TOO_LITTLE_PADDING
+
+    def _is_faster_on_gpu(self, split: Split, verdict: SkipVerdict, computed: float) -> bool:
+        assert verdict.workload is not None
+        return verdict.workload.is_faster(
+            split.elements(),
+            computed,
+            microbatches=len(split.microbatches),
+            is_cast=is_autocast(self._model, self._options),
+            gpu=self._model.device,
+        )
+
+    def _without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
+        """Return the fast dropout and the fast kernels alone, if the batch may gain from any."""
+        verdict = self._verdict_on(context)
+        if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
+            return None
+        if self._model.communicates and split.verdict is None:  # only a checked forward can leave out DDP or FSDP
+            return None
+        if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
+            return None
+        if context.elements < _LARGER_THAN_IDLE * verdict.idle:
+            return None
+        parts = self._kernels(beside_skipping=False)
+        if self._options.tuning.fast_dropout and any(module.training for module in self._model.modules):
+            parts.add(DROPOUT)
+        parts = verdict.allowed(parts) - retry.refusals.keys()
+        if not parts or self._against_fast_path(context):
+            return None
+        return FastPath(verdict, parts)
+
+    def _kernels(self, *, beside_skipping: bool) -> set[Feature]:
+        """Return the features of the kernels that are switched on and suit the model."""
+        kernels = [kernel for kernel in KERNELS if kernel.runs_beside_skipping or not beside_skipping]
+        switched_on = [kernel for kernel in kernels if self._options.tuning.is_on(kernel.option)]
+        return {kernel.feature for kernel in switched_on if kernel.suits(self._model.modules)}
+
+    def _against_fast_path(self, context: BatchContext) -> Refusal | None:
+        """Return why no operator may be rewritten in this kind of batch, if none may."""
+        if self._model.is_compiled() or any(map(has_compiled_parts, self._model.others.values())):
+            return _COMPILED
+        verdict = self.verdicts.get(context.kind)
+        if verdict is not None and TOKENS in verdict.refused:  # the loss calls a compiled function
+            return verdict.refused[TOKENS]
+        if reason := self_tests.obstacle(self_tests.FAST_PATH):
+            return Refusal(Code.TORCH_INTERFACE, reason, TOKENS)
+        return None
+
+    def _verdict_on(self, context: BatchContext) -> SkipVerdict:
+        if context.kind not in self.verdicts:
+            self.verdicts[context.kind] = SkipVerdict()
+        return self.verdicts[context.kind]

@@ -1,0 +1,96 @@
+"""Splitting batches as ``synchronous`` did in state versions 3 and 4, so that such a run continues as it would have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from wavelet._utils._torch.modules import BatchNorm
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves import schedules
+from wavelet.waves.batch.rows import Rows
+from wavelet.waves.batch.samples import shared_out
+from wavelet.waves.buffers_and_attributes import ABSENT, write
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.refusal import Code, Refusal
+
+_AS_RELEASED = Refusal(
+    Code.NOT_WANTED, "the loaded state comes from an earlier release, and keeps its way of splitting"
+)
+
+
+@dataclass
+class ReleasedSplit:
+    """The last batch of an update is dealt out among the waves that have had none, without a check.
+
+    Args:
+        count: into how many microbatches.
+        by_targets: whether they count by their cross-entropy's targets, as they did without accumulation.
+        buffers, attributes: counters in the model that advance once per batch, so every microbatch finds the same.
+    """
+
+    count: int
+    by_targets: bool
+    buffers: list[int]
+    attributes: list[Any]
+
+    @classmethod
+    def of(cls, state: dict[str, Any]) -> ReleasedSplit:
+        """Read it from an engine's state of those versions."""
+        buffers_per_batch, attributes_per_sample = state.get("counts") or ((), ())
+        attributes = {(index, name) for index, name, _ in state.get("attributes", ())}
+        idle_waves = -state["accumulate"] % state["waves"]
+        return cls(
+            count=idle_waves + 1,
+            by_targets=state["accumulate"] == 1,
+            buffers=list(buffers_per_batch),
+            attributes=sorted(attributes - set(map(tuple, attributes_per_sample))),
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            "count": self.count,
+            "by_targets": self.by_targets,
+            "buffers": list(self.buffers),
+            "attributes": list(self.attributes),
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> ReleasedSplit:
+        """Restore what `state_dict` returned."""
+        return cls(state["count"], state["by_targets"], state["buffers"], state["attributes"])
+
+    def choose(self, context: BatchContext) -> BatchChoice:
+        """Choose for a batch."""
+        rows = Rows.of(context.batch, None)  # those releases had no split=
+        if not context.is_last or isinstance(rows, Refusal):
+            return BatchChoice.plain(context.batch, _AS_RELEASED)
+        has_batch_norm = any(isinstance(module, BatchNorm) for module in context.model.modules)
+        count = min(self.count, rows.size // (2 if has_batch_norm else 1))
+        if count < 2:
+            return BatchChoice.plain(context.batch, _AS_RELEASED)
+        split = Split.unchecked(rows, shared_out(rows.size, count), _AS_RELEASED.text, counts_targets=self.by_targets)
+        schedule = schedules.serial(count, torch.get_num_threads())
+        return BatchChoice(split, schedule, prepare=self._resetting_counters(context.model))
+
+    def _resetting_counters(self, model: Model) -> Callable[[], None]:
+        """Return what gives the model's counters the values that they have now."""
+        buffers = {
+            index: buffer.clone()
+            for index, buffer in enumerate(model.buffers.values())
+            if index in self.buffers and buffer is not None
+        }
+        attributes = {(index, name): vars(model.modules[index]).get(name, ABSENT) for index, name in self.attributes}
+
+        def reset() -> None:
+            write(attributes, model.modules)
+            for index, buffer in buffers.items():
+                model.buffers.put(index, buffer.clone())
+
+        return reset

@@ -1,0 +1,327 @@
+"""Connects the synchronous runtime to an exchange, which sees it as waves that share the same parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from wavelet._utils._torch.tensors import version_of
+from wavelet.devices.fingerprint import fingerprints
+from wavelet.devices.gradients import Gradients, give_gradients, multiply_, take_gradients
+from wavelet.engine.optimizers import Numbers, changed_entries, read_hyper_parameters
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.correction import add_gradients
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.exchange import Count, Exchange, ExchangeRuntime, Setting, Share
+from wavelet.exchange.sync.rows import embeddings_of
+from wavelet.waves.turns import Turns
+
+
+class RankSync(ExchangeRuntime):
+    """Drives the exchange through each update, and answers its calls as an `ExchangeRuntime`.
+
+    Every update belongs to the last wave, as it does in saved states.
+    """
+
+    num_trajectories = 1
+    offers_counts = True
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        model: Model,
+        optimizer: Optimizer,
+        *,
+        waves: int,
+        accumulate: int,
+        timeout: float,
+        bounded: bool,
+        corrects: bool,
+    ) -> None:
+        self._exchange = exchange
+        self._model = model
+        self._optimizer = optimizer
+        self._wave = waves - 1
+        self._bounded = bounded
+        self._parameters = model.parameters
+        self._indexes = {id(parameter): index for index, parameter in enumerate(model.parameters)}
+        self._turns = Turns(timeout)
+        self._numbers = Numbers(read_hyper_parameters(optimizer))
+        self._num_groups = len(optimizer.param_groups)
+        self._listener: Callable[[int], None] | None = None
+        self._complete: Callable[[Iterable[Tensor]], None] | None = None  # only during the last backward
+        self._sent_indexes: set[int] = set()  # of the gradients that the exchange has taken for this update
+        self._correction: Gradients | None = None
+
+        self._inverse_scale = 1.0
+        self._share = Share()
+        self._num_batches = 0
+        self._counts: dict[str, float] = {}
+        self._embeddings = embeddings_of(model.module)  # the indexes of the parameters that are sent by rows
+
+        # `ExchangeRuntime` documents these.
+        self.buffers = model.buffers.values()
+        self.weights = [list(model.parameters) for _ in range(waves)]
+        self.num_parts = accumulate
+        self.offers_corrections = corrects
+
+        self.remember_weights()
+        exchange.attach(Setting.of(self))
+        exchange.watch(self._describe, self._turns.fail)
+
+    @property
+    def on_complete(self) -> Callable[[Tensor], None] | None:
+        """What to call with each complete gradient, if the exchange sends gradients during the backward."""
+        return None if self._listener is None else self._completed
+
+    def overlapped_bytes(self) -> int:
+        """Return how much the exchange can send during the last backward."""
+        if self._listener is None:
+            return 0
+        return sum(
+            parameter.nbytes
+            for index, parameter in enumerate(self._parameters)
+            if parameter.requires_grad and index not in self._embeddings
+        )
+
+    def weigh(self, share: Share, counts: dict[str, float] | None = None) -> None:
+        """Say how much this rank's gradient counts, and what the loss of its batch may be a mean over."""
+        self._share = share
+        self._counts = counts or {}
+
+    def unscale_by(self, inverse_scale: float) -> None:
+        """Say what gradients are multiplied by to undo the loss scale."""
+        self._inverse_scale = inverse_scale
+
+    def count_batches(self, num_batches: int) -> None:
+        """Say how many batches have run, which other ranks are told if they wait for this one."""
+        self._num_batches = num_batches
+
+    def send_embeddings_whole(self) -> None:
+        """Do as earlier releases did. Sending by rows makes other buckets, which sum in another order."""
+        self._embeddings = []
+
+    def check(self) -> None:
+        """Raise the failure of another rank."""
+        if self._turns.failure is not None:
+            raise self._turns.failure
+
+    def begin(self, count: int, trained: Sequence[bool]) -> Count:
+        """Announce an update to which this rank gives ``count`` batches.
+
+        Raises:
+            ValueError: the model has other parameters than the ranks have agreed on.
+        """
+        if list(map(id, self._model.parameters)) != list(self._indexes):
+            raise ValueError("the model's parameters have changed since the ranks met: make a new engine.")
+        groups = read_hyper_parameters(self._optimizer)
+        self._counts = {}
+        if len(groups) != self._num_groups:
+            self._numbers = Numbers(groups, self._numbers.room)
+            self._num_groups = len(groups)
+        rate = max((float(group.get("lr") or 0.0) for group in groups), default=0.0)
+        numbers = self._numbers.read(groups)
+        batch_count = self._exchange.begins(self._wave, self._num_batches, count, numbers, rate, trained)
+        if batch_count.must_be_known:
+            self._wait_for_total(batch_count)
+        return batch_count
+
+    def begin_at_flush(self, count: int, trained: Sequence[bool]) -> bool:
+        """Announce an update with what this rank has left; returns False if no update is left to make."""
+        if not self._exchange.joins(self._wave):
+            if count:
+                self.begin(count, trained)
+            return bool(count)
+        # Even without batches of its own, this rank takes part while any other rank has some.
+        batch_count = self.begin(count, trained)
+        if self._wait_for_total(batch_count):
+            return True
+        self._exchange.skip(self._wave)
+        return False
+
+    def before_forward(self) -> None:
+        """Tell the exchange that a batch's first forward follows."""
+        self.buffers[:] = self._model.buffers.values()
+        self._exchange.before_forward(self._wave)
+
+    def after_forward(self, batch: Any) -> None:
+        """Tell the exchange that a batch's last forward has run."""
+        self.buffers[:] = self._model.buffers.values()
+        self._exchange.after_forward(self._wave, batch)
+
+    @contextmanager
+    def last_backward(self, complete: Callable[[Iterable[Tensor]], None]) -> Iterator[None]:
+        """Surround the last backward before an update. ``complete`` makes some parameters' gradients final."""
+        self._complete = complete
+        try:
+            with self._exchange.backward(self._wave):
+                yield
+        finally:
+            self._complete = None
+
+    def correct(self, correction: Gradients) -> None:
+        """Add to this rank's gradient. What belongs to parts that have been sent follows them in `finish`."""
+        sent = self._sent_indexes
+        unsent_part = [None if index in sent else gradient for index, gradient in enumerate(correction)]
+        add_gradients(self._parameters, unsent_part)
+        if sent:
+            self._correction = [gradient if index in sent else None for index, gradient in enumerate(correction)]
+
+    def finish(self) -> float:
+        """Make ``.grad`` the unscaled sum over the ranks, and return what to divide it by."""
+        total, divisor = self._exchange.finish(self._wave, take_gradients(self._parameters), self._share)
+        give_gradients(self._parameters, total)
+        self._sent_indexes = set()
+        self._correction = None
+        return divisor
+
+    @contextmanager
+    def agreed_settings(self) -> Iterator[None]:
+        """Give the optimizer the ranks' mean learning rate and other numbers, so that their weights stay equal."""
+        numbers = self._exchange.numbers(self._wave)
+        local_settings = read_hyper_parameters(self._optimizer)
+        agreed_settings = local_settings if numbers is None else self._numbers.replaced(local_settings, numbers)
+        changes = list(map(changed_entries, local_settings, agreed_settings))
+        originals = [
+            {name: group[name] for name in changed}
+            for group, changed in zip(self._optimizer.param_groups, changes, strict=True)
+        ]
+        self._update_groups(changes)
+        try:
+            yield
+        finally:
+            self._update_groups(originals)  # a scheduler may compute the next rate from this rank's own
+
+    def _update_groups(self, entries_by_group: Sequence[Mapping[str, Any]]) -> None:
+        for group, entries in zip(self._optimizer.param_groups, entries_by_group, strict=True):
+            group.update(entries)
+
+    def updated(self) -> None:
+        """Tell the exchange that the update has been made."""
+        self._exchange.updated(self._wave)
+        self.remember_weights()
+
+    def settle(self) -> None:
+        """Let the ranks become equal, after their last updates."""
+        self.buffers[:] = self._model.buffers.values()
+        self._exchange.settle()
+        self.remember_weights()
+
+    def remember_weights(self, *, closely: bool = False) -> None:
+        """Note the weights as they are; ``closely`` also their values, since writing to ``.data`` leaves no trace."""
+        self._versions = [version_of(parameter) for parameter in self._parameters]
+        needs_values = closely and not self._exchange.alike
+        self._fingerprints = fingerprints(self._parameters) if needs_values else None
+
+    def report_writes(self) -> None:
+        """Tell the exchange which weights the user has written to since, as it may keep copies of them."""
+        before = self._fingerprints or self._versions
+        self.remember_weights(closely=self._fingerprints is not None)
+        now = self._fingerprints or self._versions
+        for index, (new_mark, old_mark) in enumerate(zip(now, before, strict=True)):
+            if new_mark != old_mark:
+                self._exchange.rewritten(index)
+        self._fingerprints = None
+
+    # The exchange calls the following methods; `ExchangeRuntime` documents them.
+
+    def newest_wave(self) -> int:
+        return self._wave
+
+    def round_share(self, wave: int, number: int) -> Share | None:
+        # Under a budget nothing is sent before the backward has succeeded, so that it can be repeated.
+        return None if self._bounded else self._share
+
+    def take_gradients(self, wave: int, indexes: Sequence[int]) -> Gradients:
+        assert self._complete is not None
+        parameters = [self._parameters[index] for index in indexes]
+        self._complete(parameters)
+        self._sent_indexes.update(indexes)
+        return take_gradients(parameters)
+
+    def release_sum(self, wave: int) -> None:
+        """Do nothing, because this runtime makes no predictions."""
+
+    def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
+        if self._inverse_scale != 1:
+            multiply_(list(gradients), self._inverse_scale)
+
+    def inverse_loss_scale(self, wave: int) -> float:
+        return self._inverse_scale
+
+    def wave_stream(self, wave: int) -> AbstractContextManager[Any]:
+        return nullcontext()
+
+    def wait_until(self, number: int, ready: Callable[[], bool]) -> None:
+        self._turns.wait(ready, self._describe_wait)
+        self.check()
+
+    def notify_waiters(self) -> None:
+        self._turns.changed()
+
+    def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
+        if wave == self._wave:
+            self._listener = listener
+
+    def loss_counts(self) -> Mapping[str, float]:
+        return self._counts
+
+    def embedding_indexes(self) -> Sequence[int]:
+        return self._embeddings
+
+    def pending_correction(self) -> Gradients | None:
+        return self._correction if self.offers_corrections else None
+
+    def _wait_for_total(self, batch_count: Count) -> int:
+        """Wait until it is known how many batches all ranks give to an update, and return that."""
+        self.wait_until(self._num_batches, lambda: batch_count.known)
+        return batch_count.total
+
+    def _describe(self) -> dict[str, Any]:
+        return {"batches": self._num_batches, "doing": f"after submitting {self._num_batches} batches"}
+
+    def _describe_wait(self) -> str:
+        return "this rank waits for the others"
+
+    def _completed(self, parameter: Tensor) -> None:
+        """Tell the exchange that a gradient is complete, unless it belongs to a tensor outside the model."""
+        if self._listener is None:
+            return
+        if id(parameter) in self._indexes and parameter.grad is not None:
+            self._listener(self._indexes[id(parameter)])
+
+
+class ExchangePeers(Peers):
+    """The ranks of an exchange, for one batch. They get its gradient if it ``sends``."""
+
+    def __init__(self, ranks: RankSync, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> None:
+        super().__init__(on_begin)
+        self._ranks = ranks
+        self._batch = batch
+        self._has_begun = False
+        self._has_reported_forward = False
+        self.sends = sends
+        self.can_correct = ranks.offers_corrections
+
+    def begin(self) -> None:
+        super().begin()
+        if not self._has_begun:
+            self._has_begun = True
+            self._ranks.before_forward()
+
+    def on_complete(self) -> Callable[[Tensor], None] | None:
+        return self._ranks.on_complete if self.sends else None
+
+    def last_backward(self, complete: Callable[[Iterable[Tensor]], None]) -> AbstractContextManager[Any]:
+        if not self._has_reported_forward:  # a batch that is repeated counts once
+            self._has_reported_forward = True
+            self._ranks.after_forward(self._batch)
+        return self._ranks.last_backward(complete) if self.sends else nullcontext()
+
+    def finish(self, correction: Gradients | None) -> None:
+        if correction is not None:
+            self._ranks.correct(correction)

@@ -1,0 +1,280 @@
+"""Batches over FSDP2, where every forward communicates and so all ranks must decide alike.
+
+The ranks vote before each batch, and it runs in the first of these ways that all can take:
+
+1. Under a budget it stays whole and is never gathered whole. What does not fit runs as microbatches inside each unit.
+2. It stays whole and skips tokens, and FSDP2 works as it does alone.
+3. The weights are gathered once, each rank runs its own microbatches, and the gradient is reduce-scattered once.
+4. It runs as in the plain loop.
+
+In the first two ways the ranks also vote after each attempt, and all repeat the batch if one must.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.wrappers import (
+    abandon_forward,
+    can_gather,
+    kept_gathered,
+    reduce_gathered,
+    reduces_each_backward,
+)
+from wavelet.devices.gradients import Gradients
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.gathering import Gathering
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.synchronous.runner import Runner
+from wavelet.exchange.counts import agreed, offer
+from wavelet.exchange.transport.fsdp import sum_over_shards
+from wavelet.waves.batch import cost
+from wavelet.waves.faults import is_own_fault
+from wavelet.waves.graph import Graph
+from wavelet.waves.memory.plan import BudgetError
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
+from wavelet.waves.skipping.fast_path import FastPath
+
+_SKIPS = Refusal(Code.COMMUNICATES, "under FSDP a batch that skips tokens stays whole")
+_UNDER_BUDGET = Refusal(Code.COMMUNICATES, "FSDP gathers each unit for the whole batch")
+_FAILED_ELSEWHERE = Refusal(Code.OTHER_RANK, "skipping has failed on another rank", Feature.TOKENS, Scope.UNTIL_RETRY)
+
+
+class Sharding:
+    """What the ranks of a sharded model share between batches.
+
+    Attributes:
+        gathering: decides on the third way.
+    """
+
+    def __init__(self, model: Model) -> None:
+        self._shard = next(parameter for parameter in model.parameters if hasattr(parameter, "device_mesh"))
+        self.gathering = Gathering()
+
+    def on_any_rank(self, flag: bool) -> bool:
+        """Vote. All ranks must call this equally often."""
+        return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))
+
+    def weigh(self, weight: float, counts: dict[str, float]) -> tuple[float, float]:
+        """Return what this rank's batch weighs, and the ranks' mean of that. A common count replaces ``weight``."""
+        offered = offer(counts)
+        sums = sum_over_shards(torch.cat([offered.new_tensor([weight, 1]), offered]), self._shard)
+        total, num_ranks = sums[:2].tolist()
+        weight, total = agreed(offered, sums[2:], num_ranks) or (weight, total)
+        return weight, total / num_ranks
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the entries that join those of the runner's decisions."""
+        return {"gathering": self.gathering.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore them. Earlier releases saved none."""
+        self.gathering = Gathering.from_state(state["gathering"]) if state.get("gathering") else Gathering()
+
+
+class _Mode(Enum):
+    """The ways above, and `FREE` where gathering is no option, so that the chooser decides as the options say."""
+
+    BUDGET = auto()
+    SKIPPING = auto()
+    GATHERED = auto()
+    WHOLE = auto()
+    FREE = auto()
+
+
+class ShardedPeers(Peers):
+    """The ranks of a sharded model, for one batch."""
+
+    def __init__(
+        self, sharding: Sharding, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None
+    ) -> None:
+        super().__init__(on_begin)
+        self._sharding = sharding
+        self._gathering = sharding.gathering
+        self._runner = runner
+        self._context = context
+        self._model = context.model
+        self._is_count_given = context.tuning.microbatches != "auto"
+        self._stack = ExitStack()
+        self._mode = _Mode.FREE
+        self._fast: FastPath | None = None
+        self._unskipped: Refusal | None = None
+        self._is_first_choice = True
+        self._has_voted_on_choice = False
+
+    @contextmanager
+    def batch(self, retry: Retry) -> Iterator[None]:
+        with self._stack:
+            self._mode = self._decide(retry)
+            yield
+
+    def imposed_choice(self, retry: Retry) -> BatchChoice | None:
+        self._has_voted_on_choice = False
+        if self._mode is _Mode.BUDGET:
+            return self._whole_with_fast_path(_UNDER_BUDGET, retry)
+        if not self._is_first_choice or self._mode is _Mode.FREE:
+            return None
+        if self._mode is _Mode.SKIPPING:
+            return self._whole_with_fast_path(_SKIPS, retry)
+        if self._mode is _Mode.GATHERED:
+            return self._runner.chooser.choose(self._context, retry)
+        return self._whole(self._gathering.refusal, self._unskipped)
+
+    def agree_on(self, choice: BatchChoice) -> BatchChoice:
+        is_first = self._is_first_choice
+        self._is_first_choice = False
+        if self._mode is _Mode.BUDGET:  # each rank plans by itself, and none starts unless all can
+            self._has_voted_on_choice = True
+            if self._sharding.on_any_rank(False):
+                raise BudgetError("another rank could not plan its batch within the budget; its error says why.")
+        elif self._mode is _Mode.GATHERED and is_first:
+            if not self._is_count_given and self._any_objects(self._gathering.objection_to(choice, self._model)):
+                self._stack.close()
+                self._mode = _Mode.WHOLE
+                return self._whole(self._gathering.refusal, self._unskipped)
+            self._gathering.note_success()
+        elif self._mode is _Mode.FREE and is_first and not choice.split.is_whole:
+            self._stack.enter_context(kept_gathered(self._model.module))  # or each microbatch would gather again
+        return choice
+
+    def abandon_choice(self) -> None:
+        if self._mode is _Mode.BUDGET and not self._has_voted_on_choice:
+            self._sharding.on_any_rank(True)
+
+    def inspect(self, loss: Tensor) -> None:
+        if self._mode is _Mode.WHOLE and not self._gathering.wait:  # the next batch will try to gather
+            self._gathering.note_activations(Graph(loss).activation_bytes(), self._context.elements)
+
+    def failure_of_any(self, failure: Refusal | None) -> Refusal | None:
+        if self._mode not in (_Mode.BUDGET, _Mode.SKIPPING) or not self._sharding.on_any_rank(failure is not None):
+            return None
+        if failure is not None and failure.feature.is_part_of_fast_path:
+            return failure.of(Feature.TOKENS)
+        # Under a budget a rank that has not failed plans again, and may go on skipping.
+        return (failure or _FAILED_ELSEWHERE).of(Feature.PLAN if self._mode is _Mode.BUDGET else Feature.TOKENS)
+
+    def finish(self, correction: Gradients | None) -> None:
+        if self._mode is _Mode.GATHERED:
+            reduce_gathered(self._model.module)
+
+    def _decide(self, retry: Retry) -> _Mode:
+        """Vote on the way in which the batch runs, and gather the weights if it needs that."""
+        has_budget = self._runner.planner is not None
+        if has_budget and not reduces_each_backward(self._model.module):
+            raise ValueError(
+                "under a budget FSDP2 must reduce the gradient in every backward, since it would otherwise hold "
+                "all of it: leave set_requires_gradient_sync(False) out."
+            )
+        self._model.refresh()
+        if self._may_skip():
+            self._vote_on_skipping(retry)
+        if has_budget:
+            return _Mode.BUDGET
+        if self._fast is None and not self._may_gather():
+            return _Mode.FREE
+        self._runner.keep_freed_memory()
+        if self._fast is not None:
+            return _Mode.SKIPPING
+
+        self.begin()  # the earlier gradients belong to the shards, which gathering hides
+        self._gathering.note_batch(self._context.elements)
+        if not self._is_count_given and not self._agree_to_gather():
+            return _Mode.WHOLE
+        self._stack.enter_context(self._model.gathered())
+        return _Mode.GATHERED
+
+    def _may_gather(self) -> bool:
+        """On a GPU FSDP2 communicates beside the computation, which gathering would give up."""
+        count = self._context.tuning.microbatches
+        is_wanted = self._model.device.type == "cpu" if count == "auto" else count > 1
+        return is_wanted and self._runner.released is None and can_gather(self._model.module)
+
+    def _agree_to_gather(self) -> bool:
+        """Whether the ranks have waited long enough, and none expects gathering to take too much memory."""
+        return self._gathering.take_turn() and not self._any_objects(self._gathering.objection_before(self._model))
+
+    def _any_objects(self, objection: Refusal | None) -> bool:
+        """Vote on gathering."""
+        if not self._sharding.on_any_rank(objection is not None):
+            return False
+        self._gathering.note_objection(objection)
+        return True
+
+    def _may_skip(self) -> bool:
+        """Whether the options and the model allow skipping, which is the same on all ranks."""
+        stays_whole = self._context.tuning.microbatches in ("auto", 1) or self._runner.planner is not None
+        if not stays_whole or self._runner.released is not None or self._model.wrappers:
+            return False
+        return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping()
+
+    def _vote_on_skipping(self, retry: Retry) -> None:
+        """Find how the batch skips, if all ranks' do. Their checks gather weights, so they run together."""
+        fast_paths = self._runner.chooser.fast_paths
+        if self._sharding.on_any_rank(self._objects_to_skipping(retry)):
+            return
+        request = fast_paths.request(self._context, None, retry)
+        if self._sharding.on_any_rank(fast_paths.skipper.is_due(request)):
+            planner = self._runner.planner
+            saving = nullcontext if planner is None else planner.saving
+            try:
+                fast_paths.skipper.check(request._replace(together=self._together, saving=saving))
+            except Exception as error:
+                if not is_own_fault(error):
+                    raise
+                retry.note_fault(error)  # the verdict now refuses, which the other ranks learn below
+        outcome = fast_paths.skipper.plan(request)
+        has_any_refused = self._sharding.on_any_rank(isinstance(outcome, Refusal))
+        if isinstance(outcome, Refusal):
+            self._unskipped = outcome
+        elif has_any_refused:
+            self._unskipped = _FAILED_ELSEWHERE
+        else:
+            self._fast = outcome
+
+    def _objects_to_skipping(self, retry: Retry) -> bool:
+        """Whether this rank cannot skip, whatever a check would show."""
+        context, model = self._context, self._model
+        fast_paths = self._runner.chooser.fast_paths
+        if context.kind not in fast_paths.verdicts and len(fast_paths.verdicts) >= MAX_KINDS:
+            return True
+        if cost.is_tiny(model.size, context.elements) or not reduces_each_backward(model.module):
+            return True
+        return bool(fast_paths.obstacle(context, retry) or model.needs_own_backward())
+
+    @contextmanager
+    def _together(self) -> Iterator[None]:
+        """Surround a phase of a check, so that no rank goes on to gather weights if another has raised."""
+        try:
+            yield
+        except Exception:
+            abandon_forward(self._model.module)
+            self._sharding.on_any_rank(True)
+            raise
+        if self._sharding.on_any_rank(False):
+            abandon_forward(self._model.module)
+            raise Refused(*_FAILED_ELSEWHERE)
+
+    def _whole_with_fast_path(self, refusal: Refusal, retry: Retry) -> BatchChoice:
+        """Return the whole batch and what is left of its fast path. A planner must take both as they are."""
+        given_up = retry.refusals.get(Feature.TOKENS)
+        choice = self._whole(refusal, given_up or self._unskipped)
+        if given_up or self._fast is None:
+            return choice
+        return choice._replace(fast=replace(self._fast, parts={*self._fast.parts} - retry.refusals.keys()))
+
+    def _whole(self, refusal: Refusal, unskipped: Refusal | None) -> BatchChoice:
+        choice = BatchChoice.plain(self._context.batch, refusal)
+        if unskipped is None or unskipped.repeats(refusal):
+            return choice
+        return choice._replace(split=choice.split.with_note(f"all tokens are computed because {unskipped.text}"))

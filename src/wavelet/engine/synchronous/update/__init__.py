@@ -1,0 +1,1 @@
+"""From the gradients of batches to new weights: accumulation, clipping and the optimizer step."""

@@ -1,0 +1,94 @@
+"""From the accumulated gradient to new weights: the loss scale, the mean over ranks, clipping and the step."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from wavelet.devices import local
+from wavelet.devices.gradients import all_finite, divide_
+from wavelet.engine.common.options import Options
+from wavelet.engine.optimizers import LossScale
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.rank_sync import RankSync
+from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.exchange import Exchange
+
+
+class Updater:
+    """Makes the updates of one runtime.
+
+    Attributes:
+        scale: the loss scale, if there is an enabled GradScaler.
+    """
+
+    def __init__(
+        self, model: Model, optimizer: Optimizer, options: Options, exchange: Exchange, ranks: RankSync | None
+    ) -> None:
+        self._model = model
+        self._optimizer = optimizer
+        self._options = options
+        self._exchange = exchange
+        self._ranks = ranks
+        self.scale = LossScale.of(options.grad_scaler, 1)
+
+    def update(self, size: float, *, fused: bool) -> Tensor | None:
+        """Update with the sum in ``.grad``, which weighs ``size``, and return the gradient norm if it was computed."""
+        ranks = self._ranks
+        scale = self.scale
+        parameters = self._model.parameters
+        if ranks is None:
+            if scale is not None:
+                scale.unscale_([parameter.grad for parameter in parameters], 0)
+            divisor = size
+        else:
+            divisor = ranks.finish()  # the exchange unscales what it sums
+        self.divide(divisor)
+
+        # As with a GradScaler, an overflow skips the step. Without one, the plain loop steps whatever the gradient is.
+        is_finite = scale is None or all_finite([parameter.grad for parameter in parameters])
+        norm = None
+        if is_finite:
+            with nullcontext() if ranks is None else ranks.agreed_settings():
+                max_norm = self.max_norm(self._options.settings.clip_grad_norm)
+                norm = optimizer_step.clip(self._optimizer, max_norm)
+                optimizer_step.step(self._optimizer, fused=fused)
+            self.after_update()
+        if scale is not None:
+            scale.updated([0], finite=is_finite)
+            scale.publish()
+        if ranks is not None:
+            ranks.updated()
+        return norm
+
+    def loss_scale(self) -> float:
+        """Return the current loss scale, which the user may have changed."""
+        if self.scale is None:
+            return 1.0
+        self.scale.adopt()
+        if self._ranks is not None:
+            self._ranks.unscale_by(self.scale.inverse(0))
+        return self.scale.value(0)
+
+    def max_norm(self, default: float | None) -> float | None:
+        """Return the largest gradient norm, which a strategy may set in place of ``default``."""
+        if self._exchange.max_step_norm is None:
+            return default
+        rate = max(float(group["lr"]) for group in self._optimizer.param_groups)
+        return self._exchange.max_step_norm / rate if rate > 0 else None
+
+    def divide(self, divisor: float) -> None:
+        """Divide all gradients. A divisor of zero means that no batch had any weight, and leaves them as they are."""
+        if divisor in (0, 1):
+            return
+        parameters = self._model.parameters
+        divide_([None if parameter.grad is None else local(parameter.grad) for parameter in parameters], divisor)
+
+    def after_update(self) -> None:
+        """Call the user's ``after_update``."""
+        if self._options.after_update is not None:
+            with torch.no_grad():
+                self._options.after_update(self._model.module)

@@ -1,0 +1,272 @@
+"""The cost model that chooses microbatches. It counts operations and never reads a clock, so runs are reproducible.
+
+1. Work is measured in floating-point operations of a matrix product; other costs are converted to that unit.
+2. Samples are sorted by length and cut into consecutive groups. A group costs its padded size: its number of rows
+   times its longest sample.
+3. Each microbatch adds a fixed overhead, and two waves lose some time in which only one of them has work.
+4. Among the groupings that are about as fast as the best, the one with most microbatches wins, for its memory.
+
+For example, samples of lengths 100, 90, 20 and 10 cost 400 tokens as one batch, 240 in two groups, and 220 in four.
+With an overhead of 30 tokens for each microbatch, one wave takes 430, 300 and 340, so two groups are chosen.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy
+from numpy.typing import NDArray
+
+from wavelet.devices import tensors_in
+from wavelet.waves.batch.operator_counts import OperatorCounts
+from wavelet.waves.memory.profile import shapes_in
+
+MIN_WORK = 1.5e6
+"""The mean work per operator and thread below which two waves mostly wait for the GIL."""
+PER_ELEMENT = 30
+"""The work of writing one element of an activation."""
+PER_WEIGHT = 50
+"""The work of reading one weight from memory and packing it for a product."""
+PER_OPERATOR = 5e5
+"""The work of calling one operator from Python."""
+PER_REWRITTEN = 3e6
+"""The same in a forward that skips tokens, whose Python code also keeps the other wave from the GIL. The difference
+is not multiplied by the threads, so that skipping begins at the same size on every machine."""
+PER_BYTE = 800
+"""The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
+MAX_MICROBATCHES = 16
+"""More would save little further memory or padding, while each adds its overhead."""
+
+_MIN_BATCH = 4000
+"""The least work of a forward, in `MIN_WORK`. Switching from all threads to two waves costs about 10 ms a batch."""
+_ONE_WAVE = 0.25
+"""How much slower work is with all threads in one wave than in two waves. About one microbatch runs like that."""
+_FOR_MEMORY = 1.01
+"""More microbatches are preferred, for their memory, while they are predicted to take at most this much longer."""
+_HALVES_PENALTY = 1.08
+"""Without skipping, one or two microbatches save no memory, so they must be this much faster than more."""
+_MAX_CUTS = 64
+"""Into how many runs of samples the search divides a batch. More would fit the lengths better, in quadratic time."""
+_SATURATING = 6e7
+"""The mean work per operator and wave's thread from which one wave keeps all threads as busy as two do."""
+DOMINANT_SHARE = 2 / 3
+"""If one microbatch has more of a batch's work, the other wave is idle for so long that one wave is faster."""
+AS_FAST = 1.05
+"""How much faster an option must be predicted to be for each doubling of its microbatches' size."""
+SKIPPED = 0.25
+"""What a skipped token still costs, in attention and in copies, relative to one that is computed."""
+SKIPPED_IN_ATTENTION_TOO = 0.1
+"""The same where the fast attention leaves it out, so that only the copies and the element-wise operators remain."""
+
+_BACKWARD_TEMPORARIES = 3
+"""How many tensors of the largest size a backward is assumed to hold beside the activations."""
+_INFERENCE_TEMPORARIES = 6
+"""The same for a forward that keeps no activations. Higher numbers are safer, and make microbatches smaller."""
+_MAX_OVERHEAD = 10
+"""Caps the fixed cost of a microbatch, in `MIN_WORK` per operator and thread. So lowering that lowers this too."""
+_WORK_PER_PRODUCT = 2
+"""A weight that meets an element costs a multiplication and an addition."""
+_BACKWARD_WORK = 2
+"""The work of a backward, in forwards: it computes the gradients of both the inputs and the weights."""
+_NEARLY_ZERO = 1e-9
+"""Stands in for a divisor of zero, which a `MIN_WORK` of zero gives."""
+
+Lengths = NDArray[numpy.int64]
+"""With shape (samples, sides)."""
+
+
+class Cost(NamedTuple):
+    """What a forward costs. Checkpoints store the fields in this order.
+
+    Args:
+        per_element: the work for each element of the batch's tensors.
+        operators: how many it calls.
+        weights: how many weights its products and convolutions read.
+        largest: the bytes of its largest tensor, for each element of the batch.
+        saved: the bytes of its activations, likewise.
+        temporaries: the elements of the weight gradients that autograd makes anew in each backward.
+        is_serial: whether the backward must run alone, so that microbatches get no second wave.
+        casts_weights: whether it makes 16-bit copies of the weights even outside the engine's autocast.
+    """
+
+    per_element: float
+    operators: int
+    weights: int
+    largest: float
+    saved: float
+    temporaries: int = 0
+    is_serial: bool = False
+    casts_weights: bool = False
+
+    def training_bytes(self, elements: int) -> float:
+        """Estimate the memory of a forward and its backward."""
+        return (self.saved + _BACKWARD_TEMPORARIES * self.largest) * elements
+
+    def inference_bytes(self, elements: int) -> float:
+        """Estimate the memory of a forward that keeps no activations."""
+        return _INFERENCE_TEMPORARIES * self.largest * elements
+
+    def max_microbatches(self, elements: float, threads: int) -> int:
+        """Return into how many microbatches a batch can be split while each stays large."""
+        work = elements * self.per_element
+        min_work_per_microbatch = max(_NEARLY_ZERO, MIN_WORK * threads * self.operators)
+        return int(min(MAX_MICROBATCHES, work / min_work_per_microbatch))
+
+    def saturates(self, elements: float, threads: int) -> bool:
+        """Whether a whole batch's operators are so large that a second wave gains nothing."""
+        return elements * self.per_element >= _SATURATING * threads * self.operators
+
+    def overhead(self, threads: int, *, skips: bool = False) -> float:
+        """Return the fixed cost of a microbatch, in elements of the batch."""
+        work_per_call = PER_OPERATOR * threads
+        if skips:
+            work_per_call += PER_REWRITTEN - PER_OPERATOR
+        fixed_work = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + work_per_call * self.operators
+        max_fixed_work = _MAX_OVERHEAD * MIN_WORK * threads * self.operators
+        return min(fixed_work, max_fixed_work) / self.per_element
+
+
+def elements_of(batch: Any) -> int:
+    """Return the number of elements in a batch's tensors, which is the cost models' measure of its size.
+
+    A batch without any matrix may be tokenized by the loss, so its texts count as padded matrices of bytes.
+    """
+    tensors = tensors_in(batch)
+    if any(tensor.dim() > 1 for tensor in tensors):
+        return sum(tensor.numel() for tensor in tensors)
+    return sum(map(math.prod, shapes_in(batch)))
+
+
+def work_of(counts: OperatorCounts) -> int:
+    """Return the work of a forward whose operators were counted."""
+    return PER_ELEMENT * counts.elements + counts.product_flops + counts.other_flops
+
+
+def is_large(work: float, threads: int) -> bool:
+    """Whether a batch whose forward has this much work can gain from waves of so many threads."""
+    return work >= _MIN_BATCH * MIN_WORK * threads
+
+
+def is_tiny(parameters: int, elements: int) -> bool:
+    """Whether a batch is too small for waves even if every parameter met every element of it."""
+    return not is_large(_WORK_PER_PRODUCT * parameters * elements, 1)
+
+
+def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:
+    """Return how many of the last microbatches it takes to hide the sending, given the work of their forwards."""
+    sending_work = PER_BYTE * sent_bytes * threads
+    backward_works = _BACKWARD_WORK * numpy.cumsum(works[::-1])  # of the last one, the last two, and so on
+    num_too_short = int((backward_works < sending_work).sum())
+    return min(len(works), num_too_short + 1)
+
+
+def group(lengths: Lengths, count: int, min_rows: int) -> list[list[int]]:
+    """Sort the samples by length and cut them into ``count`` groups of about equal padded size, or as many as fit."""
+    groupings = list(_groupings(lengths, _feasible_count(lengths, count, min_rows), min_rows))
+    groups, _ = groupings[-1]
+    return groups
+
+
+class Grouping(NamedTuple):
+    """The samples of each microbatch, and the time that they are predicted to take, in tokens."""
+
+    groups: list[list[int]]
+    time: float
+
+
+def time_of(tokens: float, count: int, overhead: float, *, overlaps: bool) -> float:
+    """Predict the time of so many tokens in ``count`` microbatches, in tokens."""
+    time = tokens + count * overhead
+    return time * (1 + _ONE_WAVE / count) if overlaps else time
+
+
+def best_groups(
+    lengths: Lengths, max_count: int, min_rows: int, overhead: float, *, overlaps: bool, padding: float = 1.0
+) -> Grouping:
+    """Choose the number of groups too, given the ``overhead`` of each in tokens and whether two waves can overlap.
+
+    ``padding`` is the cost of a token of padding, relative to a real one.
+    """
+    options = []
+    for groups, tokens in _groupings(lengths, _feasible_count(lengths, max_count, min_rows), min_rows, padding):
+        count = len(groups)
+        if overlaps and count > 1 and count % 2 == 1:
+            continue  # an odd number leaves one wave more work
+        options.append(Grouping(groups, time_of(tokens, count, overhead, overlaps=overlaps)))
+
+    computes_padding = padding == 1
+    if overlaps and computes_padding and len(options) > 2:
+        # The first two options are the whole batch and its halves, which two waves hold at the same time.
+        options[:2] = [Grouping(option.groups, _HALVES_PENALTY * option.time) for option in options[:2]]
+
+    fastest = min(option.time for option in options)
+    fast_enough = [option for option in options if option.time <= _FOR_MEMORY * fastest]
+    chosen = fast_enough[-1]  # it has the most microbatches
+    if overlaps:
+        return Grouping(largest_first(lengths, chosen.groups, padding), chosen.time)
+    return chosen
+
+
+def largest_first(lengths: Lengths, groups: list[list[int]], padding: float = 1.0) -> list[list[int]]:
+    """Order groups by padded size. Neighbours then wait least for each other, and the lone last backward is short."""
+    sizes = []
+    for rows in groups:
+        width = lengths[rows].max(0).sum()
+        real_tokens = lengths[rows].sum()
+        sizes.append(padding * len(rows) * width + (1 - padding) * real_tokens)
+    return [groups[index] for index in numpy.argsort(-numpy.array(sizes), kind="stable")]
+
+
+def _feasible_count(lengths: Lengths, count: int, min_rows: int) -> int:
+    """Lower a number of groups until each can have ``min_rows`` samples, but not below one."""
+    return max(1, min(count, len(lengths) // min_rows))
+
+
+def _groupings(
+    lengths: Lengths, max_count: int, min_rows: int, padding: float = 1.0
+) -> Iterator[tuple[list[list[int]], float]]:
+    """Yield the best grouping for each count from one up, with its number of padded tokens.
+
+    Dynamic programming minimizes the sum of squared sizes, which asks both for little padding and for equal groups.
+    """
+    order = numpy.argsort(-lengths.sum(1), kind="stable")  # the longest sample first
+    num_runs = max(_MAX_CUTS, 2 * max_count)  # more runs than groups, to leave the search a choice
+    cuts = numpy.unique(numpy.linspace(0, len(order), num_runs + 1).round().astype(int))  # where a group may begin
+    sizes = _group_sizes(lengths[order], cuts, min_rows, padding)
+
+    # ``best[end]`` is the least sum of squares with which the groups so far cover the samples before that cut.
+    best = numpy.where(cuts == 0, 0.0, numpy.inf)
+    best_starts = []  # for each number of groups and each end, the cut at which the last group starts
+    for _ in range(max_count):
+        totals = best[:, None] + sizes**2
+        best = totals.min(0)
+        best_starts.append(totals.argmin(0))
+        if best[-1] == numpy.inf:  # so many groups cannot all have enough rows
+            return
+        boundaries = [len(cuts) - 1]
+        for starts in reversed(best_starts):
+            boundaries.insert(0, int(starts[boundaries[0]]))
+        groups = [sorted(order[cuts[start] : cuts[end]].tolist()) for start, end in pairwise(boundaries)]
+        tokens = float(sum(sizes[start, end] for start, end in pairwise(boundaries)))
+        yield groups, tokens
+
+
+def _group_sizes(
+    sorted_lengths: Lengths, cuts: NDArray[numpy.int64], min_rows: int, padding: float
+) -> NDArray[numpy.float64]:
+    """Return at ``[start, end]`` the size of the group between two cuts, in tokens; infinite with too few rows."""
+    min_rows = min(min_rows, len(sorted_lengths))
+    run_widths = numpy.maximum.reduceat(sorted_lengths, cuts[:-1])  # on each side, between neighbouring cuts
+    tokens_before_cut = numpy.concatenate([[0], sorted_lengths.sum(1).cumsum()])[cuts]
+    sizes = numpy.full((len(cuts), len(cuts)), numpy.inf)
+    for start in range(len(cuts) - 1):
+        # Each of these has an entry for every later cut.
+        num_rows = cuts[start + 1 :] - cuts[start]
+        padded_tokens = num_rows * numpy.maximum.accumulate(run_widths[start:]).sum(1)
+        real_tokens = tokens_before_cut[start + 1 :] - tokens_before_cut[start]
+        size = padding * padded_tokens + (1 - padding) * real_tokens
+        sizes[start, start + 1 :] = numpy.where(num_rows >= min_rows, size, numpy.inf)
+    return sizes

@@ -1,0 +1,204 @@
+"""Noticing and undoing what a forward changes in the model, and in any other module that the loss calls.
+
+Modules outside the model, such as a teacher or a metric, are not known beforehand. Each gets its `Snapshot` just before
+the loss first uses it. There are three ways to find them: the loss function names them, a global hook sees their call,
+or, once in each check, Python's profiler sees a call of any of their methods.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from types import FrameType
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet._utils._torch.modules import watching_modules
+from wavelet.devices.device import Device, RandomState
+from wavelet.devices.gradients import give_gradients, take_gradients
+from wavelet.exchange.transport.fsdp import is_sharded
+from wavelet.waves.checks.outside_ddp import CallsDDP, is_outside_ddp
+from wavelet.waves.snapshot import Snapshot
+
+
+class ModuleChanges:
+    """The snapshots of the model and of the other modules that the loss has used so far.
+
+    Args:
+        model: whose modules it starts with.
+        others: modules outside the model that the loss is known to call.
+        covers_model: False leaves out the model's own modules.
+
+    Attributes:
+        called: the outermost modules outside the model that have joined it.
+        calls: by their ids, all modules that were called while it was `watching`.
+    """
+
+    def __init__(self, model: nn.Module, others: Iterable[nn.Module] = (), *, covers_model: bool = True) -> None:
+        self._model = model
+        modules = list(model.named_modules())
+        self._seen = {id(module): module for _, module in modules}  # holding them keeps their ids unique
+        self._model_ids = set(self._seen)
+        self._snapshots = [Snapshot(modules if covers_model else ())]
+        self.called: list[nn.Module] = []
+        self.calls: dict[int, nn.Module] = {}
+        for module in others:
+            self._add(module)
+        self._num_known = len(self._snapshots)
+        self._has_traced = False
+
+    @property
+    def modules(self) -> Iterable[nn.Module]:
+        """The model's, and all others that are known so far."""
+        return self._seen.values()
+
+    def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
+        """Yield the parameters of the model and of the modules that have joined it."""
+        yield from self._model.named_parameters()
+        for module in self.called:
+            yield from module.named_parameters(prefix=type(module).__name__)
+
+    def add_named_by(self, function: Any) -> None:
+        """Add the modules that a function names, since a call of their other methods goes unnoticed."""
+        named = [getattr(function, "__self__", None)]
+        function = getattr(function, "__func__", function)
+        if inspect.isfunction(function):
+            named += map(function.__globals__.get, function.__code__.co_names)
+            for cell in function.__closure__ or ():
+                with suppress(ValueError):  # a variable of the enclosing function that is not set yet
+                    named.append(cell.cell_contents)
+        for value in named:
+            if isinstance(value, nn.Module):
+                self._add(value)
+
+    def add_callers(self) -> None:
+        """Add the modules whose methods are running on this thread, such as a metric's ``update``."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not frame.f_globals.get("__name__", "").startswith("wavelet.engine."):
+            self._add_owner_of(frame)
+            frame = frame.f_back
+
+    def watching(self) -> AbstractContextManager[None]:
+        """Return a context in which the modules that this thread calls, or whose buffers it replaces, are added."""
+        return watching_modules(self._before_call)
+
+    @contextmanager
+    def tracing_once(self) -> Iterator[None]:
+        """The first time, also add the modules of which any method is called. That is too slow for every forward."""
+        is_user_profiling = sys.getprofile() is not None
+        if self._has_traced or is_user_profiling:
+            yield
+            return
+        self._has_traced = True
+        sys.setprofile(self._trace)
+        try:
+            yield
+        finally:
+            sys.setprofile(None)
+
+    def changed(self, *, by_value: bool = True, strictly: bool = True, waits: bool = True) -> str:
+        """Return the name of something that has changed, or an empty string.
+
+        Args:
+            by_value, waits: as for `Snapshot.changes`.
+            strictly: False looks only at the buffers of the modules that were added later. A loss that updates a
+                metric only outside the check means to do so for each microbatch.
+        """
+        for index, snapshot in enumerate(self._snapshots):
+            counts_attributes = strictly or index < self._num_known
+            for change in snapshot.changes(by_value=by_value, waits=waits):
+                if change.is_buffer or counts_attributes:
+                    return change.name.strip(".")
+        return ""
+
+    def changed_buffer(self, *, waits: bool = True) -> str:
+        """Return the name of a buffer that has changed, or an empty string."""
+        for snapshot in self._snapshots:
+            for change in snapshot.changes(by_value=True, waits=waits):
+                if change.is_buffer:
+                    return change.name.strip(".")
+        return ""
+
+    def changed_on_gpu(self, *, only_buffers: bool) -> Iterator[tuple[str, Tensor]]:
+        """Yield what a call that has not waited left out: each name, and on the GPU whether its values have changed."""
+        for index, snapshot in enumerate(self._snapshots):
+            counts_attributes = not only_buffers and index < self._num_known
+            for change, differs in snapshot.changes_on_gpu():
+                if change.is_buffer or counts_attributes:
+                    yield change.name.strip("."), differs
+
+    def restore(self, *, only_known: bool = False) -> None:
+        """Undo the changes, except for writes to parameters and to large tensors that are no buffers.
+
+        ``only_known`` leaves out the modules that were added later.
+        """
+        for snapshot in self._snapshots[: self._num_known] if only_known else self._snapshots:
+            if any(snapshot.changes(by_value=True)):
+                snapshot.restore()
+
+    def _before_call(self, module: nn.Module) -> None:
+        if is_outside_ddp(module, self._model_ids):
+            self.called.append(module)
+            raise CallsDDP(module)
+        self.calls[id(module)] = module
+        self._add(module)
+
+    def _trace(self, frame: FrameType, event: str, _: Any) -> None:
+        """Add the module whose method is being called, if there is one."""
+        code = frame.f_code
+        if event == "call" and code.co_argcount and code.co_varnames[0] == "self":
+            self._add_owner_of(frame)
+
+    def _add_owner_of(self, frame: FrameType) -> None:
+        """Add a function's first argument if that is a module."""
+        code = frame.f_code
+        owner: Any = frame.f_locals.get(code.co_varnames[0]) if code.co_argcount else None
+        if not issubclass(type(owner), nn.Module) or id(owner) in self._seen:
+            return
+        if code.co_name in ("__init__", "__setstate__"):  # a new module has no earlier state
+            self._seen[id(owner)] = owner
+        elif "_modules" in vars(owner):
+            self._add(owner)
+
+    def _add(self, outermost: nn.Module) -> None:
+        if id(outermost) in self._seen:
+            return
+        named = outermost.named_modules(prefix=type(outermost).__name__)
+        new = [(path, module) for path, module in named if id(module) not in self._seen]
+        self._seen.update((id(module), module) for _, module in new)
+        # What DDP, FSDP and lazy modules change belongs to state elsewhere, so it cannot be undone here.
+        if isinstance(outermost, nn.parallel.DistributedDataParallel) or is_sharded(outermost):
+            return
+        if any(map(is_lazy, (*outermost.parameters(), *outermost.buffers()))):
+            return
+        self._snapshots.append(Snapshot(new))
+        self.called.append(outermost)
+
+
+@contextmanager
+def rehearsal(
+    model: nn.Module, device: Device, others: Iterable[nn.Module], *, watches: bool = True
+) -> Iterator[ModuleChanges]:
+    """Set the gradients aside, and afterwards restore them, the random state and the modules.
+
+    Those are the model's, the ``others`` and, if it ``watches``, any that were called.
+    """
+    parameters = list(model.parameters())
+    state = ModuleChanges(model, others)
+    random_state = RandomState(device)
+    gradients = take_gradients(parameters)
+    try:
+        with warnings.catch_warnings(), state.watching() if watches else nullcontext():
+            warnings.simplefilter("ignore")  # the real forward will give them
+            yield state
+    finally:
+        state.restore()
+        give_gradients(parameters, gradients)
+        random_state.restore()
+        clear_cached_weights()

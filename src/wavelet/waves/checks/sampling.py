@@ -1,0 +1,27 @@
+"""Choosing the few samples of a batch on which a check runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from wavelet.waves.batch.padding import Side, needed_widths, sample_lengths, trim
+from wavelet.waves.batch.rows import Rows
+
+_KEPT_PADDING = 2
+"""The columns of padding that a check leaves to its longest sample, so that trimming has an effect on every sample."""
+
+
+def narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:
+    """Select samples for a check, with a little of their padding. The comparison of losses covers the rest of it."""
+    widths = [width + _KEPT_PADDING for width in needed_widths(rows.select(indexes), sides)]
+    return rows.subset(indexes, lambda batch: trim(batch, sides, widths)[0])
+
+
+def shortest_first(rows: Rows, sides: Sequence[Side]) -> list[int]:
+    """Return the indexes of all samples, ordered by their length on all sides together."""
+    return sample_lengths(rows, sides).sum(1).argsort(stable=True).tolist()
+
+
+def at_quantiles(order: Sequence[int], quantiles: Sequence[float]) -> list[int]:
+    """Return the samples at these places of ``order``, where 0 is the first and 1 the last."""
+    return [order[int(quantile * (len(order) - 1))] for quantile in quantiles]

@@ -1,0 +1,1 @@
+"""Faster replacements for some of torch's CPU operators, which work with or without skipping."""

@@ -1,0 +1,187 @@
+"""Attention that computes neither the keys that a mask hides nor the queries that are skipped.
+
+1. A call goes to torch if `wavelet.devices.attention` does not support it, or if torch is expected to be as fast.
+2. Under a budget only the first of these counts. The second depends on the mask's values, and a batch must take no more
+   memory than the one of its shape that was measured.
+3. A skipped query's output is zero. That is made up, like all values at the padding, so no gradient may reach it.
+
+For example, two texts of 100 and 400 tokens have 320,000 scores for each head, of which 170,000 are computed. If the
+model is causal, about half of those are.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.interception import not_intercepting
+from wavelet._utils._torch.tensors import version_of, without_dispatch_modes
+from wavelet.devices.attention.arguments import Arguments, after_autocast
+from wavelet.devices.attention.dropout import Dropout
+from wavelet.devices.attention.function import RangedAttention, Settings
+from wavelet.devices.attention.native import native_attention
+from wavelet.devices.attention.portable import PortableAttention
+from wavelet.devices.attention.ranges import Ranges
+from wavelet.devices.gradients import has_nonzero
+from wavelet.waves.batch import cost
+from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.checks.outliers import outliers
+from wavelet.waves.kernels.dropout import Mask
+from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.ledger import DROPOUT, Ledger
+from wavelet.waves.refusal import Code, Feature
+
+_MIN_QUERIES = 8
+"""The kernel computes a vector of queries at a time, so with fewer most of its work would be in vain."""
+_MIN_PORTABLE_WORK = 3
+"""The least work of one sample, in `cost.MIN_WORK`, for plain torch, which calls its operators for each sample."""
+_MAX_SHARE_IF_SLOWER = 0.35
+"""The share of the scores up to which leaving out the others pays, where torch's kernel is about twice as fast for each
+score. It is that beside plain torch, and may be on a processor with products in 16 bits."""
+_WORK_PER_SCORE_AND_FEATURE = 4
+"""A forward has two products, each with a multiplication and an addition."""
+
+
+class _KnownMask(NamedTuple):
+    """The ranges of a mask, which hold while it is the same object in the same state."""
+
+    mask: weakref.ref[Tensor]
+    state: tuple[int, torch.dtype]
+    ranges: Ranges
+
+
+class FastAttention(Kernel):
+    """Computes ``scaled_dot_product_attention`` in one forward."""
+
+    feature = Feature.FAST_ATTENTION
+    option = "fast_attention"
+    added_operators = frozenset({"RangedAttentionBackward"})
+
+    def __init__(self, ledger: Ledger) -> None:
+        super().__init__(ledger)
+        self._known_masks: dict[int, _KnownMask] = {}  # by their ids; most models pass one mask to all layers
+
+    @staticmethod
+    def suits(modules: Sequence[nn.Module]) -> bool:
+        """Attention is no module, but transformers have embeddings or these norms."""
+        return any(isinstance(module, (nn.Embedding, nn.LayerNorm, nn.RMSNorm)) for module in modules)
+
+    def handlers(self) -> dict[Any, Handler]:
+        """There is none. The mode calls `attend`, which needs its layouts and its dropout masks."""
+        return {}
+
+    def attend(
+        self, args: Any, kwargs: Any, layout: Layout | None, draw: Callable[[float], Mask], *, is_bounded: bool
+    ) -> Tensor | None:
+        """Return the output of a call; None to leave it to torch.
+
+        Args:
+            args, kwargs: of the call, with ordinary tensors.
+            layout: of the query, if it has one.
+            draw: returns the fast dropout's next mask for a rate.
+            is_bounded: whether there is a budget.
+        """
+        call = Arguments.if_supported(args, kwargs)
+        if call is None:
+            return None
+        if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
+            return None
+        if not is_bounded and not _is_large(call, is_trial=self._ledger.is_trial):
+            return None
+
+        mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
+        ranges = self._ranges(call, mask)
+        skipping = _layout_to_skip(call, layout)
+        if skipping is not None:
+            ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
+        if not is_bounded and not _is_faster(call, ranges):
+            return None
+
+        self._ledger.used.add(self.feature)
+        if ranges.is_exact and not is_bounded:  # a budget must count the mask, which a later batch may need to keep
+            mask = None
+        settings = Settings(
+            implementation=native_attention() or PortableAttention(),
+            ranges=ranges,
+            scale=call.query.size(3) ** -0.5 if call.scale is None else call.scale,
+            dropout=Dropout(*draw(call.dropout_p)) if call.dropout_p else Dropout(),
+        )
+        query, key, value = map(after_autocast, (call.query, call.key, call.value))
+        with not_intercepting():  # it is no function of the user's
+            output: Tensor = RangedAttention.apply(query, key, value, mask, settings)  # type: ignore[no-untyped-call]
+        return output if skipping is None else self._guarded(output, skipping)
+
+    def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:
+        """Return those of a call, given its mask as the kernel would get it."""
+        given = call.attn_mask
+        if mask is None or given is None:
+            return Ranges.without_mask(call.query.size(2), call.key.size(2), is_causal=call.is_causal)
+        state = version_of(given), mask.dtype
+        known = self._known_masks.get(id(given))
+        # An inference tensor does not count its writes, and a new object may have the id of a freed one.
+        if known is None or known.mask() is not given or known.state != state or given.is_inference():
+            with without_dispatch_modes():  # selective checkpointing must see the same operators when it recomputes
+                known = _KnownMask(weakref.ref(given), state, Ranges.of_mask(mask))
+            self._known_masks[id(given)] = known
+        if given.requires_grad:  # it is needed even while it holds only zeros
+            return known.ranges._replace(is_exact=False)
+        return known.ranges
+
+    def _guarded(self, output: Tensor, layout: Layout) -> Tensor:
+        """Make sure that a loss which reads the output of a skipped query is noticed."""
+        assert output.grad_fn is not None
+        self._ledger.note_padding()
+        output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
+        if not self._ledger.is_trial:
+            return output
+        # A maximum over the tokens might pass over zeros, where it takes the padding's values in the plain loop.
+        by_token = output.detach().transpose(1, 2)
+        return output + outliers(by_token.reshape(layout.size, -1), layout).view_as(by_token).transpose(1, 2)
+
+
+def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[Tensor | None, ...]) -> None:
+    if gradients[0] is None:
+        return
+    at_padding = gradients[0].transpose(1, 2)[~layout.real.view(layout.grid)]
+    if has_nonzero(at_padding):
+        ledger.note(Code.READS_PADDING, "the loss reads attention's output at the padding", Feature.FAST_ATTENTION)
+
+
+def _layout_to_skip(call: Arguments, layout: Layout | None) -> Layout | None:
+    """Return the layout of the queries if some of them may be skipped."""
+    if layout is None or not len(layout.skipped) or layout.grid != (len(call.query), call.query.size(2)):
+        return None
+    # The tokens may have been reordered since they got their layout, which only a gradient would show.
+    has_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in call.tensors)
+    return layout if has_gradient else None
+
+
+def _in_four_dimensions(mask: Tensor) -> Tensor:
+    return mask if mask.dim() == 4 else mask[(None,) * (4 - mask.dim())]
+
+
+def _is_large(call: Arguments, *, is_trial: bool) -> bool:
+    """Whether the call's work pays for the Python code around it. A check's few samples stand for a whole batch."""
+    num_samples, num_heads, num_queries, size = call.query.shape
+    work_per_sample = _WORK_PER_SCORE_AND_FEATURE * num_heads * num_queries * call.key.size(2) * size
+    if num_queries < _MIN_QUERIES or (num_samples * work_per_sample < cost.MIN_WORK and not is_trial):
+        return False
+    return native_attention() is not None or work_per_sample >= _MIN_PORTABLE_WORK * cost.MIN_WORK
+
+
+def _is_faster(call: Arguments, ranges: Ranges) -> bool:
+    """Whether torch is expected to take longer."""
+    has_learned_bias = call.attn_mask is not None and call.attn_mask.requires_grad
+    if call.dropout_p or has_learned_bias:  # torch has no kernel for these, and keeps all scores
+        return True
+    share = ranges.mean_size() / call.key.size(2)
+    may_have_fast_halves = call.dtype != torch.float32 and torch.backends.cpu.get_cpu_capability() != "AVX2"
+    if native_attention() is None or may_have_fast_halves:
+        return share <= _MAX_SHARE_IF_SLOWER
+    # Torch keeps a copy of a mask in floats for each call. Without one, its kernel is as good if nothing is left out.
+    return call.attn_mask is not None or share < 1

@@ -1,0 +1,70 @@
+"""The interface of a fast kernel: a replacement for some of torch's operators, which knows nothing of tokens."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
+
+from torch import nn
+
+from wavelet.waves.ledger import Ledger
+from wavelet.waves.refusal import Feature
+
+Handler = Callable[[Any, tuple[Any, ...], dict[str, Any]], Any]
+"""Takes an operator and its arguments, and returns the result, or None to leave the call to torch."""
+
+
+class Kernel(ABC):
+    """Replaces operators in one forward. `wavelet.waves.kernels.registry.KERNELS` lists the subclasses.
+
+    A handler gets ordinary tensors, and adds `feature` to ``ledger.used`` when it changes an operator. If it finds
+    that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without it.
+
+    Attributes:
+        feature: names it in ``engine.schedule.rewritten`` and in refusals.
+        option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
+        runs_beside_skipping: whether it is also used in forwards that skip tokens.
+        added_operators: the class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
+            missing name may cost a repeated batch, which is reported as a changed loss.
+    """
+
+    feature: ClassVar[Feature]
+    option: ClassVar[str | None] = None
+    runs_beside_skipping: ClassVar[bool] = True
+    added_operators: ClassVar[frozenset[str]] = frozenset()
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+
+    @staticmethod
+    @abstractmethod
+    def suits(modules: Sequence[nn.Module]) -> bool:
+        """Whether a model with these modules may gain. Otherwise its operators are spared the interception."""
+
+    @abstractmethod
+    def handlers(self) -> dict[Any, Handler]:
+        """Return the handler of each operator, such as ``torch.conv2d`` or ``F.gelu``."""
+
+    def finish(self) -> None:  # noqa: B027
+        """End the forward."""
+
+    @staticmethod
+    def as_plain(value: Any) -> Any:
+        """Return a value as torch would have made it.
+
+        That is an output of the loss function, or what a custom autograd function gets in its forward or backward.
+        """
+        return value
+
+
+def give_plain_gradients(node: Any, kernels: Sequence[type[Kernel]], ledger: Ledger) -> None:
+    """Make an autograd node get its gradients as it would without those of these kernels that the forward uses."""
+
+    def as_plain(gradients: tuple[Any, ...]) -> tuple[Any, ...]:
+        for kernel in kernels:
+            if kernel.feature in ledger.used:
+                gradients = tuple(map(kernel.as_plain, gradients))
+        return gradients
+
+    node.register_prehook(as_plain)

@@ -1,0 +1,94 @@
+"""A faster matrix product for linear layers, which take half to three quarters of a step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from wavelet._utils._torch.interception import not_intercepting
+from wavelet._utils._torch.modules import parameter_table
+from wavelet._utils._torch.tensors import is_plain_memory
+from wavelet.devices.products import native
+from wavelet.devices.products.function import FastProduct
+from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.ledger import Ledger
+from wavelet.waves.refusal import Feature
+
+MIN_FEATURES = 192
+"""Of a weight's inputs and outputs. A smaller product does not pay for the Python code around it."""
+MIN_TOKENS = 32
+"""With fewer, copying the weight into the kernel's layout takes longer than the kernel saves."""
+MIN_TRAINED_WORK = 5e7
+"""The multiplications from which a trained layer gains. Its node takes more Python code than a frozen one's."""
+
+
+class FastProducts(Kernel):
+    """Computes the linear layers of one forward. Those that skip tokens call `fast_product` themselves."""
+
+    feature = Feature.FAST_PRODUCTS
+    option = "fast_products"
+    added_operators = frozenset({"FastProductBackward"})
+
+    @staticmethod
+    def suits(modules: Sequence[nn.Module]) -> bool:
+        layers = (module for module in modules if not isinstance(module, nn.Embedding))
+        weights = (parameter_table(layer).get("weight") for layer in layers)
+        return native.is_faster_than_torch() and any(map(_is_large_matrix, weights))
+
+    def handlers(self) -> dict[Any, Handler]:
+        return dict.fromkeys((F.linear, torch.addmm), partial(fast_product, self._ledger))
+
+
+def fast_product(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
+    """Return the result of ``F.linear``, ``torch.addmm`` or ``torch.mm``; None to leave the call to torch."""
+    if FastProducts.feature not in ledger.parts or kwargs:
+        return None
+    if func is torch.addmm:
+        bias, inputs, weight = args
+    else:
+        inputs, weight = args[:2]
+        bias = args[2] if len(args) > 2 else None
+    transposes = func is F.linear
+    if not _is_supported(inputs, weight, bias, transposes=transposes) or native.native_product() is None:
+        return None
+    if weight.requires_grad and not _suits_training(ledger, inputs, weight):
+        return None
+
+    ledger.used.add(FastProducts.feature)
+    with not_intercepting():  # it is no function of the user's
+        tokens = inputs.flatten(0, -2)
+        result: Tensor = FastProduct.apply(bias, tokens, weight, transposes)  # type: ignore[no-untyped-call]
+        return result if inputs.dim() == 2 else result.view(*inputs.shape[:-1], -1)
+
+
+def _suits_training(ledger: Ledger, inputs: Tensor, weight: Tensor) -> bool:
+    if ledger.is_bounded:  # the few tokens of a measurement would not show the workspace of the weight's gradient
+        return False
+    return inputs.shape[:-1].numel() * weight.numel() >= MIN_TRAINED_WORK
+
+
+def _is_supported(inputs: Tensor, weight: Tensor, bias: Tensor | None, *, transposes: bool) -> bool:
+    if not _is_float32(inputs) or inputs.shape[:-1].numel() < MIN_TOKENS:
+        return False
+    if not _is_large_matrix(weight) or torch.is_autocast_enabled("cpu"):
+        return False
+    num_inputs, num_outputs = weight.shape[::-1] if transposes else weight.shape
+    if inputs.size(-1) != num_inputs or not (transposes or inputs.dim() == 2):  # torch will say what is wrong
+        return False
+    return bias is None or (_is_float32(bias) and bias.shape == (num_outputs,))
+
+
+def _is_large_matrix(weight: Any) -> bool:
+    """Only a parameter will do, since the function holds it until the backward, even in a checkpointed block."""
+    if type(weight) is not nn.Parameter or not _is_float32(weight):
+        return False
+    return weight.dim() == 2 and min(weight.shape) >= MIN_FEATURES
+
+
+def _is_float32(tensor: Tensor) -> bool:
+    return is_plain_memory(tensor) and tensor.dtype == torch.float32

@@ -1,0 +1,31 @@
+"""The fast kernels. Listing one here is all that the engine needs to choose it, report it and do without it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.autograd.function import BackwardCFunction
+
+from wavelet.devices import tensors_in
+from wavelet.waves.graph import Graph
+from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.channels_last import ChannelsLast
+from wavelet.waves.kernels.interface import Kernel, give_plain_gradients
+from wavelet.waves.kernels.products import FastProducts
+from wavelet.waves.ledger import Ledger
+
+KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts]
+"""If two handle the same operator, the earlier one is asked first."""
+
+
+def protect_custom_backwards(outputs: Any, ledger: Ledger) -> None:
+    """Give the custom autograd functions below some tensors their gradients with the plain loop's strides.
+
+    They are found in the graph, since a call through an alias of ``apply`` is not intercepted.
+    """
+    changes_layouts = (kernel for kernel in KERNELS if kernel.as_plain is not Kernel.as_plain)
+    if not any(kernel.feature in ledger.used for kernel in changes_layouts):
+        return
+    for node in Graph(*tensors_in(outputs)).nodes:
+        if isinstance(node, BackwardCFunction):
+            give_plain_gradients(node, KERNELS, ledger)

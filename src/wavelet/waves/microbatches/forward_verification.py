@@ -1,0 +1,186 @@
+"""Verifying every split batch before its gradient counts.
+
+A check has seen a few batches, and the loss may do something else in any other. So in each split batch:
+
+1. No forward may change a module or a parameter, since it would do so once for each microbatch.
+2. No forward may replay its dropout masks, or run a backward.
+3. The loss may have only the kinds of operator, the terms and the coefficients that were checked.
+4. No gradient may reach the padding that is left, since the padding that was trimmed would have got one too.
+
+For example, a loss that adds a penalty from step 100 on has a second term there. Rule 3 fails after the first
+microbatch, the attempt is undone, and the batch is checked again with both terms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, NoReturn
+
+from torch import Tensor, nn
+
+from wavelet._utils._torch.tensors import without_dispatch_modes
+from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet.devices.host import Alarms
+from wavelet.waves.checks.history import require_checked_operators
+from wavelet.waves.checks.module_changes import ModuleChanges
+from wavelet.waves.checks.sandbox import refusing_replays
+from wavelet.waves.compiling import has_compiled_parts
+from wavelet.waves.graph import Graph
+from wavelet.waves.microbatches.coefficients import Coefficients
+from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
+from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.microbatches.terms import read_terms
+from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.operator_observer import OperatorObserver
+from wavelet.waves.outputs import without_caches
+from wavelet.waves.program import Program
+from wavelet.waves.refusal import Code, Refusal, Refused, Scope
+
+
+class ForwardVerification:
+    """Watches one attempt at a batch. Its methods raise `Refused` if the attempt must be abandoned.
+
+    Args:
+        model: the engine's.
+        others: modules outside it that the loss is known to call.
+        verdict: of the check that allows the split; None if there is nothing to verify, and only modules to restore.
+        is_compiled: whether the model's forward is.
+        loss: the loss function, if the modules that it names are to be watched too.
+        covers_model: whether to restore the model's own modules even without a ``verdict``.
+        has_mode: whether the fast path's mode surrounds the forwards.
+        alarms: where to leave what a GPU has yet to tell.
+        program: as for the `OperatorObserver`.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        others: Sequence[nn.Module],
+        verdict: Verdict | None,
+        *,
+        is_compiled: bool,
+        loss: Any = None,
+        covers_model: bool = False,
+        has_mode: bool = False,
+        alarms: Alarms | None = None,
+        program: Program | None = None,
+    ) -> None:
+        self._model = model
+        self._verdict = verdict
+        self._alarms = alarms or Alarms()
+        self._leaks = Leaks()
+        self._has_leak_alarm = False
+        self._has_leaked = False
+        self._state = ModuleChanges(model, others, covers_model=covers_model or verdict is not None)
+        self._state.add_named_by(loss)
+        self._observer = OperatorObserver(self._state, allows_backward=verdict is None, program=program)
+        self._has_mode = has_mode
+        self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
+        form = verdict.evidence.form if verdict else None
+        self._coefficients = Coefficients(form) if form else None
+
+    @contextmanager
+    def forward(self) -> Iterator[None]:
+        """Surround a call of the loss function. Torch warns of the hook that finds new modules if any are compiled."""
+        with (
+            nullcontext() if self._is_compiled else self._state.watching(),
+            nullcontext() if self._verdict is None else refusing_replays(),
+            nullcontext() if self._is_compiled else self._observer.forward(has_mode=self._has_mode),
+        ):
+            yield
+
+    def after_forward(
+        self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool, added: Set[str] = frozenset()
+    ) -> Result:
+        """Verify a microbatch, and return its result with the loss's terms and without caches.
+
+        ``added`` are the kinds of node that the fast path may have put into the graph.
+        """
+        assert self._verdict is not None
+        assert self._coefficients is not None
+        evidence = self._verdict.evidence
+        assert evidence.form is not None
+
+        self.require_same_parameters()
+        # Comparing values is slow, so it is done once, after the last forward.
+        if changed := self._state.changed(by_value=is_last, strictly=False, waits=False):
+            _stay_whole(changed)
+        if is_last:  # the last backward may send the gradient, so this cannot wait until after it
+            changes = Alarms()
+            for name, differs in self._state.changed_on_gpu(only_buffers=False):
+                changes.add(differs, partial(_stay_whole, name))
+            changes.read()
+
+        require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
+        with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
+            terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
+        result = result._replace(outputs=without_caches(result.outputs), terms=terms)
+        self._coefficients.verify(result)
+        self._leaks.watch(graph, result.microbatch.batch, evidence.sides)
+        return result
+
+    def add_to(self, program: Program, more: set[str]) -> Refusal | None:
+        """Add what the forwards so far have called to a program, and return what `Program.add` does."""
+        writes = {"a write to a parameter"} if self._observer.written else set()
+        return program.add(self._observer.calls, self._state.calls, self._model, more | writes)
+
+    def require_same_parameters(self) -> None:
+        """Verify that no forward has written to one. Another microbatch or a deferred layer would read it too late."""
+        if self._observer.written:
+            _stay_whole(self._observer.written)
+
+    def require_same_buffers(self, fail_later: Callable[[Code, str], object]) -> None:
+        """Verify a forward of the whole batch, whose statistics would include the values at skipped tokens.
+
+        A change that only the values on a GPU show is reported to ``fail_later`` when the alarms are read.
+        """
+        if changed := self._state.changed_buffer(waits=False):
+            _stay_whole(changed)
+        for name, differs in self._state.changed_on_gpu(only_buffers=True):
+            self._alarms.add(differs, partial(fail_later, Code.CHANGES_STATE, _describe_change(name)))
+
+    def add_leak_alarm(self) -> None:
+        """Leave the alarm for `after_backwards` now, so that it is read with others. All backwards have run."""
+        if self._verdict is not None and not self._has_leak_alarm:
+            self._has_leak_alarm = True
+            self._alarms.add(self._leaks.any(), self._note_leak)
+
+    def after_backwards(self, *, can_repeat: bool) -> None:
+        """Verify that the loss has not read padding. If it has and the gradient is already shared, warn instead."""
+        self.add_leak_alarm()
+        self._alarms.read()
+        if self._verdict is None or not self._has_leaked:
+            return
+        self._verdict.note_read_padding()
+        if can_repeat:
+            raise Refused(Code.READS_PADDING, READS_PADDING)
+        warn(
+            f"{READS_PADDING}, which it did not when it was checked. Other ranks already have this batch's gradient, "
+            "which may differ from the plain loop's. Later batches keep their padding.",
+            ScheduleWarning,
+        )
+
+    def undo(self) -> None:
+        """Restore the modules and their parameters, after the attempt was abandoned."""
+        # The earliest values must win. A module that was added later may have been written before its snapshot.
+        self._state.restore()
+        if self._observer.undo():
+            self._state.restore(only_known=True)
+
+    def written_others(self) -> list[nn.Module]:
+        """Return the modules outside the model, if the forwards have written to any parameter or buffer."""
+        has_written = self._observer.written or self._observer.has_assigned or self._state.changed_buffer(waits=False)
+        return self._state.called if has_written else []
+
+    def _note_leak(self) -> None:
+        self._has_leaked = True
+
+
+def _describe_change(name: str) -> str:
+    return f"the forward changes {name!r}"
+
+
+def _stay_whole(name: str) -> NoReturn:
+    raise Refused(Code.CHANGES_STATE, _describe_change(name), scope=Scope.THIS_BATCH)

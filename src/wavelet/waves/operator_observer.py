@@ -1,0 +1,222 @@
+"""Watching a forward for what neither its graph nor a snapshot of its modules shows afterwards.
+
+1. A write to a parameter, also through ``.data`` or a view. The old values are kept, so that it can be undone.
+2. A backward inside the loss function.
+3. The kinds of operator that rank, reorder, slide a window or count positions from the end, whether or not they have a
+   gradient.
+4. Which of torch's functions it calls at all, from where, and in which grad mode. All that a line changes when it runs
+   for the first time can be undone: any tensor, a generator, and the modules whose methods have called it.
+
+The observer is a function mode. Where the fast path's own mode is on, that reports to it instead, since each mode adds
+a few microseconds to every operator.
+
+For example, MoCo's loss runs ``key.data.mul_(0.99)`` for each parameter of its key encoder. If the attempt is then
+abandoned, `OperatorObserver.undo` restores them, and the repetition applies the momentum once, as the plain loop does.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.tensors import has_storage, storage_id
+from wavelet._utils.blame import delegate
+from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
+from wavelet.waves.checks.module_changes import ModuleChanges
+from wavelet.waves.checks.sandbox import OWN_BACKWARD
+from wavelet.waves.program import Call, Program, describe_call
+from wavelet.waves.refusal import Refusal, Refused
+from wavelet.waves.write_log import WriteLog
+
+BACKWARDS = frozenset({Tensor.backward, torch.autograd.backward, torch.autograd.grad})
+_AUGMENTED = ("setitem", "iadd", "isub", "imul", "itruediv", "idiv", "ifloordiv", "imod", "ipow")
+_KEEP_VALUES = frozenset({"requires_grad_", "share_memory_", "detach_"})
+"""These are named as in-place operators are, but write no values."""
+_FROM_END = "negative positions"
+"""Trimming moves the end. A check allows them if they mean the last real token, and not, say, a missing marker."""
+_local = threading.local()
+
+
+def _in_place_functions() -> set[Any]:
+    """Return the functions that write to their first argument, which is a list for those named ``_foreach_``."""
+    functions = {getattr(Tensor, f"__{name}__") for name in _AUGMENTED}
+    for owner in (Tensor, torch, nn.init):
+        names = (name for name in dir(owner) if name.endswith("_") and not name.endswith("__"))
+        functions.update(getattr(owner, name) for name in names if name not in _KEEP_VALUES)
+    return functions
+
+
+_WRITERS = frozenset(_in_place_functions())
+_ALIASES = frozenset({Tensor.data.__get__, Tensor.detach, torch.detach})  # type: ignore[attr-defined]
+"""Through these a loss writes to a parameter of a module that it has not yet called, such as a momentum encoder."""
+_ASSIGN_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
+_LOOKED_INTO = _WRITERS | BACKWARDS | _ALIASES | {*KIND_OF_FUNCTION, Tensor.__getitem__}
+"""The functions whose arguments matter, beside any call with ``out=``."""
+
+
+def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+    """Show a call to the observer of this thread's forward, if there is one. Only a mode's own method may call this."""
+    observer = getattr(_local, "observer", None)
+    if observer is None:
+        return
+    call = describe_call(func, depth=1)
+    if call not in observer.calls:
+        observer.note_call(call)
+    if call in observer.new_calls:
+        with without_modes():
+            observer.prepare_undo(func, args, kwargs)
+    if func in _LOOKED_INTO or "out" in kwargs:
+        with without_modes():
+            observer.see(func, args, kwargs)
+
+
+def allows_function_mode(modules: Iterable[nn.Module]) -> bool:
+    """Whether these modules compute the same under a function mode.
+
+    Without one, torch's ``TransformerEncoder`` returns zeros at the padding in evaluation. With one it does not.
+    """
+    return not any(isinstance(module, nn.TransformerEncoder) and not module.training for module in modules)
+
+
+class OperatorObserver:
+    """Watches the forwards of one attempt or measurement.
+
+    Args:
+        state: knows the modules whose parameters are watched.
+        allows_backward: False interrupts a backward inside the loss, before it has changed any gradient.
+        program: what is known to be called, if an attempt that calls anything else will be abandoned.
+
+    Attributes:
+        written: the name of the first parameter that was written, or an empty string.
+        has_assigned: whether a new line has replaced the ``.data`` of a tensor.
+        kinds: of the operators of item 3 that were called.
+        calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
+    """
+
+    def __init__(self, state: ModuleChanges, *, allows_backward: bool = True, program: Program | None = None) -> None:
+        self._state = state
+        self._allows_backward = allows_backward
+        self._program = program
+        self._log = WriteLog()
+        self._undo = ExitStack()
+        self._refusal: Refusal | None = None
+        # The parameters that the forward has touched, by the ids of their storages. Holding them keeps those unique.
+        self._parameters: dict[int | None, Tensor] = {}
+        self.written = ""
+        self.has_assigned = False
+        self.kinds: set[str] = set()
+        self.calls: set[Call | None] = set()
+        self.new_calls: set[Call | None] = set()
+
+    @contextmanager
+    def forward(self, *, has_mode: bool = False) -> Iterator[None]:
+        """Surround a call of the loss function. If it ``has_mode`` of the fast path, that does the reporting."""
+        needs_mode = not has_mode and allows_function_mode(self._state.modules)
+        outer = getattr(_local, "observer", None)
+        _local.observer = self
+        try:
+            with self._log.watching(), _Reporting() if needs_mode else nullcontext():
+                yield
+        finally:
+            _local.observer = outer
+        if self._refusal is not None:  # the loss function has caught the exception
+            raise Refused(*self._refusal)
+
+    def see(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Take note of a call that is about to run."""
+        if func in KIND_OF_FUNCTION:
+            self.kinds.add(KIND_OF_FUNCTION[func])
+        elif func is Tensor.__getitem__:
+            if _counts_from_end(*args):
+                self.kinds.add(_FROM_END)
+        elif func in BACKWARDS and not self._allows_backward:
+            self._refusal = OWN_BACKWARD
+            raise Refused(*OWN_BACKWARD)
+        elif func in _ALIASES and args:
+            self._note_parameter(args[0])
+        elif func in _WRITERS:
+            self._save(args[0] if args else kwargs.get("tensor"))  # ``nn.init`` passes its tensor by name
+        self._save(kwargs.get("out"))
+
+    def note_call(self, call: Call | None) -> None:
+        """Take note of the first call from a line. If it is new, so may be the modules whose methods are running."""
+        self.calls.add(call)
+        if self._program is not None and call is not None and not self._program.knows(call):
+            self.new_calls.add(call)
+            with without_modes():
+                self._state.add_callers()
+
+    def prepare_undo(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Keep whatever a new line is about to change, since no check has shown that it changes nothing."""
+        if (generator := kwargs.get("generator")) is not None:
+            self._undo.callback(generator.set_state, generator.get_state())
+        if func == _ASSIGN_DATA and args[0].grad_fn is None:
+            self._undo.callback(setattr, args[0], "data", args[0].data)
+            self.has_assigned = True
+        target = args[0] if args and func in _WRITERS else kwargs.get("out")
+        for tensor in _listed(target):
+            if _has_own_storage(tensor) and tensor.grad_fn is None:  # the others are activations
+                self._log.save(tensor)
+
+    def undo(self) -> bool:
+        """Restore the parameters that were written and all that new lines have changed, and return whether any may."""
+        self._log.undo()
+        self._undo.close()
+        return bool(self.written or self.new_calls)
+
+    def _save(self, target: Any) -> None:
+        for tensor in _listed(target):
+            self._note_parameter(tensor)
+            key = storage_id(tensor) if _has_own_storage(tensor) else None
+            if key in self._parameters or key in self._parameter_names:
+                self.written = self.written or self._parameter_names.get(key, "a parameter outside the model")
+                self._log.save(tensor)
+
+    def _note_parameter(self, value: Any) -> None:
+        if type(value) is nn.Parameter and _has_own_storage(value):
+            self._parameters[storage_id(value)] = value
+
+    @cached_property
+    def _parameter_names(self) -> dict[int | None, str]:
+        """By the ids of their storages."""
+        named = self._state.named_parameters()
+        return {storage_id(parameter): name for name, parameter in named if _has_own_storage(parameter)}
+
+
+class _Reporting(TorchFunctionMode):
+    """Reports calls, and changes none."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if torch.compiler.is_compiling():  # the compiler traces this method, and must find nothing but the call
+            return func(*args, **kwargs)
+        report(func, args, kwargs)
+        return delegate(func, *args, **kwargs)
+
+
+def _listed(target: Any) -> Sequence[Any]:
+    return target if isinstance(target, (list, tuple)) else (target,)
+
+
+def _counts_from_end(values: Tensor, index: Any) -> bool:
+    """Whether ``values[rows, positions]`` has a negative position. On a GPU the host would have to wait to know."""
+    if type(index) is not tuple or len(index) < 2 or not values.is_floating_point():
+        return False
+    positions = index[1]
+    is_readable = _has_own_storage(positions) and positions.is_cpu and not positions.is_floating_point()
+    return is_readable and bool((positions < 0).any())
+
+
+def _has_own_storage(value: Any) -> bool:
+    """Whether a value is a dense tensor, unlike sharded or quantized weights and those inside ``torch.func``."""
+    if type(value) not in (Tensor, nn.Parameter) or value.layout != torch.strided:
+        return False
+    return has_storage(value) and not value.is_nested

@@ -1,0 +1,70 @@
+"""Every patch to torch is in the registry, is documented, and is gone once the engines have ended."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils import checkpoint
+
+import wavelet
+from tests.support.texts import Text, next_token, texts
+from wavelet._utils._torch.patches import PATCHES
+
+ROOT = Path(__file__).parents[2]
+
+
+def patchable():
+    import torch._dynamo
+
+    owners = (torch.random, torch.cuda.random, torch.autograd.Function, checkpoint, torch._dynamo.eval_frame)
+    functions = {(id(owner), name): value for owner in owners for name, value in vars(owner).items() if callable(value)}
+    hooks = nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_buffer_registration_hooks
+    stance = torch._dynamo.eval_frame._stance.stance
+    return functions, type(torch.random), torch.random.default_generator, [dict(table) for table in hooks], stance
+
+
+def train(update, fails):
+    """Return the patches that were installed during the forwards."""
+    model, seen = Text(reentrant=False), set()
+
+    def loss(model, batch):
+        seen.update(name for name, patch in PATCHES.items() if patch._num_users)
+        if fails and not engine.checking and len(batch["ids"]):
+            raise KeyboardInterrupt
+        return next_token(model, batch)
+
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), loss, update=update) as engine:
+        for seed in range(3):
+            engine.step(texts(seed))
+    return seen
+
+
+def test_all_are_used_and_then_restored(large_models):
+    train("synchronous", fails=False)  # torch imports some of its modules only now
+    before = patchable()
+    assert train("synchronous", fails=False) | train("predicted", fails=False) == PATCHES.keys()
+    assert patchable() == before
+    for update in ("synchronous", "predicted"):
+        with pytest.raises(KeyboardInterrupt):
+            train(update, fails=True)
+    assert patchable() == before
+    assert not any(patch._num_users for patch in PATCHES.values())
+
+
+def test_the_design_page_lists_each():
+    page = (ROOT / "docs/design.md").read_text("utf-8")
+    table = page.partition("## What is patched")[2].partition("\n## ")[0]
+    assert set(re.findall(r"^\| `([a-z ]+)` \|", table, re.M)) == PATCHES.keys()
+
+
+def test_nothing_else_assigns_to_torch():
+    assignments = set()
+    for file in (ROOT / "src/wavelet").rglob("*.py"):
+        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+            is_stored = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+            if is_stored and ast.unparse(node).startswith(("torch.", "nn.", "dist.", "F.", "Tensor.")):
+                assignments.add((file.name, ast.unparse(node)))
+    assert assignments == {("replays.py", "torch.random.__class__")}  # inside its patch

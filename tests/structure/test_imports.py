@@ -1,0 +1,236 @@
+"""The structure of the source: no cycles between files, layered packages, and no use of the engine's private parts."""
+
+import ast
+import graphlib
+import re
+import subprocess
+import sys
+from collections import Counter
+from importlib.util import resolve_name
+from pathlib import Path
+
+import pytest
+import torch
+
+import wavelet
+from tests.support.texts import Text, next_token, texts
+
+SOURCE = Path(__file__).parents[2] / "src"
+_CORE = {"_utils", "devices", "exchange", "waves", "engine"}
+ALLOWED = {
+    "_utils": set(),
+    "devices": {"_utils"},
+    "exchange": {"_utils", "devices"},
+    "waves": {"_utils", "devices", "exchange"},
+    "engine": _CORE - {"engine"},
+    "integrations": _CORE,
+    "planning": _CORE,
+    "jobs": _CORE,
+    "checkpoints": {"_utils", "exchange", "engine"},
+    "tools": {*_CORE, "planning", "jobs", "checkpoints"},
+}
+"""The packages, and those that each imports."""
+INSIDE = {
+    "waves": ["schedules", "memory", "batch", "checks", "kernels", "microbatches", "skipping"],
+    "engine": ["optimizers", "common", "synchronous", "asynchronous"],
+    "tools": ["report", "bench", "cli"],
+}
+"""Subpackages, each of which may import only those before it."""
+ACROSS_PACKAGES = {
+    "architectures",
+    "benchmarks",
+    "compat",
+    "docs",
+    "mutants",
+    "programs",
+    "structure",
+    "support",
+    "tiers",
+}
+"""The folders of tests that are about no single package."""
+
+
+@pytest.fixture(scope="module")
+def trees():
+    return {
+        ".".join(path.relative_to(SOURCE).with_suffix("").parts): ast.parse(path.read_text("utf-8"))
+        for path in (SOURCE / "wavelet").rglob("*.py")
+    }
+
+
+def import_graph(trees):
+    """Map each file to those that it imports anywhere, also in functions and under TYPE_CHECKING."""
+    files = {name.removesuffix(".__init__"): name for name in trees}
+
+    def imported(name):
+        for node in ast.walk(trees[name]):
+            if isinstance(node, ast.Import):
+                yield from (each.name for each in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                base = resolve_name("." * node.level + (node.module or ""), name.rpartition(".")[0])
+                yield from (path if (path := f"{base}.{each.name}") in files else base for each in node.names)
+
+    return {name: {files[each] for each in imported(name) if each.split(".")[0] == "wavelet"} for name in trees}
+
+
+def cycle_in(trees):
+    try:
+        graphlib.TopologicalSorter(import_graph(trees)).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1][::-1]
+    return []
+
+
+def test_no_import_cycle(trees):
+    assert not cycle_in(trees)
+
+
+def test_a_hidden_cycle_is_found():
+    sources = {
+        "wavelet.__init__": "from . import a",
+        "wavelet.a": "def f():\n    import wavelet.b",
+        "wavelet.b": "if TYPE_CHECKING:\n    from wavelet import Name",
+    }
+    assert set(cycle_in({name: ast.parse(text) for name, text in sources.items()})) == set(sources)
+
+
+def relations(trees, depth):
+    """Yield the pairs of different packages, or subpackages, of which the first imports the second."""
+    for name, others in import_graph(trees).items():
+        for pair in ((name.split(".")[1:-1][:depth], other.split(".")[1:-1][:depth]) for other in others):
+            if len(pair[0]) == len(pair[1]) == depth and pair[0] != pair[1]:
+                yield tuple(map(".".join, pair))
+
+
+def test_packages_import_only_what_is_allowed(trees):
+    assert {name.split(".")[1] for name in trees if name.count(".") > 1} == ALLOWED.keys()
+    assert set(relations(trees, 1)) == {(name, other) for name, others in ALLOWED.items() for other in others}
+    assert len(ALLOWED) <= 10
+    assert sum(map(len, ALLOWED.values())) <= 40
+
+
+def test_subpackages_import_only_those_before_them(trees):
+    places = {f"{package}.{name}": place for package, names in INSIDE.items() for place, name in enumerate(names)}
+    inner = [pair for pair in relations(trees, 2) if {*pair} <= places.keys() and len({x[:5] for x in pair}) == 1]
+    assert inner
+    assert not {(name, other) for name, other in inner if places[other] > places[name]}
+
+
+def test_splitting_and_skipping_share_the_batch_and_do_not_import_each_other(trees):
+    pairs = set(relations(trees, 2))
+    assert {("waves.microbatches", "waves.batch"), ("waves.skipping", "waves.batch")} <= pairs
+    assert not {("waves.microbatches", "waves.skipping"), ("waves.skipping", "waves.microbatches")} & pairs
+
+
+def test_each_folder_of_tests_follows_the_source_or_is_known():
+    tests = SOURCE.with_name("tests")
+    folders = {path.parent.relative_to(tests) for path in tests.rglob("test_*.py")}
+    own_folders = {folder for folder in folders if not (SOURCE / "wavelet" / folder).is_dir()}
+    assert {folder.as_posix() for folder in own_folders} == ACROSS_PACKAGES
+    assert Path() not in folders
+
+
+def test_microbatches_inside_modules_do_not_import_the_budget(trees):
+    inside, budget = "engine.synchronous.inside", "engine.synchronous.budget"
+    pairs = set(relations(trees, 3))
+    assert (budget, inside) in pairs
+    assert (inside, budget) not in pairs
+
+
+DEFAULT_PATH = (
+    "wavelet.engine.synchronous.",
+    *(
+        f"wavelet.waves.{name}"
+        for name in ("batch", "checks", "kernels", "ledger", "microbatches", "outputs", "skipping")
+    ),
+)
+
+
+def test_no_decision_of_the_default_path_reads_a_message(trees):
+    """Messages are in ``.text`` and ``.reason``, or come from an exception."""
+    decisions = []
+    for name, tree in trees.items():
+        for node in ast.walk(tree) if name.startswith(DEFAULT_PATH) else ():
+            if isinstance(node, ast.Compare):
+                decisions.append(ast.unparse(node))
+            elif isinstance(node, (ast.If, ast.IfExp, ast.While)):
+                decisions.append(ast.unparse(node.test))
+    assert len(decisions) > 500
+    assert not [code for code in decisions if re.search(r"\.(text|reason)\b|str\(error\)", code)]
+
+
+def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
+    """An object may set those of the records that it owns, and of what it has just made."""
+    owners = {
+        ast.unparse(node.value)
+        for name, tree in trees.items()
+        for node in ast.walk(tree)
+        if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if node.attr not in ("grad", "data")
+    }
+    owned, just_made = {"self.counts", "self.products", "self.setbacks", "setbacks"}, {"deferred", "lazy"}
+    assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
+
+
+def test_the_library_does_not_load_the_tools():
+    code = "import sys, wavelet; print(*sorted(name for name in sys.modules if name.startswith('wavelet.tools')))"
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.strip() == b""
+
+
+def test_a_batch_on_one_rank_crosses_four_packages(large_models):
+    crossed, model = set(), Text()
+
+    def note(frame, event, _):
+        if event == "call":
+            crossed.update(re.findall(r"^wavelet\.(\w+)", frame.f_globals.get("__name__", "")))
+
+    with wavelet.Wavelet(model, torch.optim.AdamW(model.parameters()), next_token) as engine:
+        engine.step(texts(0))
+        sys.setprofile(note)
+        try:
+            engine.step(texts(1))
+        finally:
+            sys.setprofile(None)
+    assert engine.schedule.name == "tick-tock"
+    assert engine.schedule.computed < 1
+    assert crossed == {"engine", "waves", "devices", "_utils"}
+
+
+def test_no_two_classes_share_a_name(trees):
+    """The strategies for Lightning's two import names do, on purpose."""
+    found = (node for tree in trees.values() for node in tree.body if isinstance(node, ast.ClassDef))
+    counts = Counter(node.name for node in found if not node.name.startswith("_"))
+    assert {name for name, count in counts.items() if count > 1} == {"WaveletStrategy", "WaveletDDPStrategy"}
+
+
+@pytest.mark.parametrize(
+    ("part", "allowed"),
+    [
+        ("transport", {"errors", "groups", "exchange"}),
+        ("compression", {"buckets"}),
+        ("algorithms", {"choice", "groups", "exchange", "compression"}),
+    ],
+)
+def test_transport_compression_and_algorithms_are_separate(trees, part, allowed):
+    """Imports through other files count too."""
+    graph = import_graph(trees)
+    reached = [name for name in graph if name.startswith(f"wavelet.exchange.{part}.")]
+    for name in reached:
+        reached.extend(graph[name] - {*reached})
+    assert {name.split(".")[2] for name in reached if name.startswith("wavelet.exchange.")} - allowed == {part}
+
+
+def private_attributes(trees):
+    for name, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and re.match("_[^_]", node.attr):
+                yield name, ast.unparse(node)
+
+
+def test_nobody_reads_private_attributes_of_an_engine(trees):
+    assert not [use for use in private_attributes(trees) if re.search(r"(engine|runtime)\._\w+$", use[1])]
+
+
+def test_private_names_of_torch_are_used_in_one_package(trees):
+    uses = [use for use in private_attributes(trees) if use[1].startswith(("torch.", "dist.", "nn."))]
+    assert {name.split(".")[2] for name, _ in uses} == {"_torch"}, uses

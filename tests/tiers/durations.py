@@ -1,0 +1,40 @@
+"""The recorded seconds of each test, with its setup and teardown. ``make durations`` renews them."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from wavelet.tools.report.machine import machine
+
+FOLDER = Path(__file__).with_name("seconds")
+
+
+def read_durations(tier):
+    """Return the seconds of each test of a tier, by its id."""
+    return json.loads((FOLDER / f"{tier}.json").read_text(encoding="utf-8"))["seconds"]
+
+
+class Recorder:
+    """A plugin of pytest. A run of a whole tier replaces its record, and a run of some tests renews only theirs."""
+
+    def __init__(self, config):
+        self._tier = config.getoption("tier")
+        if self._tier not in ("first", "second"):
+            raise pytest.UsageError("--record-durations needs --tier=first or --tier=second")
+        names_tests = config.args_source is pytest.Config.ArgsSource.ARGS
+        self._is_whole_tier = not (names_tests or config.getoption("keyword") or config.getoption("markexpr"))
+        self._seconds = Counter()
+
+    def pytest_runtest_logreport(self, report):
+        self._seconds[report.nodeid] += report.duration
+
+    def pytest_sessionfinish(self, exitstatus):
+        if exitstatus != pytest.ExitCode.OK:  # a test that has failed or has not run would look fast
+            return
+        seconds = {} if self._is_whole_tier else read_durations(self._tier)
+        seconds |= {test: round(duration, 2) for test, duration in self._seconds.items()}
+        host = machine()
+        record = {"cpu": host["cpu"], "cores": host["cores"], "seconds": dict(sorted(seconds.items()))}
+        (FOLDER / f"{self._tier}.json").write_text(json.dumps(record, indent=0) + "\n", encoding="utf-8")
