@@ -5,34 +5,43 @@ site_dir: site
 strict: true
 
 nav:
+- Getting started:
   - Overview: README.md
   - Installation: installation.md
   - Training loop: guide.md
+  - The loss function: loss.md
+- Guides:
+  - Fine-tuning without code: fine-tuning.md
+  - Trainers: trainers.md
+  - Saving and resuming: checkpoints.md
+  - Memory budgets: memory.md
+  - GPUs: gpus.md
+  - Distributed training: ranks.md
+- Reference:
   - The guarantee: guarantee.md
   - Schedules: schedules.md
   - Skipping tokens: skipping.md
   - Models: models.md
-  - Memory budgets: memory.md
-  - GPUs: gpus.md
-  - Trainers: trainers.md
-  - Distributed training: ranks.md
+  - Command line: jobs.md
+  - API reference: api.md
   - Slow networks: strategies.md
   - Asynchronous rules: update-rules.md
-  - Command line: jobs.md
   - Benchmarks: benchmarks.md
-  - How it works: how-it-works.md
-  - Design: design.md
+  - Platforms: platforms.md
   - Upgrading: upgrading.md
   - Glossary: glossary.md
-  - API reference: api.md
-  - Contributing: CONTRIBUTING.md
   - Changelog: CHANGELOG.md
+- Internals:
+  - How it works: how-it-works.md
+  - Design: design.md
+  - Contributing: CONTRIBUTING.md
 
 theme:
   name: material
   font: false # no fonts from elsewhere: the site works without a network
   features:
     - navigation.footer
+    - navigation.sections
     - navigation.top
     - content.code.copy
     - toc.follow
