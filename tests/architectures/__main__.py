@@ -3,7 +3,7 @@
     python -m tests.architectures --table
     python -m tests.architectures --only llama t5 --json some.json
 
-docs/models.md explains the method. The exit status is 1 if the summary lists any violation.
+docs/benchmarks.md explains the method. The exit status is 1 if the summary lists any violation.
 """
 
 from __future__ import annotations
