@@ -26,15 +26,18 @@ class Recorder:
         names_tests = config.args_source is pytest.Config.ArgsSource.ARGS
         self._is_whole_tier = not (names_tests or config.getoption("keyword") or config.getoption("markexpr"))
         self._seconds = Counter()
+        self._failed = set()
 
     def pytest_runtest_logreport(self, report):
         self._seconds[report.nodeid] += report.duration
+        if report.failed:  # it may have ended early, and would look fast
+            self._failed.add(report.nodeid)
 
     def pytest_sessionfinish(self, exitstatus):
-        if exitstatus != pytest.ExitCode.OK:  # a test that has failed or has not run would look fast
+        if exitstatus not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):  # the run is not complete
             return
         seconds = {} if self._is_whole_tier else read_durations(self._tier)
-        seconds |= {test: round(duration, 2) for test, duration in self._seconds.items()}
+        seconds |= {test: round(duration, 2) for test, duration in self._seconds.items() if test not in self._failed}
         host = machine()
         record = {"cpu": host["cpu"], "cores": host["cores"], "seconds": dict(sorted(seconds.items()))}
         (FOLDER / f"{self._tier}.json").write_text(json.dumps(record, indent=0) + "\n", encoding="utf-8")

@@ -38,6 +38,14 @@ def every_nth(request):
     return lambda step, cases: list(cases)[:: step if request.config.getoption("tier") else 1]
 
 
+def pytest_ignore_collect(collection_path, config):
+    """The first tier need not import the files in which it has no test."""
+    if config.getoption("tier") != "first" or not collection_path.match("test_*.py"):
+        return None
+    files = {config.rootpath / entry.partition("::")[0] for entry in first_tier_entries()}
+    return None if collection_path in files else True
+
+
 def first_tier_entries():
     """Return the ids that make up the first tier. Each names a file, a test with all its cases, or one case."""
     lines = map(str.strip, FIRST_TIER.read_text(encoding="utf-8").splitlines())

@@ -79,7 +79,7 @@ def test_a_whole_tier_replaces_its_record_and_some_tests_renew_only_theirs(run):
     assert set(durations.read_durations("second")) == {f"test_it.py::{name}" for name in IN_CI}
 
 
-def test_a_run_that_fails_or_has_no_tier_records_nothing(run):
-    assert run("--tier=second", "--record-durations", more="def test_failing(): assert False").countoutcomes()[2] == 1
+def test_a_test_that_fails_and_a_run_without_a_tier_are_not_recorded(run):
     assert run("--record-durations").ret == pytest.ExitCode.USAGE_ERROR
-    assert not list(durations.FOLDER.glob("*.json"))
+    assert run("--tier=second", "--record-durations", more="def test_failing(): assert False").countoutcomes()[2] == 1
+    assert set(durations.read_durations("second")) == {f"test_it.py::{name}" for name in IN_CI}
