@@ -10,7 +10,9 @@ from torch import nn
 from torch.utils import checkpoint
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import Text, next_token, texts
+from wavelet._utils._torch.collectives import noticing_collectives
 from wavelet._utils._torch.patches import PATCHES
 
 ROOT = Path(__file__).parents[2]
@@ -19,7 +21,14 @@ ROOT = Path(__file__).parents[2]
 def patchable():
     import torch._dynamo
 
-    owners = (torch.random, torch.cuda.random, torch.autograd.Function, checkpoint, torch._dynamo.eval_frame)
+    owners = (
+        torch.distributed.ProcessGroup,
+        torch.random,
+        torch.cuda.random,
+        torch.autograd.Function,
+        checkpoint,
+        torch._dynamo.eval_frame,
+    )
     functions = {(id(owner), name): value for owner in owners for name, value in vars(owner).items() if callable(value)}
     hooks = nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_buffer_registration_hooks
     stance = torch._dynamo.eval_frame._stance.stance
@@ -28,10 +37,10 @@ def patchable():
 
 def train(update, fails):
     """Return the patches that were installed during the forwards."""
-    model, seen = Text(reentrant=False), set()
+    model, seen = Text(reentrant=False), Log()
 
     def loss(model, batch):
-        seen.update(name for name, patch in PATCHES.items() if patch._num_users)
+        seen.extend(name for name, patch in PATCHES.items() if patch._num_users)
         if fails and not engine.checking and len(batch["ids"]):
             raise KeyboardInterrupt
         return next_token(model, batch)
@@ -39,19 +48,32 @@ def train(update, fails):
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), loss, update=update) as engine:
         for seed in range(3):
             engine.step(texts(seed))
-    return seen
+    return set(seen)
 
 
 def test_all_are_used_and_then_restored(large_models):
     train("synchronous", fails=False)  # torch imports some of its modules only now
     before = patchable()
-    assert train("synchronous", fails=False) | train("predicted", fails=False) == PATCHES.keys()
+    used = train("synchronous", fails=False) | train("predicted", fails=False)
+    assert used == PATCHES.keys() - {"collectives"}  # which needs other ranks
     assert patchable() == before
     for update in ("synchronous", "predicted"):
         with pytest.raises(KeyboardInterrupt):
             train(update, fails=True)
     assert patchable() == before
     assert not any(patch._num_users for patch in PATCHES.values())
+
+
+def test_collectives_are_noticed_only_while_asked_for(group_of_one):
+    before, noticed = patchable(), []
+    with noticing_collectives(lambda: noticed.append(None)):
+        torch.distributed.all_reduce(torch.ones(1))
+        torch.distributed.all_gather([torch.empty(1)], torch.ones(1))
+        torch.distributed.broadcast(torch.ones(1), 0)
+        torch.distributed.barrier()
+    torch.distributed.barrier()
+    assert len(noticed) == 4
+    assert patchable() == before
 
 
 def test_the_design_page_lists_each():

@@ -16,7 +16,7 @@ def fused(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, *, 
         )[0]
     if (groups := query.size(1) // key.size(1)) > 1:
         key, value = (each.repeat_interleave(groups, 1) for each in (key, value))
-    bias = None if attn_mask is None else _bias(attn_mask, query).expand(*query.shape[:3], key.size(2))
+    bias = None if attn_mask is None else _aligned(_bias(attn_mask, query)).expand(*query.shape[:3], key.size(2))
     return aten._scaled_dot_product_efficient_attention(
         query, key, value, bias, True, dropout_p, is_causal, scale=scale
     )[0]
@@ -26,6 +26,11 @@ def _bias(mask, query):
     if mask.dtype != torch.bool:
         return mask
     return torch.zeros_like(mask, dtype=query.dtype).masked_fill_(~mask, -math.inf)
+
+
+def _aligned(bias):
+    """Torch pads the rows of a mask in memory, since the kernel reads several elements at once."""
+    return torch.nn.functional.pad(bias, (0, -bias.size(-1) % 8))[..., : bias.size(-1)]
 
 
 def _weights(query, key, bias, rate, is_causal, scale, seed):
@@ -47,6 +52,8 @@ def _forward(query, key, value, bias, _with_sums, rate=0.0, is_causal=False, *, 
 def _backward(
     gradient, query, key, value, bias, _out, _sums, seed, _offset, rate, wanted, is_causal=False, *, scale=None
 ):
+    if bias is not None and any(stride % 4 for stride in bias.stride()[:3]):  # as before torch 2.14
+        raise RuntimeError("attn_bias is not correctly aligned")
     scale, gradient = scale or query.size(-1) ** -0.5, gradient.float()
     weights, kept = _weights(query, key, bias, rate, is_causal, scale, seed)
     slopes = gradient @ value.float().mT * kept

@@ -32,6 +32,7 @@ class Gpu:
     def __init__(self):
         self.counts, self.has_floats, self.generator = Counts(), True, torch.Generator()
         self.arriving = []
+        self.failed_assertion = ""
 
     def load(self):
         self.native = ctypes.CDLL(_built(Path(__file__).with_name("native.cpp")))
@@ -43,8 +44,14 @@ class Gpu:
         self.native.adopt(ctypes.c_void_p(tensor._cdata))
         return tensor
 
+    def require_alive(self):
+        """After a kernel has failed an assertion, CUDA fails every call until the process ends."""
+        if self.failed_assertion:
+            raise RuntimeError(f"CUDA error: device-side assert triggered, by {self.failed_assertion}")
+
     def wait(self):
         """The host waits until the device is idle."""
+        self.require_alive()
         places = (f"{frame.f_code.co_filename}:{line}" for frame, line in traceback.walk_stack(None))
         inner = str(_TORCH), str(Path(__file__).parent)
         self.counts.waits[next((each for each in places if not each.startswith(inner)), "autograd")] += 1

@@ -1,6 +1,7 @@
 """The CUDA kernels of the emulated GPU. Each runs the CPU's kernel on aliases of its tensors."""
 
 import math
+import re
 import warnings
 from contextlib import nullcontext
 from functools import partial
@@ -18,6 +19,11 @@ _INDEXING = {"index", "_index_put_impl_"}
 _WHOLE = ("aten::_foreach_", "aten::convolution", "aten::copy_")
 """One launch on a GPU, which the CPU composes of other operators."""
 _COLLECTIVES = ("allreduce_", "broadcast_", "allgather_", "_allgather_base_", "barrier")
+_ASSERTED = re.compile(
+    r"out of bounds|out of range(?! \(expected)|out of DATA bounds|between 0 and 1|Expected p_in|"
+    r"invalid multinomial|probability tensor contains|number of ones in mask|valid range"
+)
+"""The CPU's messages for the values of an argument, which a GPU can only check in an assertion inside the kernel."""
 _libraries = []
 
 
@@ -73,6 +79,7 @@ def _on_meta(value):
 
 def _launch(operator, *args, kernel=None, **kwargs):
     name, given = operator.overloadpacket.__name__, _tensors((args, kwargs))
+    gpu.require_alive()
     _require_one_device(name, given, kwargs)
     is_indexed_slowly = name in _INDEXING and any(each.is_cpu or each.dtype == torch.bool for each in _tensors(args[1]))
     if name in _WAIT or name.startswith("_unique") or is_indexed_slowly:
@@ -108,7 +115,9 @@ def _launch(operator, *args, kernel=None, **kwargs):
         run = operator if is_hollow else kernel or operator
         try:
             result = run(*_map(lend, args), **_map(lend, kwargs))
-        except RuntimeError as error:
+        except (IndexError, RuntimeError) as error:
+            if _ASSERTED.search(str(error)):
+                gpu.failed_assertion = f"{name}: {error}"
             if "type 'Tensor'" not in str(error):
                 raise
             result = operator.overloadpacket(*_map(lend, args), **_map(lend, kwargs))  # a number in a tensor's place

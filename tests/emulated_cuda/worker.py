@@ -17,7 +17,7 @@ import torch
 from tests.support.processes import Process
 from wavelet import ScheduleWarning
 
-from . import install
+from . import gpu, install
 
 
 def skip_without_emulation():
@@ -58,9 +58,11 @@ def _serve():
         module, name, arguments = json.loads(line)
         failure = ""
         try:
+            gpu.failed_assertion = ""  # as in a new process
             torch.manual_seed(0)
             torch.set_num_threads(1)
             getattr(importlib.import_module(module), name).__wrapped__(**arguments)
+            gpu.require_alive()
         except BaseException:
             failure = traceback.format_exc()
         print(json.dumps(failure), file=answers, flush=True)

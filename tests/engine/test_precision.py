@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.models import assert_same, batches, loss, mlp, trained_weights
 from tests.support.oracle import Serial
 
@@ -94,11 +95,14 @@ FACTORS = {
 
 def spoiling(*numbers):
     """A loss whose gradient is infinite or not a number in some batches, counted in program order."""
-    count = iter(range(1000))
+    calls = Log()
 
     def spoilt(model, batch):
         value = loss(model, batch)
-        return value * float("inf") if model.training and next(count) in numbers else value
+        if not model.training:
+            return value
+        calls.append(None)
+        return value * float("inf") if len(calls) - 1 in numbers else value
 
     return spoilt
 

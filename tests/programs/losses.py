@@ -1,11 +1,12 @@
 """Objectives, and the events by which a program departs from its objective from some step on."""
 
 import copy
+import random
 
 import torch
 from torch.nn import functional as F
 
-from .models import WORDS
+from .models import CLASSES, WORDS
 
 
 def classification(model, batch, encode):
@@ -53,6 +54,9 @@ OF_FEATURES = {
 """Events that change the features of the first tower."""
 OF_LOSS = ("penalty", "teacher", "momentum", "running center", "adversary", "logging", "new factor", "padding", "root")
 """Events that add to the loss function."""
+SIDE_EFFECTS = ("counter", "history", "own generator", "free center", "cached target")
+"""Changes to the loss's own state. They are there from the first step on."""
+EDITS = ("assigning to the batch", "popping from the batch")
 OF_MODEL = ("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode")
 """Events between two steps."""
 SILENT = "mixup from a weight of zero"
@@ -62,12 +66,24 @@ SILENT = "mixup from a weight of zero"
 class Loss:
     """An objective under the events that have begun."""
 
-    def __init__(self, model, objective, has_silent_event):
+    def __init__(self, model, objective, has_silent_event, habits):
         self.objective = objective
         self.has_silent_event = has_silent_event
         self.teacher = copy.deepcopy(model.first).requires_grad_(False).eval()
         self.events = set()
         self.logged = None
+        self.habits = habits
+        self.num_calls = 0
+        self.history = []
+        self.generator = random.Random(0)
+        self.center = torch.zeros((), dtype=torch.float64)
+        self.target = torch.zeros((), dtype=torch.float64)
+        self.cached = set()
+
+    def state(self):
+        """All that its `SIDE_EFFECTS` change, as one vector."""
+        numbers = self.num_calls, *self.history, self.generator.getstate()[1][-1], self.center, self.target
+        return torch.tensor(list(map(float, numbers)))
 
     def begin(self, event, model):
         self.events.add(event)
@@ -85,6 +101,35 @@ class Loss:
             model.eval()
 
     def __call__(self, model, batch):
+        if "assigning to the batch" in self.habits:
+            batch["classes"] = (batch["classes"] + 1) % CLASSES
+        if "popping from the batch" in self.habits:
+            batch = {"classes": batch.pop("classes"), **batch}
+        result = self._under_events(model, batch)
+        if not self.habits.intersection(SIDE_EFFECTS):
+            return result
+        result = result if isinstance(result, dict) else {"loss": result}
+        return {**result, "loss": self._with_side_effects(result["loss"])}
+
+    def _with_side_effects(self, loss):
+        if "counter" in self.habits:
+            self.num_calls += 1
+            loss = loss * (1 + 1 / self.num_calls)
+        if "history" in self.habits:
+            self.history.append(loss.item())
+        if "own generator" in self.habits:
+            loss = loss * self.generator.uniform(0.5, 1.5)
+        if "free center" in self.habits:
+            self.center.lerp_(loss.detach().double(), 0.5)
+            loss = loss / (1 + self.center.item())
+        if "cached target" in self.habits:
+            if "target" not in self.cached:
+                self.target.fill_(0.7)
+                self.cached.add("target")
+            loss = loss * self.target.item()
+        return loss
+
+    def _under_events(self, model, batch):
         events = self.events
         if "momentum" in events:
             for ours, theirs in zip(self.teacher.parameters(), model.first.parameters(), strict=True):

@@ -41,6 +41,8 @@ class Program:
     shape: data.Shape
     drifts: dict
     events: dict
+    habits: frozenset
+    odd_batch: tuple
 
     @classmethod
     def of(cls, seed):
@@ -50,6 +52,8 @@ class Program:
         known = [*losses.OF_FEATURES, *losses.OF_LOSS, *losses.OF_MODEL]
         if options.get("audit") == 1:
             known += [losses.SILENT] * 10
+        # Under a budget, side effects happen once for each microbatch, and a warning says so.
+        habits = [*losses.EDITS, *(() if "budget" in options else losses.SIDE_EFFECTS)]
         return cls(
             seed,
             objective,
@@ -60,6 +64,8 @@ class Program:
             shape=data.first_shape(draw),
             drifts={drift: draw.randrange(1, STEPS) for drift in draw.sample(list(data.DRIFTS), draw.randint(0, 2))},
             events={event: draw.randrange(STEPS) for event in draw.sample(known, draw.randint(0, 2))},
+            habits=frozenset(draw.sample(habits, draw.choice([0, 0, 1, 2]))),
+            odd_batch=(draw.choice(list(data.DRIFTS)), draw.randrange(2, 3 * STEPS)),  # most programs end before it
         )
 
     def batch_at(self, step):
@@ -67,6 +73,9 @@ class Program:
         for drift, first_step in self.drifts.items():
             if step >= first_step:
                 shape = data.DRIFTS[drift](shape)
+        oddity, odd_step = self.odd_batch
+        if step == odd_step:
+            shape = data.DRIFTS[oddity](shape)
         return data.batch_of(shape, self.kinds, torch.Generator().manual_seed(STEPS * self.seed + step), self.dtype)
 
 
@@ -77,7 +86,7 @@ class Training:
         torch.manual_seed(program.seed)
         self.program = program
         self.model = Network(random.Random(-program.seed), program.kinds).to(program.dtype)
-        self.loss = losses.Loss(self.model, program.objective, losses.SILENT in program.events)
+        self.loss = losses.Loss(self.model, program.objective, losses.SILENT in program.events, program.habits)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.5)
 
     def begin_events(self, step):
@@ -135,6 +144,7 @@ def compare(seed):
             assert abs(found.loss - wanted["loss"].item()) <= tolerance * max(1, wanted["loss"].item()), where
             if "logits" in wanted:
                 assert (found.outputs["logits"] - wanted["logits"]).norm() <= tolerance * wanted["logits"].norm(), where
+            torch.testing.assert_close(ours.loss.state(), plain.loss.state(), rtol=2e-3, atol=2e-3, msg=where)
             schedule = engine.schedule
             if schedule.microbatches > 1 or schedule.computed < 1 or schedule.rewritten or schedule.waves > 1:
                 outcome = "fast"

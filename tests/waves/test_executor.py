@@ -11,6 +11,7 @@ import torch
 
 import wavelet
 from tests.support import models
+from tests.support.logs import Log
 from tests.support.models import assert_same, trained_weights
 from tests.support.texts import Text, assert_close, assert_plain, gradients, next_token, texts
 from tests.support.timing import Delays
@@ -34,7 +35,7 @@ def sleeping(model, seed):
 
 def failing(engines, where, at, error, whole=False):
     """A loss that raises in the forward or the backward of the microbatch with this number, and then if ``whole``."""
-    calls = []
+    calls = Log()
 
     def fail(*_):
         raise error

@@ -29,7 +29,8 @@ def move(batch: Any, device: torch.device | None, *, copy: bool = False, but: It
     Args:
         batch: of any structure.
         device: where its tensors are to be; None for where each is.
-        copy: copy those that are there already: a loader may fill the same memory again while a backward reads it.
+        copy: copy those that are there already, and the containers. A loader may fill the same memory again while a
+            backward reads it, and a loss function may edit its batch.
         but: tensors that need no copy.
     """
     flat = () if copy else _flat_tensors(batch)
@@ -47,7 +48,7 @@ def move(batch: Any, device: torch.device | None, *, copy: bool = False, but: It
         return value.to(device) if callable(getattr(value, "to", None)) else value
 
     def own(value: Any) -> Any:
-        if isinstance(value, numpy.ndarray):
+        if isinstance(value, (numpy.ndarray, set, deque)):
             return value.copy()
         if id(value) not in copies or value.requires_grad:  # it is new, or the loader trains it
             return value
@@ -58,11 +59,16 @@ def move(batch: Any, device: torch.device | None, *, copy: bool = False, but: It
         return copies[id(value)]
 
     moved = map_tensors(batch, to_device, opens=_has_no_to)
-    return map_inside(moved, own, enters=_is_batch) if copy else moved
+    return map_inside(moved, own, enters=_is_batch, copies=True) if copy else moved
 
 
 def map_inside(
-    value: Any, change: Callable[[Any], Any], *, enters: Callable[[Any], bool], done: dict[int, Any] | None = None
+    value: Any,
+    change: Callable[[Any], Any],
+    *,
+    enters: Callable[[Any], bool],
+    done: dict[int, Any] | None = None,
+    copies: bool = False,
 ) -> Any:
     """`map_tensors`, also in the attributes of objects that ``enters`` holds for; they are copied where one changes.
 
@@ -71,19 +77,22 @@ def map_inside(
         change: as of `map_tensors`.
         enters: whether to look into an object.
         done: what became of the objects seen so far, by their ids.
+        copies: as of `map_paths`.
     """
     known: dict[int, Any] = {} if done is None else done
 
     def inside(item: Any) -> Any:  # a function that called itself would keep the tensors until garbage is collected
         if (
             isinstance(item, (Tensor, type, nn.Module, ModuleType))
-            or not (held := _attributes(item))
+            or not (held := attributes_held_by(item))
             or not enters(item)
         ):
             return change(item)
         if id(item) not in known:
             known[id(item)] = item  # it may hold itself
-            new = {name: map_inside(old, change, enters=enters, done=known) for name, old in held.items()}
+            new = {
+                name: map_inside(old, change, enters=enters, done=known, copies=copies) for name, old in held.items()
+            }
             changed = {name: part for name, part in new.items() if part is not held[name]}
             if changed:
                 known[id(item)] = copied = copy.copy(item)
@@ -91,7 +100,7 @@ def map_inside(
                     object.__setattr__(copied, name, part)
         return known[id(item)]
 
-    return map_tensors(value, inside)
+    return map_tensors(value, inside, copies=copies)
 
 
 def _moves_itself(value: Any) -> bool:
@@ -102,7 +111,7 @@ def _is_batch(value: Any) -> bool:
     return _moves_itself(value) or holds_values(value)
 
 
-def _attributes(value: Any) -> dict[str, Any]:
+def attributes_held_by(value: Any) -> dict[str, Any]:
     """What an object holds under names, in slots too."""
     if isinstance(value, (str, int, float, NoneType)):
         return {}
@@ -122,7 +131,7 @@ _GENERATORS_AND_ARRAYS = (
 
 def holds_values(value: Any) -> bool:
     """Whether it is an object of values alone, as a counter or a generator; no module, nor what speaks to others."""
-    held = _attributes(value)
+    held = attributes_held_by(value)
     return isinstance(value, _GENERATORS_AND_ARRAYS) or (bool(held) and not callable(value) and _is_value(held))
 
 
@@ -178,7 +187,7 @@ def reachable_tensors(roots: Iterable[Any]) -> Iterator[Tensor]:
         elif isinstance(value, (list, tuple, deque, set, frozenset)):
             pending.extend(value)
         else:
-            pending.extend(_attributes(value).values())
+            pending.extend(attributes_held_by(value).values())
 
 
 def num_samples(batch: Any) -> int:

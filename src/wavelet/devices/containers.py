@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any
 
 from torch import Tensor
@@ -30,30 +30,42 @@ def entries_of(value: Any) -> Mapping[Any, Any] | None:
 
 
 def map_paths(
-    value: Any, change: Callable[[Path, Any], Any], opens: Callable[[Any], bool] = lambda value: True, path: Path = ()
+    value: Any,
+    change: Callable[[Path, Any], Any],
+    opens: Callable[[Any], bool] = lambda value: True,
+    path: Path = (),
+    *,
+    copies: bool = False,
 ) -> Any:
     """Return ``value`` with ``change(path, leaf)`` in the place of everything that is not a container.
-
-    A container is copied only if something in it changes.
 
     Args:
         value: of any structure.
         change: returns the same object where nothing changes.
         opens: whether to look into a container. Otherwise it is a leaf.
         path: of ``value`` itself.
+        copies: whether to copy every container that can be written, and not only those in which something changes.
     """
     if isinstance(value, Tensor) or not opens(value) or (entries := entries_of(value)) is None:
         return change(path, value)
     changed = {}
     for key, item in entries.items():
-        if (new := map_paths(item, change, opens, (*path, key))) is not item:
+        if (new := map_paths(item, change, opens, (*path, key), copies=copies)) is not item:
             changed[key] = new
-    return _rebuilt(value, entries, changed) if changed else value
+    if changed:
+        return _rebuilt(value, entries, changed)
+    return copy.copy(value) if copies and _can_be_written(value) else value
 
 
-def map_tensors(value: Any, change: Callable[[Any], Any], *, opens: Callable[[Any], bool] = lambda value: True) -> Any:
+def map_tensors(
+    value: Any, change: Callable[[Any], Any], *, opens: Callable[[Any], bool] = lambda value: True, copies: bool = False
+) -> Any:
     """Do what `map_paths` does, for a ``change`` that takes only the leaf, which is a tensor or any other object."""
-    return map_paths(value, lambda _, leaf: change(leaf), opens)
+    return map_paths(value, lambda _, leaf: change(leaf), opens, copies=copies)
+
+
+def _can_be_written(container: Any) -> bool:
+    return isinstance(container, (list, MutableMapping)) or dataclasses.is_dataclass(container)
 
 
 def _rebuilt(old: Any, entries: Mapping[Any, Any], changed: dict[Any, Any]) -> Any:

@@ -1,11 +1,13 @@
 """Watching a forward for what neither its graph nor a snapshot of its modules shows afterwards.
 
-1. A write to a parameter, also through ``.data`` or a view. The old values are kept, so that it can be undone.
+1. A write to a parameter or to a tensor that the loss function holds, also through ``.data`` or a view. The old values
+   are kept, so that it can be undone.
 2. A backward inside the loss function.
 3. The kinds of operator that rank, reorder, slide a window or count positions from the end, whether or not they have a
    gradient.
-4. Which of torch's functions it calls at all, from where, and in which grad mode. All that a line changes when it runs
-   for the first time can be undone: any tensor, a generator, and the modules whose methods have called it.
+4. Which of torch's functions it calls at all, from where, in which grad mode, and whether a slice cuts anything. All
+   that a line changes when it runs for the first time can be undone: any tensor, a generator, and the modules whose
+   methods have called it.
 
 The observer is a function mode. Where the fast path's own mode is on, that reports to it instead, since each mode adds
 a few microseconds to every operator.
@@ -20,6 +22,7 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cached_property
+from numbers import Integral
 from typing import Any
 
 import torch
@@ -30,6 +33,7 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import has_storage, storage_id
 from wavelet._utils.blame import delegate
 from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
+from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.sandbox import OWN_BACKWARD
 from wavelet.waves.program import Call, Program, describe_call
@@ -42,6 +46,7 @@ _KEEP_VALUES = frozenset({"requires_grad_", "share_memory_", "detach_"})
 """These are named as in-place operators are, but write no values."""
 _FROM_END = "negative positions"
 """Trimming moves the end. A check allows them if they mean the last real token, and not, say, a missing marker."""
+_CUTTING_SLICE = "a slice that cuts"
 _local = threading.local()
 
 
@@ -70,6 +75,8 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
     call = describe_call(func, depth=1)
     if call not in observer.calls:
         observer.note_call(call)
+    if call is not None and func is Tensor.__getitem__:
+        observer.note_slice(call, *args)
     if call in observer.new_calls:
         with without_modes():
             observer.prepare_undo(func, args, kwargs)
@@ -91,6 +98,7 @@ class OperatorObserver:
 
     Args:
         state: knows the modules whose parameters are watched.
+        loss_state: knows the other tensors whose writes must be undone.
         allows_backward: False interrupts a backward inside the loss, before it has changed any gradient.
         program: what is known to be called, if an attempt that calls anything else will be abandoned.
 
@@ -101,8 +109,16 @@ class OperatorObserver:
         calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
     """
 
-    def __init__(self, state: ModuleChanges, *, allows_backward: bool = True, program: Program | None = None) -> None:
+    def __init__(
+        self,
+        state: ModuleChanges,
+        loss_state: LossState,
+        *,
+        allows_backward: bool = True,
+        program: Program | None = None,
+    ) -> None:
         self._state = state
+        self._loss_state = loss_state
         self._allows_backward = allows_backward
         self._program = program
         self._log = WriteLog()
@@ -154,6 +170,15 @@ class OperatorObserver:
             with without_modes():
                 self._state.add_callers()
 
+    def note_slice(self, call: Call, values: Tensor, index: Any) -> None:
+        """Count a slice as another call once it leaves anything out, as ``ids[:, -512:]`` does only for long texts."""
+        _, mode, file, line = call
+        cutting = _CUTTING_SLICE, mode, file, line
+        if cutting not in self.calls and any(map(_has_bounds, _entries_of(index))):
+            with without_modes():
+                if _cuts(values, index):
+                    self.calls.add(cutting)
+
     def prepare_undo(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
         """Keep whatever a new line is about to change, since no check has shown that it changes nothing."""
         if (generator := kwargs.get("generator")) is not None:
@@ -167,7 +192,7 @@ class OperatorObserver:
                 self._log.save(tensor)
 
     def undo(self) -> bool:
-        """Restore the parameters that were written and all that new lines have changed, and return whether any may."""
+        """Restore what was written and all that new lines have changed. Return whether a module may be among that."""
         self._log.undo()
         self._undo.close()
         return bool(self.written or self.new_calls)
@@ -178,6 +203,8 @@ class OperatorObserver:
             key = storage_id(tensor) if _has_own_storage(tensor) else None
             if key in self._parameters or key in self._parameter_names:
                 self.written = self.written or self._parameter_names.get(key, "a parameter outside the model")
+                self._log.save(tensor)
+            elif self._loss_state.holds(key):
                 self._log.save(tensor)
 
     def _note_parameter(self, value: Any) -> None:
@@ -204,6 +231,37 @@ class _Reporting(TorchFunctionMode):
 
 def _listed(target: Any) -> Sequence[Any]:
     return target if isinstance(target, (list, tuple)) else (target,)
+
+
+def _cuts(values: Tensor, index: Any) -> bool:
+    """Whether a slice with a bound in ``values[index]`` is shorter than its dimension."""
+    entries = [entry for entry in _entries_of(index) if entry is not None]
+    if values.is_nested:
+        return False
+    dim = 0
+    for position, entry in enumerate(entries):
+        if entry is Ellipsis:
+            dim = values.dim() - (len(entries) - position)  # that of the entry, were it to stand for one
+        elif _has_bounds(entry) and 0 <= dim < values.dim() and _is_shorter(entry, values.size(dim)):
+            return True
+        is_mask = isinstance(entry, Tensor) and entry.dtype == torch.bool
+        dim += entry.dim() if is_mask else 1
+    return False
+
+
+def _entries_of(index: Any) -> tuple[Any, ...]:
+    return index if type(index) is tuple else (index,)
+
+
+def _has_bounds(entry: Any) -> bool:
+    """Whether it is a slice whose start or stop is a number. Reading a tensor on a GPU instead would be a wait."""
+    if type(entry) is not slice or (entry.start is None and entry.stop is None):
+        return False
+    return all(bound is None or isinstance(bound, Integral) for bound in (entry.start, entry.stop))
+
+
+def _is_shorter(part: slice, size: int) -> bool:
+    return len(range(size)[part.start : part.stop]) < size
 
 
 def _counts_from_end(values: Tensor, index: Any) -> bool:

@@ -363,3 +363,17 @@ def test_cuda_may_be_the_default_device():
     assert step.loss == pytest.approx(float(plain_backward(plain, batch)))
     assert_close(gradients(model), gradients(plain))
     assert engine.schedule.computed < 1, engine.schedule
+
+
+@on_cuda
+def test_an_audit_copies_each_storage_to_the_host_once_and_keeps_the_strides_that_attention_needs():
+    mask = torch.rand(8, 1, 64, 48).to(CUDA)[..., :41].expand(-1, 4, -1, -1)
+    spill = spilling.Spill(may_fill_gpu=False)
+    first, second = spill.pack(mask), spill.pack(mask[1:])
+    assert first.copy is second.copy
+    assert first.copy.nbytes == mask.untyped_storage().nbytes()
+    for packed, wanted in ((first, mask), (second, mask[1:])):
+        assert spill.unpack(packed).stride() == wanted.stride()
+        assert torch.equal(spill.unpack(packed), wanted)
+    mask[:, 0].add_(1)
+    assert torch.equal(spill.unpack(spill.pack(mask)), mask)

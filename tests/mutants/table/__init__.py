@@ -8,6 +8,7 @@ from . import (
     inside,
     observing,
     products,
+    side_effects,
     skipping_check,
     skipping_operators,
     skipping_reach,
@@ -31,4 +32,5 @@ MUTANTS = [
     *assignments.MUTANTS,
     *attention.MUTANTS,
     *products.MUTANTS,
+    *side_effects.MUTANTS,
 ]

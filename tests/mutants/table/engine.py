@@ -190,7 +190,7 @@ MUTANTS = [
     Mutant(
         "gradient-copied-batch",
         GRADIENT,
-        "if self._has_budget or fast is not None:",
+        "if self._may_be_repeated:",
         "if False:",
         f"{ENGINE_GUARDS}::test_a_repeated_batch_has_the_fields_that_the_failed_attempt_took_out",
     ),

@@ -164,8 +164,8 @@ MUTANTS = [
     Mutant(
         "check-strict-tolerance",
         PROBE,
-        "sandbox.is_rounded(loss) or",
-        "sandbox.has_rounded or",
+        "sandbox.rounds(loss, graph.leaves.values())",
+        "sandbox.has_rounded",
         f"{SAMPLED_CHECK_TESTS}::test_16_bits_that_do_not_round_the_loss_keep_the_tolerance[metric]",
     ),
     Mutant(

@@ -414,3 +414,20 @@ def test_on_two_ranks(how):
         steps = [old - new for old, new in zip(model.parameters(), weights, strict=True)]
         assert_close(steps, [parameter.grad for parameter in model.parameters()], 1e-4)
         assert FAST in rewritten
+
+
+def test_a_mask_that_is_written_after_the_call_costs_only_the_kernel():
+    def loss(model, batch):
+        hidden = model[0](batch["ids"])
+        visible = batch["attention_mask"].bool()[:, None, None].repeat(1, 1, hidden.size(1), 1)
+        for index, layer in enumerate(model[1:3]):
+            visible[..., 1 + index] = False  # with holes, so that the kernel must keep the mask
+            query, key, value = layer(hidden).unflatten(2, (3, 4, HEAD_SIZE)).permute(2, 0, 3, 1, 4)
+            hidden = hidden + F.scaled_dot_product_attention(query, key, value, visible).transpose(1, 2).flatten(2)
+        return F.cross_entropy(model[3](hidden).flatten(0, 1), batch["labels"].flatten())
+
+    attending = (nn.Linear(WIDTH, 3 * WIDTH) for _ in range(2))
+    model = nn.ModuleList([nn.Embedding(WORDS, WIDTH, padding_idx=0), *attending, nn.Linear(WIDTH, WORDS)])
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        assert_plain(engine, model, loss, texts(longest=30), path="whole skipping")
+    assert FAST not in engine.schedule.rewritten

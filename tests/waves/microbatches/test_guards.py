@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.switches import switched
 from tests.support.texts import (
     WORDS,
@@ -242,7 +243,7 @@ def test_a_faint_gradient_at_the_padding_stops_the_trimming_at_the_first_check()
             widths.append(batch["ids"].size(1))
         return F.cross_entropy(pooled(model, batch) + 1e-9 * logits(model, batch).sum(1), batch["classes"])
 
-    model, batch, widths = Text(depth=1), texts(), []
+    model, batch, widths = Text(depth=1), texts(), Log()
     with wavelet.Wavelet(model, None, loss, **SPLIT_ONLY) as engine:
         assert_plain(engine, model, loss, batch, path="split")
     assert set(widths) == {batch["ids"].size(1)}, "no trimmed attempt, whose gradient other ranks might get"
@@ -266,7 +267,7 @@ def test_a_forward_that_changes_the_model_gets_no_attempt_in_microbatches():
             sizes.append(len(batch["ids"]))
         return keeping_a_list(model, batch)
 
-    model, sizes = Text(depth=1), []
+    model, sizes = Text(depth=1), Log()
     model.sizes = []
     with wavelet.Wavelet(model, None, loss, **SPLIT_ONLY) as engine:
         engine.backward(texts())

@@ -8,6 +8,7 @@ import torch
 from torch.nn import functional as F
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.switches import RECHECK
 from tests.support.texts import WORDS, Text, assert_plain, classify, logits, next_token, pooled, texts
 from tests.support.torch_versions import TICK_TOCK
@@ -59,7 +60,7 @@ def test_a_later_check_that_withdraws_a_pass_says_since_when():
 
 
 def test_a_retry_without_trimming_uses_the_samples_that_failed():
-    seen = []
+    seen = Log()
 
     def loss(model, batch):
         seen.extend([sorted(batch["row"].flatten().tolist())] * (len(batch["row"]) == 3))

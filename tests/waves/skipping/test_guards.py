@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.switches import RECHECK, switched
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, gradients, logits, texts
 from wavelet._utils._torch.tensors import wrapper_of
@@ -83,7 +84,7 @@ def test_the_check_keeps_all_tokens(case):
 
 @pytest.mark.without_audits("an audit would refuse the attempt before it counts, as the check does")
 def test_a_forward_that_changes_the_model_gets_no_attempt_that_skips():
-    model, real_calls = Text(depth=1), []
+    model, real_calls = Text(depth=1), Log()
 
     def loss(model, batch):
         real_calls.extend([] if engine.checking else [None])

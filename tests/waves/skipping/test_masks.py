@@ -8,6 +8,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import WORDS, Layer, assert_plain, texts
 
 
@@ -96,7 +97,7 @@ def test_a_batch_of_strings_is_split_and_skips():
 
 @pytest.mark.parametrize("num_prompts", [1, 2])
 def test_each_of_the_two_waves_computes_one_prompt_for_all_of_its_completions(num_prompts):
-    model, batch, prompts = Decoder(), completions(num_prompts), []
+    model, batch, prompts = Decoder(), completions(num_prompts), Log()
 
     def loss(model, batch):
         prompts.append(len(batch["prompt_ids"].unique(dim=0)))

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
 from tests.waves.microbatches.test_same_gradient import contrastive
 
@@ -27,7 +28,7 @@ def _nothing_is_compiled_yet():
 
 def compiled(function, **options):
     """Returns the compiled function, and a list that grows whenever its graph runs."""
-    runs = []
+    runs = Log()
 
     def backend(graph, _inputs):
         return lambda *arguments: runs.append(None) or graph(*arguments)
@@ -57,7 +58,7 @@ def test_a_compiled_function_runs_compiled_and_nothing_is_skipped(options, path,
 
 
 def test_a_model_without_tokens_repeats_one_batch_and_then_keeps_torchs_dropout():
-    (function, runs), calls = compiled(gated), []
+    (function, runs), calls = compiled(gated), Log()
 
     def loss(model, batch):
         calls.append(None)
@@ -210,7 +211,7 @@ def test_the_default_generator_is_a_generator_during_a_forward():
         generators.append(torch.random.default_generator)
         return classify(model, batch) * torch.rand((), generator=generators[-1])
 
-    model, generators = Text(dropout=0.3), []
+    model, generators = Text(dropout=0.3), Log()
     with wavelet.Wavelet(model, None, loss) as engine:
         torch.manual_seed(0)
         engine.backward(texts())

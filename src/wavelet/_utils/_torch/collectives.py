@@ -1,22 +1,55 @@
-"""Running code that calls collectives on this rank alone, to measure it while the other ranks do something else."""
+"""Keeping the collectives of the user's code from the other ranks, which may be doing something else.
+
+A trial gets answers from its own rank. An attempt that may be repeated is stopped before it has sent anything.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from wavelet._utils._torch.patches import NoticingPatch, wrap_attribute
 from wavelet._utils._torch.tensors import TorchDispatchMode, schema_of, tree_leaves
 from wavelet._utils.blame import delegate
 
 _FUNCTIONAL = ("all_", "reduce_scatter", "broadcast")
+_COMMUNICATING_METHODS = (
+    *("allreduce", "allgather", "all_gather", "alltoall", "all_to_all", "broadcast", "gather", "reduce", "scatter"),
+    *("barrier", "monitored_barrier", "send", "recv"),
+)
+"""How the names of those of a process group begin, apart from an underscore."""
 
 
 def has_other_ranks() -> bool:
     """Whether this process is one of several in a process group."""
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+def noticing_collectives(notice: Callable[[], object]) -> AbstractContextManager[None]:
+    """Call ``notice`` before each collective that this thread calls through ``torch.distributed``. It may raise."""
+    return _PATCH.reporting_to(notice)
+
+
+def _install(stack: ExitStack) -> None:
+    def noticed(method: Callable[..., Any]) -> Callable[..., Any]:
+        def communicate(*args: Any, **kwargs: Any) -> Any:
+            for notice in _PATCH.listeners:
+                notice()
+            return delegate(method, *args, **kwargs)
+
+        return communicate
+
+    for name in list(vars(dist.ProcessGroup)):
+        if name.lstrip("_").startswith(_COMMUNICATING_METHODS):
+            wrap_attribute(stack, dist.ProcessGroup, name, noticed)
+
+
+_PATCH = NoticingPatch("collectives", _install)
 
 
 class LocalCollectives(TorchDispatchMode):

@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from wavelet._utils._torch.autograd import has_hooks, is_recomputed
+from wavelet._utils._torch.collectives import noticing_collectives
 from wavelet._utils._torch.compiler import noticing_compiled_calls
 from wavelet._utils._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, without_modes
 from wavelet._utils._torch.modules import watching_modules
@@ -179,6 +180,17 @@ def _sees_resized_storages() -> bool:
     return resized == [storage_id(three)]
 
 
+def _sees_collectives() -> bool:
+    """The group has no backend and no other rank, so the call raises after it was noticed."""
+    if not torch.distributed.is_available():
+        return True
+    calls: list[None] = []
+    group = torch.distributed.ProcessGroup(torch.distributed.HashStore(), 0, 1)  # type: ignore[attr-defined]
+    with noticing_collectives(lambda: calls.append(None)), suppress(Exception):
+        torch.distributed.all_reduce(_three().detach(), group=group)
+    return bool(calls)
+
+
 def _sees_saved_tensor_hooks() -> bool:
     three = _three()
     plain = torch.mul(three, three).grad_fn
@@ -204,6 +216,7 @@ MICROBATCHES = (
     Interface("notice uses of the random state", _sees_the_random_state),
     Interface("notice which modules are called", _sees_module_calls),
     Interface("notice that a weight's memory is freed", _sees_resized_storages),
+    Interface("notice collectives", _sees_collectives),
 )
 FAST_PATH = (
     *MICROBATCHES,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -45,6 +46,15 @@ def inner_tensors(tensor: Tensor) -> list[Tensor]:
 def version_of(tensor: Tensor) -> int:
     """Return the counter of in-place writes; 0 for inference tensors, which have none."""
     return 0 if tensor.is_inference() else tensor._version
+
+
+def watch_for_writes(tensor: Tensor) -> Callable[[], bool]:
+    """Return a function that tells whether a tensor has been written since. It does not keep the tensor's memory."""
+    with without_dispatch_modes():
+        alias = tensor.detach()
+        alias.data = tensor.new_empty(0)  # it still shares the counter of writes
+    version = version_of(alias)
+    return lambda: version_of(alias) != version
 
 
 def base_of(tensor: Tensor) -> Tensor | None:

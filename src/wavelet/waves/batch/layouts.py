@@ -72,6 +72,9 @@ class Layout:
         ids: Tensor | None = None,
         priority: tuple[bool, int] | None = None,
     ) -> None:
+        if not real.any():  # padding is filled with copies of real tokens, so without any all of it is computed
+            real = torch.ones_like(real)
+            source_positions = None
         self.grid = tuple(real.shape)
         self.size = real.numel()
         self.device = torch.device(device)

@@ -60,7 +60,7 @@ class Side(NamedTuple):
 
     def lengths(self, fields: Mapping[str, Tensor]) -> Tensor:
         """Return how many columns each row needs: all up to the last at which any tensor differs from its padding."""
-        real = torch.stack([_is_real(fields[name], fill, self.left) for name, fill in self.fills.items()]).any(0)
+        real = self._real(fields)
         # On the left one column of padding stays, since a language model predicts the first token from it.
         extra_columns = 1 if self.left else 0
         lengths = _row_lengths(real, self.left) + extra_columns
@@ -80,6 +80,14 @@ class Side(NamedTuple):
         """Return where all tensors hold padding, with shape (rows, width)."""
         lengths = self._replace(min_width=0).lengths(fields)
         return _padding_mask(lengths, self.width(fields) or 0, self.left)
+
+    def has_empty_row(self, fields: Mapping[str, Tensor]) -> bool:
+        """Whether a row has no real token. Positions do not tell, since the first counts as real in every row."""
+        fills: dict[str, Fill] = {name: fill for name, fill in self.fills.items() if fill is not None}
+        return bool(fills) and not self._replace(fills=fills)._real(fields).any(1).all()
+
+    def _real(self, fields: Mapping[str, Tensor]) -> Tensor:
+        return torch.stack([_is_real(fields[name], fill, self.left) for name, fill in self.fills.items()]).any(0)
 
 
 def padding_ids_of(modules: Sequence[nn.Module]) -> list[int]:

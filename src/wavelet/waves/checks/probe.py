@@ -32,6 +32,8 @@ from wavelet._utils._torch.autograd import clear_cached_weights, next_node_numbe
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device
 from wavelet.waves.checks.assignments import Assignments
+from wavelet.waves.checks.device_asserts import asserting_on_host
+from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
 from wavelet.waves.checks.sandbox import Sandbox
@@ -85,6 +87,7 @@ class Probe:
         self._device = device.device
         self._is_sharded = is_sharded
         self._assignments: Assignments | None = None
+        self._loss_state: LossState | None = None
         self.state = state
         self.tolerance = TOLERANCE if self._device.type == "cpu" else TOLERANCE_ON_GPU
         self.output_tolerance = self.tolerance
@@ -93,11 +96,20 @@ class Probe:
         """Make the exception to rule 2 for the model's own modules."""
         self._assignments = Assignments(self._model.modules())
 
+    def expect_one_forward(self, loss_state: LossState) -> None:
+        """Check a feature under which the loss still runs once for each batch, so each forward starts from this state.
+
+        Otherwise the forwards stand for microbatches, which follow each other, and must not branch at random.
+        """
+        self._loss_state = loss_state
+
     def forward(self, run: Callable[[], tuple[Tensor, _Extra]]) -> Probed[_Extra]:
         """Call ``run``, which returns a loss and anything else. Raises `Refused` if it breaks rule 2."""
         assignments = self._assignments
         if assignments is not None:
             assignments.undo_bookkeeping()  # not earlier, since a backward that recomputes may read it
+        if self._loss_state is not None:
+            self._loss_state.restore()
         sandbox = Sandbox(self._model, lets_fsdp_work=self._is_sharded)
         first_node = next_node_number()
         clear_cached_weights()
@@ -109,11 +121,14 @@ class Probe:
             changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
         if changed:  # perhaps only at the first call, which sets something up
             raise Refused(Code.CHANGES_STATE, f"the forward changes {changed!r}", scope=Scope.UNTIL_RETRY)
+        if self._loss_state is None and sandbox.random_branches.is_found:
+            text = "the forward reads a random number, which each microbatch would draw anew"
+            raise Refused(Code.RANDOM_NUMBERS, text)
         graph = Graph(loss)
         if reaches_back(graph, first_node):
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
 
-        if sandbox.is_rounded(loss) or any(leaf.element_size() == 2 for leaf in graph.leaves.values()):
+        if sandbox.rounds(loss, graph.leaves.values()):
             self.tolerance = self.output_tolerance = TOLERANCE_IN_16_BITS
         if sandbox.has_rounded:
             self.output_tolerance = TOLERANCE_IN_16_BITS
@@ -172,7 +187,7 @@ def probing(
     is_sharded: bool = False,
 ) -> Iterator[Probe]:
     """Surround a check, and afterwards restore all that it has changed. The arguments are those of `rehearsal`."""
-    with rehearsal(model, device, others, watches=watches) as state, eager():
+    with rehearsal(model, device, others, watches=watches) as state, eager(), asserting_on_host(device.device):
         yield Probe(model, device, state, is_sharded=is_sharded)
 
 
@@ -215,6 +230,7 @@ class Checker:
         self._device = device
         self._others = others
         self._allows_bookkeeping = allows_bookkeeping
+        self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
         self.checking = False
         self.num_checks = 0
         self.seconds = 0.0
@@ -226,14 +242,18 @@ class Checker:
         self.checking = True
         try:
             with (
+                LossState(self._loss, self._model) as loss_state,
                 probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
                 without_autocast(self._device.device),
             ):
+                if self._allows_bookkeeping:
+                    probe.expect_one_forward(loss_state)
                 if self._allows_bookkeeping and not is_sharded:
                     probe.allow_bookkeeping()
                 try:
                     yield probe
                 finally:
+                    self._side_effect = loss_state.changed()
                     self._others.update((id(module), module) for module in probe.state.called)
         finally:
             self.checking = False

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from types import FrameType
@@ -39,6 +39,7 @@ from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.operator_counts import OperatorCounts
 from wavelet.waves.checks.arrangements import Arrangements
 from wavelet.waves.checks.dropout import DropoutMasks
+from wavelet.waves.checks.random_branches import RandomBranches
 from wavelet.waves.refusal import Code, Refusal, Refused
 from wavelet.waves.write_log import WriteLog
 
@@ -140,7 +141,7 @@ class Sandbox(EagerDispatchMode):
         allows_writes: whether what rule 1 undoes is no reason to refuse, as in an audit.
 
     Attributes:
-        counts, arrangements: of the forward's operators.
+        counts, arrangements, random_branches: of the forward's operators.
         freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
         has_rounded: whether anything was computed in 16 bits.
         casts_weights: whether the forward has made 16-bit copies of weights, under an autocast of its own.
@@ -165,6 +166,7 @@ class Sandbox(EagerDispatchMode):
         self._generators: dict[torch.Generator, Tensor] = {}  # each with its state before the first draw
         self.counts = OperatorCounts()
         self.arrangements = Arrangements()
+        self.random_branches = RandomBranches()
         self.freezes = False
         self.has_rounded = False
         self.casts_weights = False
@@ -185,6 +187,7 @@ class Sandbox(EagerDispatchMode):
         arguments = dict(zip(operator.arguments, args, strict=False)) | kwargs
         self._contain_side_effects(operator, arguments)
         if operator.name == "bernoulli_" and _may_be_dropout_mask(arguments):
+            self.random_branches.add(operator.name, args, args[0])
             return self._masks.fill(args[0], arguments.get("p", _DEFAULT_KEEP))
         _set_dropout_to_zero(operator, arguments)
         positional = list(arguments.values())[: len(args)]
@@ -225,8 +228,11 @@ class Sandbox(EagerDispatchMode):
         """Whether the tensor was allocated inside the sandbox."""
         return tensor.layout == torch.strided and _storage_of(tensor) in self._allocated
 
-    def is_rounded(self, tensor: Tensor) -> bool:
-        """Whether arithmetic in 16 bits has reached the tensor."""
+    def rounds(self, loss: Tensor, trained: Iterable[Tensor]) -> bool:
+        """Whether arithmetic in 16 bits has reached the loss, or will reach the gradient of a trained tensor."""
+        return self._is_rounded(loss) or any(leaf.element_size() == 2 for leaf in trained)
+
+    def _is_rounded(self, tensor: Tensor) -> bool:
         return _storage_of(tensor) in self._rounded
 
     def _refuse(self, refusal: Refusal) -> NoReturn:
@@ -291,6 +297,7 @@ class Sandbox(EagerDispatchMode):
         if operator.is_custom and made and has_packed_weight(args):
             self.counts.add_quantized(args[0], made[0])
         self.arrangements.add(operator.name, arguments)
+        self.random_branches.add(operator.name, args, result)
         if operator.name == "_to_copy" and isinstance(args[0], nn.Parameter) and made[0].dtype in _HALVES:
             self.casts_weights = True
         if operator.name in _READ_WEIGHTS and made and not self.freezes:
@@ -306,7 +313,7 @@ class Sandbox(EagerDispatchMode):
         is_exact_copy = name in _COPIES and not any(tensor.dtype == torch.float32 for tensor in inputs)
         rounds = has_half_result and bool(inputs) and not is_exact_copy
         self.has_rounded |= rounds
-        if rounds or any(map(self.is_rounded, inputs)):
+        if rounds or any(map(self._is_rounded, inputs)):
             self._rounded.update(map(_storage_of, results))
         else:
             self._rounded.difference_update(map(_storage_of, made))  # a new storage may get the id of a freed one

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.interception import not_intercepting
-from wavelet._utils._torch.tensors import version_of, without_dispatch_modes
+from wavelet._utils._torch.tensors import version_of, watch_for_writes, without_dispatch_modes
 from wavelet.devices.attention.arguments import Arguments, after_autocast
 from wavelet.devices.attention.dropout import Dropout
 from wavelet.devices.attention.function import RangedAttention, Settings
@@ -65,6 +65,7 @@ class FastAttention(Kernel):
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)
         self._known_masks: dict[int, _KnownMask] = {}  # by their ids; most models pass one mask to all layers
+        self._saved_masks: list[Callable[[], bool]] = []  # each tells whether its mask was written since
 
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
@@ -105,6 +106,8 @@ class FastAttention(Kernel):
         self._ledger.used.add(self.feature)
         if ranges.is_exact and not is_bounded:  # a budget must count the mask, which a later batch may need to keep
             mask = None
+        if mask is not None:
+            self._saved_masks.append(watch_for_writes(mask))
         settings = Settings(
             implementation=native_attention() or PortableAttention(),
             ranges=ranges,
@@ -115,6 +118,13 @@ class FastAttention(Kernel):
         with not_intercepting():  # it is no function of the user's
             output: Tensor = RangedAttention.apply(query, key, value, mask, settings)  # type: ignore[no-untyped-call]
         return output if skipping is None else self._guarded(output, skipping)
+
+    def finish(self) -> None:
+        """Torch's own attention mostly saves a copy of the mask, so a forward may write to that after the call."""
+        if any(was_written() for was_written in self._saved_masks):
+            self._ledger.note(
+                Code.WRITES_IN_PLACE, "the forward writes to a mask that attention has read", self.feature
+            )
 
     def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:
         """Return those of a call, given its mask as the kernel would get it."""

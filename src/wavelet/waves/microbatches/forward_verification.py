@@ -24,6 +24,7 @@ from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.host import Alarms
 from wavelet.waves.checks.history import require_checked_operators
+from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.sandbox import refusing_replays
 from wavelet.waves.compiling import has_compiled_parts
@@ -47,7 +48,7 @@ class ForwardVerification:
         others: modules outside it that the loss is known to call.
         verdict: of the check that allows the split; None if there is nothing to verify, and only modules to restore.
         is_compiled: whether the model's forward is.
-        loss: the loss function, if the modules that it names are to be watched too.
+        loss: the loss function, if the modules and the state that it reaches are to be restored too.
         covers_model: whether to restore the model's own modules even without a ``verdict``.
         has_mode: whether the fast path's mode surrounds the forwards.
         alarms: where to leave what a GPU has yet to tell.
@@ -75,7 +76,10 @@ class ForwardVerification:
         self._has_leaked = False
         self._state = ModuleChanges(model, others, covers_model=covers_model or verdict is not None)
         self._state.add_named_by(loss)
-        self._observer = OperatorObserver(self._state, allows_backward=verdict is None, program=program)
+        self._loss_state = LossState(loss, model)
+        self._observer = OperatorObserver(
+            self._state, self._loss_state, allows_backward=verdict is None, program=program
+        )
         self._has_mode = has_mode
         self._is_compiled = is_compiled or any(map(has_compiled_parts, others))
         form = verdict.evidence.form if verdict else None
@@ -163,11 +167,12 @@ class ForwardVerification:
         )
 
     def undo(self) -> None:
-        """Restore the modules and their parameters, after the attempt was abandoned."""
+        """Restore the modules, their parameters and the loss's own state, after the attempt was abandoned."""
         # The earliest values must win. A module that was added later may have been written before its snapshot.
         self._state.restore()
         if self._observer.undo():
             self._state.restore(only_known=True)
+        self._loss_state.restore()
 
     def written_others(self) -> list[nn.Module]:
         """Return the modules outside the model, if the forwards have written to any parameter or buffer."""

@@ -41,6 +41,8 @@ _MAX_MIN_ROWS = 2
 class Splitter(Checker):
     """Splits batches as far as the gradient check allows."""
 
+    _has_warned_of_side_effect = False
+
     def split(self, rows: Rows, verdict: Verdict, request: SplitRequest) -> Split:
         """Split a batch, after a check if ``verdict`` does not cover it. The check updates ``verdict``."""
         if rows.size < 2 * verdict.evidence.min_rows:
@@ -95,8 +97,24 @@ class Splitter(Checker):
             verdict.confirm(evidence)
         if gradients and evidence.weightings:
             verdict.checks.note_pass(request.batch_number)
+        if evidence.weightings and self._side_effect:
+            self._note_side_effect(verdict, request)
         if passed_at is not None and evidence.untrimmed and len(evidence.sides) < len(before.sides):
             _warn_of_withdrawal(passed_at, request.batch_number, "keep padding", evidence.untrimmed)
+
+    def _note_side_effect(self, verdict: Verdict, request: SplitRequest) -> None:
+        """Each microbatch would repeat it. The user who asks for a number of them has asked for that too."""
+        if request.count:
+            return
+        if request.limit is None:
+            verdict.keep_whole(Refusal(Code.CHANGES_STATE, f"the loss changes {self._side_effect!r}"))
+        elif not self._has_warned_of_side_effect:
+            self._has_warned_of_side_effect = True
+            warn(
+                f"the loss changes {self._side_effect!r}, and the budget makes it do so once for each microbatch. To "
+                "get one value for the batch, return it among the outputs of the loss function.",
+                ScheduleWarning,
+            )
 
     def _make_check(
         self, probe: Probe, rows: Rows, verdict: Verdict, request: SplitRequest, *, is_thorough: bool
@@ -117,7 +135,7 @@ class Splitter(Checker):
 def _allowed_split(rows: Rows, verdict: Verdict, request: SplitRequest) -> Split | None:
     """Return the split that ``verdict`` allows; None if the weightings that have matched disagree about it."""
     evidence = verdict.evidence
-    if not evidence.weightings:  # without a refusal, the check has found that the batch is not worth comparing
+    if verdict.refusal or not evidence.weightings:  # without a refusal, the batch was not worth comparing
         return Split.whole(rows.batch, verdict.refusal or TOO_SMALL)
     groups, skips = request.groups(rows, evidence)
     split = weighted_split(rows, verdict, groups, request.padding_ids)

@@ -187,6 +187,10 @@ class Verdict:
         if refusal.scope is not Scope.UNTIL_RETRY:  # an inconclusive check says nothing against the last pass
             self.checks.withdraw()
 
+    def keep_whole(self, refusal: Refusal) -> None:
+        """Split nothing until the next check, although this one has passed. Ranks are still weighed as it has found."""
+        self.refusal = refusal.of(Feature.SPLIT)
+
     def forget(self) -> None:
         """Make the next batch start with a full check, since the loss is no longer the checked one."""
         self.evidence = replace(self.evidence, weightings=())

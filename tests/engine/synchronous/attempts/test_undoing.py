@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, next_token, pooled, texts
 from tests.waves.microbatches.test_every_batch import boxes, run_all
 
@@ -181,7 +182,7 @@ def test_only_interrupts_and_failed_allocations_are_not_repeated(where, error):
 
 
 def test_batches_that_keep_failing_are_tried_less_often():
-    attempts = []
+    attempts = Log()
 
     def loss(model, batch):
         if len(batch["ids"]) < 12 and not engine.checking:

@@ -304,3 +304,17 @@ def test_a_difference_that_other_rounding_makes_too_is_no_fault(weight, is_audit
     assert engine.schedule.microbatches > 1
     assert engine.schedule.audit.batch == is_audited  # a large difference could hide a fault, so it shows nothing
     assert (engine.schedule.audit.error > 5e-5) == is_audited
+
+
+def test_a_metric_in_16_bits_does_not_excuse_a_wrong_gradient():
+    def loss(model, batch):
+        value = late_mixup(now)(model, batch)
+        value.detach().half().square()
+        return value
+
+    model, now = Text(depth=1), {"weight": 0.0}
+    with wavelet.Wavelet(model, None, loss, audit=1, skip=False, trim=False) as engine:
+        assert_plain(engine, model, loss, texts(), path="split")
+        now["weight"] = 0.005  # which moves the gradient by less than the tolerance of 16 bits
+        with pytest.warns(wavelet.ScheduleWarning, match="an audit has found the gradient to differ"):
+            assert_plain(engine, model, loss, texts(), path="whole")

@@ -170,7 +170,7 @@ def test_what_only_the_real_forward_logs_is_audited_at_most_once(read, audited_b
         for step in range(6):  # noqa: B007
             engine.backward(texts())
     assert engine.schedule.audit.batch == audited_batch
-    assert len(logged) == 3 * engine.schedule.microbatches + audited_batch
+    assert len(logged) == 3 * engine.schedule.microbatches  # the attempt that was abandoned has left no entry
 
 
 def test_a_resumed_run_audits_its_first_batch_and_remembers_the_rest():

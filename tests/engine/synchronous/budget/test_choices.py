@@ -12,6 +12,7 @@ from torch import nn
 
 import wavelet
 from tests.support import models
+from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, gradients, joined, next_token, texts
 from tests.support.torch_versions import IS_OLDEST, needs_second_wave
@@ -72,7 +73,7 @@ def test_any_batch_fits_with_the_same_gradient(peak, size):
 
 @needs_second_wave
 def test_one_long_text_does_not_cost_the_short_ones_their_second_wave(peak):
-    model, sizes = Text(width=64, depth=4), []
+    model, sizes = Text(width=64, depth=4), Log()
     batch = joined([texts(0, 24, longest=40), texts(1, 1, longest=190, padding="none")])
     sleeping(model.layers[0].attention, 1)
 

@@ -1,7 +1,6 @@
 """What about a model or its wrappers keeps a batch whole, and what an abandoned attempt must leave as it was."""
 
 import copy
-import itertools
 
 import pytest
 import torch
@@ -14,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 import wavelet
 from tests.emulated_cuda.worker import on_cuda
 from tests.exchange.ranks import run
+from tests.support.logs import Log
 from tests.support.switches import switched
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
 from wavelet.devices import move
@@ -162,12 +162,13 @@ def test_a_loss_that_communicates_is_called_once(group_of_one):
 @pytest.mark.parametrize("options", [{}, WHOLE, {"microbatches": 2}], ids=["default", "whole", "microbatches"])
 def test_a_ddp_module_outside_the_model_is_called_once(group_of_one, options):
     def loss(model, batch):
-        assert next(calls) < 10, "the batch is repeated without end"
+        calls.append(None)
+        assert len(calls) <= 10, "the batch is repeated without end"
         return F.cross_entropy(head(pooled(model, batch)), batch["classes"])
 
     model, head, sizes = Text(depth=1), DistributedDataParallel(nn.Linear(WORDS, WORDS)), []
     head.module.register_forward_pre_hook(lambda module, inputs: sizes.append(len(inputs[0])))
-    calls = itertools.count()
+    calls = Log()
     with wavelet.Wavelet(model, None, loss, **options) as engine:
         for _ in range(2):
             engine.backward(texts())

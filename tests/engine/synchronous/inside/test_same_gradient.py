@@ -13,6 +13,7 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.engine.synchronous.budget.test_choices import MIB, peak  # noqa: F401
+from tests.support.logs import Log
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, assert_plain, gradients, next_token, pooled, texts
 from tests.support.torch_versions import IS_OLDEST
@@ -129,7 +130,7 @@ def test_microbatches_of_similar_length_lose_their_padding(padding):
 
 
 def test_the_loss_runs_once_and_a_batch_that_fits_stays_as_it_is():
-    model, sizes = Text(width=32, depth=3), []
+    model, sizes = Text(width=32, depth=3), Log()
 
     def loss(model, batch):
         sizes.extend([] if engine.checking else [len(batch["ids"])])

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from typing import NoReturn
 
 from torch import Tensor
 
-from wavelet._utils._torch.collectives import has_other_ranks
+from wavelet._utils._torch.collectives import has_other_ranks, noticing_collectives
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.attempts.assignment_verification import AssignmentVerification
@@ -19,7 +20,9 @@ from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.program import NewProgram
-from wavelet.waves.refusal import Refusal
+from wavelet.waves.refusal import Code, Refusal, Refused, Scope
+
+_COMMUNICATES = Refusal(Code.COMMUNICATES, "the loss communicates with other ranks", scope=Scope.THIS_BATCH)
 
 
 class AttemptVerifier:
@@ -50,9 +53,11 @@ class AttemptVerifier:
             program=choice.program if choice.refuses_new_program else None,
         )
 
-    def forward(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def forward(self) -> Iterator[None]:
         """Surround a call of the loss function."""
-        return self._verification.forward()
+        with self._without_collectives(), self._verification.forward():
+            yield
 
     def after_forward(self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool) -> Result:
         """Verify a forward, and return its result with what that has shown."""
@@ -86,7 +91,7 @@ class AttemptVerifier:
         if self._model.sharded_modules():  # the ranks vote, and all repeat the batch
             self._new_program = refusal
             return
-        # A check has shown that the loss calls no collective, and a backward of its own is stopped in the fast path.
+        # A checked forward is stopped before any collective, and the fast path before a backward of the loss's own.
         is_checked = choice.is_checked_split or choice.skips
         is_undone = fast is not None or choice.inside is not None or choice.recomputes
         if is_checked or (is_undone and not has_other_ranks()):
@@ -113,6 +118,28 @@ class AttemptVerifier:
         if inside is not None:
             inside.verify()
         self._verification.after_backwards(can_repeat=can_repeat)
+
+    @contextmanager
+    def _without_collectives(self) -> Iterator[None]:
+        """Stop a forward that was checked before its first collective, which no check has seen.
+
+        This rank may repeat the batch, or have other microbatches than the next, so only the plain way may send.
+        """
+        is_checked = self._choice.is_checked_split or self._choice.skips
+        if not (is_checked and has_other_ranks()) or self._model.sharded_modules():  # FSDP's ranks decide together
+            yield
+            return
+        was_called = False
+
+        def refuse() -> NoReturn:
+            nonlocal was_called
+            was_called = True
+            raise Refused(*_COMMUNICATES)
+
+        with noticing_collectives(refuse):
+            yield
+        if was_called:  # the loss function has caught the exception
+            refuse()
 
     def undo(self) -> None:
         """Restore the modules. Later runs save those outside the model before the loss can touch them."""

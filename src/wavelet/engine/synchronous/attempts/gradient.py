@@ -82,6 +82,7 @@ class BatchGradient:
         is_rewritten = choice.fast is not None
         changes_bits = choice.schedule.waves > 1 or choice.is_checked_split or choice.skips
         may_fail = self._has_budget or choice.skips or not choice.split.is_whole
+        self._may_be_repeated = may_fail or is_rewritten or peers.is_local  # an audit's attempt is local
 
         self.direct = changes_bits and not model.communicates
         self.on_complete = peers.on_complete()
@@ -187,7 +188,7 @@ class BatchGradient:
         choice, fast, inside = self._choice, self._choice.fast, self._choice.inside
         if choice.prepare is not None:
             choice.prepare()
-        if self._has_budget or fast is not None:
+        if self._may_be_repeated:
             # A loss function may change its batch, as by popping the labels, and a repeat needs it as it was.
             batch = move(batch, None, copy=True)
         self._bypassed.clear()

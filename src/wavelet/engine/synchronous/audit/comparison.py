@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import parts
-from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences
+from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS, BatchOutcome, differences
 from wavelet.engine.synchronous.audit.runs import Reference, candidate_for, run_candidate, run_plainly
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
@@ -109,8 +109,8 @@ class BatchComparison:
         fast = candidate.choice.fast
         has_channels_last = fast is not None and Feature.CHANNELS_LAST in fast.ledger.used
         asks_for_it = self._workspace.options.tuning.asks_for_channels_last
-        tolerance = _CHANNELS_LAST_ROUNDING if has_channels_last and asks_for_it else self._tolerance()
-        faults = {name: error for name, error in errors.items() if error > tolerance}
+        accepted = _CHANNELS_LAST_ROUNDING if has_channels_last and asks_for_it else 0.0
+        faults = {name: error for name, error in errors.items() if error > max(accepted, self._tolerance(name))}
         if faults and not has_channels_last:  # whose rounding is coarser than the plain loop's
             faults = self._beyond_rounding(faults)
         worst = faults or errors
@@ -172,16 +172,18 @@ class BatchComparison:
         paddings = [side.padding(fields) for side in find_sides(self._batch, self._context.padding_ids)]
         return differences(self._workspace.model.module, found, self._reference.outcome, paddings)
 
-    def _tolerance(self) -> float:
+    def _is_rounded(self, result: str) -> bool:
+        """Whether a result may have passed through 16 bits. A metric in 16 bits must not excuse a wrong gradient."""
         assert self._reference is not None
-        if self._reference.is_rounded:
+        return self._reference.is_loss_rounded or (self._reference.has_rounded and result not in (GRADIENT, LOSS))
+
+    def _tolerance(self, result: str) -> float:
+        if self._is_rounded(result):
             return TOLERANCE_IN_16_BITS
         return TOLERANCE if self._workspace.model.device.type == "cpu" else TOLERANCE_ON_GPU
 
     def _beyond_rounding(self, errors: dict[str, float]) -> dict[str, float]:
         """Return the errors that other rounding does not explain."""
-        assert self._reference is not None
-        limit = _MAX_ROUNDING_IN_16_BITS if self._reference.is_rounded else MAX_ROUNDING
         left = errors
         for index, sign in enumerate((1, -1)):
             if index == len(self._rounding):
@@ -193,6 +195,7 @@ class BatchComparison:
             }
             if not left:
                 name = max(errors, key=errors.__getitem__)
+                limit = _MAX_ROUNDING_IN_16_BITS if self._is_rounded(name) else MAX_ROUNDING
                 if errors[name] > limit or self._is_random():
                     raise Inconclusive(f"the plain loop's own {name} changes too much from one run to the next")
                 break
@@ -202,7 +205,7 @@ class BatchComparison:
         """Whether the plain loop's results differ even without other rounding."""
         with _inconclusive_if_it_raises():
             again = self._run_plainly(self._batch)
-        return max(self._errors_of(again.outcome).values()) > self._tolerance()
+        return any(error > self._tolerance(name) for name, error in self._errors_of(again.outcome).items())
 
 
 @contextmanager

@@ -31,9 +31,13 @@ def traits_of(context: BatchContext, choice: BatchChoice) -> set[str]:
         traits.add("a batch of one sample")
     if choice.skips or choice.split.is_trimmed or choice.inside is not None:
         fields = fields_of(context.batch)
-        for side in find_sides(context.batch, context.padding_ids):
+        sides = find_sides(context.batch, context.padding_ids)
+        for side in sides:
             if side.padding(fields).any():
                 traits.update(f"{name} padded on the {'left' if side.left else 'right'}" for name in side.fills)
+        # An empty text is taken for padding only beside a mask, or where earlier batches have shown the padding.
+        if any(side.has_empty_row(fields) for side in (*sides, *choice.split.sides) if side.width(fields)):
+            traits.add("a text without tokens")
     return traits
 
 

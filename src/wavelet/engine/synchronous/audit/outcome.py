@@ -15,6 +15,10 @@ from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of
 from wavelet.waves.outputs import without_caches
 
+GRADIENT = "gradient"
+LOSS = "loss"
+"""Two of the names under which `differences` returns errors."""
+
 _SMALL = 1e-2
 """A loss or a statistic may be what is left of larger terms, so below this size differences count absolutely."""
 _NOT_AVERAGED = 2
@@ -65,8 +69,8 @@ def differences(
 ) -> dict[str, float]:
     """Return the error of each result. Outputs count only at real tokens, given the ``paddings`` of the batch."""
     errors = {
-        "gradient": _gradient_error(model, found, wanted),
-        "loss": abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),
+        GRADIENT: _gradient_error(model, found, wanted),
+        LOSS: abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),
         "buffers": _largest_error(found.buffers, wanted.buffers, ()),
     }
     for name, output in wanted.outputs.items():

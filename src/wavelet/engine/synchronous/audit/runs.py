@@ -28,6 +28,8 @@ from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.waves.checks.device_asserts import asserting_on_host
+from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.checks.projection import Projection, projected, projector
@@ -45,13 +47,15 @@ class Reference(NamedTuple):
         outcome: its results.
         trained: the tensors that may get a gradient, other than those that the forward has made.
         others: the modules outside the model that the loss has called.
-        is_rounded: whether anything was computed in 16 bits.
+        has_rounded: whether anything was computed in 16 bits, which may be an output or a buffer.
+        is_loss_rounded: whether that has reached the loss, or a trained tensor has 16 bits.
     """
 
     outcome: BatchOutcome
     trained: Sequence[Tensor]
     others: Sequence[nn.Module]
-    is_rounded: bool
+    has_rounded: bool
+    is_loss_rounded: bool
 
 
 def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: bool = False) -> Reference:
@@ -68,7 +72,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
     with ExitStack() as stack:
         stack.callback(activations.close)
         stack.enter_context(model.without_ddp())
-        sandbox, state = stack.enter_context(_traceless(model, device, model.others.values()))
+        sandbox, state = stack.enter_context(_traceless(workspace, device, model.others.values()))
         state.add_named_by(workspace.options.loss)
         num_named = len(state.called)
         first_node = next_node_number()
@@ -84,6 +88,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
         graph = Graph(loss)
         if reaches_back(graph, first_node):  # the backward would free it
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
+        is_loss_rounded = sandbox.rounds(loss, graph.leaves.values())
         graph = graph.with_leaves(lambda leaf: not sandbox.has_made(leaf))
         trained = _trained_in(graph, model)
         with without_autocast(model.device), reusing_gradients(graph):
@@ -94,7 +99,7 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
             else:
                 gradient = projector(model.module, graph)(loss)
         outcome = BatchOutcome(loss.item(), outputs, gradient, buffers)
-    return Reference(outcome, trained, state.called, sandbox.has_rounded)
+    return Reference(outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded)
 
 
 def candidate_for(workspace: Workspace, choice: BatchChoice) -> Attempt:
@@ -110,7 +115,7 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
     model = attempt.workspace.model
     with ExitStack() as stack:
         # The attempt watches the calls of modules itself, and only one can.
-        sandbox, _ = stack.enter_context(_traceless(model, device, reference.others, watches=False))
+        sandbox, _ = stack.enter_context(_traceless(attempt.workspace, device, reference.others, watches=False))
         sandbox.end_forward()  # the attempt has backwards of its own
         sandbox.ignore_gradients_of(reference.trained)
         stack.enter_context(_without_gradients(reference.trained))
@@ -126,15 +131,18 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
 
 @contextmanager
 def _traceless(
-    model: Model, device: Device, others: Iterable[nn.Module], *, watches: bool = True
+    workspace: Workspace, device: Device, others: Iterable[nn.Module], *, watches: bool = True
 ) -> Iterator[tuple[Sandbox, ModuleChanges]]:
+    model = workspace.model
     is_gathering = bool(model.sharded_modules())
     sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True)
     with ExitStack() as stack:
         stack.enter_context(eager())
+        stack.enter_context(LossState(workspace.options.loss, model.module))
         state = stack.enter_context(rehearsal(model.module, device, list(others), watches=watches))
         if is_gathering:
             stack.callback(abandon_forward, model.module)
+        stack.enter_context(asserting_on_host(model.device))
         stack.enter_context(sandbox)
         if has_other_ranks():
             stack.enter_context(LocalCollectives())

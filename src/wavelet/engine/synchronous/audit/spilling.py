@@ -46,8 +46,11 @@ class _InFile(NamedTuple):
 
 
 class _OnHost(NamedTuple):
+    """A flat copy of a tensor's storage, and how the tensor views it. CUDA's attention needs its mask's strides."""
+
     copy: Tensor
     device: torch.device
+    view: tuple[Any, ...]
 
 
 Packed = Tensor | _InFile | _OnHost
@@ -71,6 +74,8 @@ class Spill:
         self._failure: OSError | None = None
         # Several operators may save one storage. For each, this has its version and where it was then written.
         self._written: weakref.WeakKeyDictionary[UntypedStorage, tuple[int, int]] = weakref.WeakKeyDictionary()
+        # The same for those on a GPU, with the copy on the host.
+        self._copied: weakref.WeakKeyDictionary[UntypedStorage, tuple[int, Tensor]] = weakref.WeakKeyDictionary()
 
     def of_activations(self) -> AbstractContextManager[Any]:
         """Surround a forward. Hooks of the user's own stay in charge, since they may change the values."""
@@ -84,9 +89,9 @@ class Spill:
         with without_modes(), without_dispatch_modes():
             if not self._is_spilled(tensor):
                 return tensor.detach()
-            if not tensor.is_cpu:
-                return self._offload(tensor)
             view = tensor.storage_offset(), tensor.shape, tensor.stride()
+            if not tensor.is_cpu:
+                return self._offload(tensor, view)
             return _InFile(self._store(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, view)
 
     def unpack(self, packed: Packed) -> Tensor:
@@ -96,7 +101,8 @@ class Spill:
         self.require_complete()
         with without_modes(), without_dispatch_modes():
             if isinstance(packed, _OnHost):
-                return packed.copy.to(packed.device)
+                offset, shape, strides = packed.view
+                return packed.copy.to(packed.device).as_strided(shape, strides, offset)
             storage = torch.empty(packed.size, dtype=torch.uint8, device="cpu").untyped_storage()
             self._file.seek(packed.start)
             self._file.readinto(_memory_of(storage))
@@ -118,17 +124,23 @@ class Spill:
             return False
         return storage_id(tensor) not in self._resting and tensor.untyped_storage().nbytes() >= MIN_SPILLED_BYTES
 
-    def _offload(self, tensor: Tensor) -> Packed:
-        """Copy a tensor from a GPU to the host, if that still has room."""
+    def _offload(self, tensor: Tensor, view: tuple[Any, ...]) -> Packed:
+        """Copy a tensor's storage from a GPU to the host, unless that has it as it is now, or has no room."""
+        storage = tensor.untyped_storage()
+        version, copy = self._copied.get(storage, (None, None))
+        if copy is not None and version == version_of(tensor) and copy.dtype == tensor.dtype:
+            return _OnHost(copy, tensor.device, view)
         if self._room_on_host is None:
             self._room_on_host = _PART_OF_HOST * _free_on_host()
-        self._room_on_host -= tensor.nbytes
+        self._room_on_host -= storage.nbytes()
         if self._room_on_host >= 0:
-            return _OnHost(tensor.detach().cpu(), tensor.device)
+            copy = tensor.detach().as_strided((storage.nbytes() // tensor.element_size(),), (1,), 0).cpu()
+            self._copied[storage] = version_of(tensor), copy
+            return _OnHost(copy, tensor.device, view)
         if self._may_fill_gpu:
             return tensor.detach()
         self._failure = OSError(errno.ENOMEM, "The host has too little free memory")
-        return _OnHost(torch.empty(0, device="cpu"), tensor.device)  # `unpack` raises before it reads this
+        return _OnHost(torch.empty(0, device="cpu"), tensor.device, view)  # `unpack` raises before it reads this
 
     def _store(self, tensor: Tensor) -> int:
         """Write a tensor's storage unless the file has it as it is now, and return where it starts."""

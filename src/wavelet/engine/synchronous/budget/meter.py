@@ -34,6 +34,8 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.batch.padding import with_padding
 from wavelet.waves.batch.rows import Rows
+from wavelet.waves.checks.device_asserts import asserting_on_host
+from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.executor import use_threads, without_autocast
@@ -107,7 +109,7 @@ class Meter:
     def set_up(self, rows: Rows) -> bool:
         """Let the model do its one-time setup, if it has one, and return whether it had."""
         with self._timed():
-            return set_up(self._model, self._device, partial(run_loss, self._model, self._options), rows)
+            return set_up(self._model, self._device, self._options, rows)
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
         """Count what a forward would keep for its backward, without keeping it."""
@@ -269,10 +271,13 @@ class Meter:
         model = self._model
         is_compiled = model.is_compiled()
         others = list(model.others.values())
+        loss_state = stack.enter_context(LossState(self._options.loss, model.module))
         state = stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
         state.add_named_by(self._options.loss)
-        observer = OperatorObserver(state)
+        observer = OperatorObserver(state, loss_state)
         stack.callback(observer.undo)
+        if not is_compiled:  # a mode would make it run uncompiled
+            stack.enter_context(asserting_on_host(model.device))
         if has_other_ranks() and not is_compiled:  # they may not be measuring
             stack.callback(self._note_collectives, stack.enter_context(LocalCollectives()))
         if model.is_sharded:

@@ -6,7 +6,6 @@ counts as setup only if a second forward changes nothing more, and if other samp
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -16,9 +15,13 @@ from wavelet._utils._torch.autograd import clear_cached_weights
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device, move
 from wavelet.devices.device import RandomState
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.buffers_and_attributes import Slot
+from wavelet.waves.checks.device_asserts import asserting_on_host
+from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.waves.faults import is_own_fault
@@ -27,7 +30,7 @@ from wavelet.waves.snapshot import Snapshot
 _SIMPLE = (bool, int, float, str, type(None))
 
 
-def set_up(model: Model, device: Device, loss: Callable[[Any], Any], rows: Rows) -> bool:
+def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
     """Run one forward for good if it changes the model once, and in the same way for any samples. Returns whether."""
     module = model.module
     others = list(model.others.values())
@@ -36,12 +39,12 @@ def set_up(model: Model, device: Device, loss: Callable[[Any], Any], rows: Rows)
     last_four = list(range(1, rows.size))[::-1][:4]
 
     def forward(samples: list[int]) -> None:
-        with eager(), model.without_ddp(), Sandbox(module), DroppedActivations(module):
-            loss(move(rows.select(samples), None, copy=True))
+        with eager(), model.without_ddp(), asserting_on_host(model.device), Sandbox(module), DroppedActivations(module):
+            run_loss(model, options, move(rows.select(samples), None, copy=True))
 
     def setup_by(samples: list[int], then: list[int]) -> dict[Slot, Any] | None:
         """Return what a forward puts into the model; None if it changes nothing, or if the next one does too."""
-        with rehearsal(module, device, others) as state:
+        with LossState(options.loss, module), rehearsal(module, device, others) as state:
             before = _contents(model)
             forward(samples)
             new = {slot: value for slot, value in _contents(model).items() if value is not before.get(slot)}

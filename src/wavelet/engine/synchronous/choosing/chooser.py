@@ -30,6 +30,7 @@ from wavelet.waves import schedules
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import elements_of
 from wavelet.waves.batch.rows import Rows
+from wavelet.waves.checks.loss_state import iterator_reached_by
 from wavelet.waves.checks.outside_ddp import CALLS_DDP
 from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.microbatches import weighting
@@ -77,6 +78,7 @@ class Chooser:
         self._waves = waves
         self._is_cpu = isinstance(device, Cpu)
         self._shortcuts = Shortcuts()
+        self._has_warned_of_iterator = False
         self.verdicts = {} if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others)
         self.fast_paths = FastPaths(model, device, options)
@@ -264,7 +266,23 @@ class Chooser:
             return _COMPILED
         if context.kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
             return _TOO_MANY_KINDS
-        return None
+        return self._against_repeated_calls(request)
+
+    def _against_repeated_calls(self, request: SplitRequest) -> Refusal | None:
+        """Return a refusal if the loss uses an iterator, unless the options need several calls. Warn once."""
+        name = iterator_reached_by(self._options.loss, self._model.module)
+        if not name:
+            return None
+        text = f"the loss uses the iterator {name!r}, which cannot be rewound"
+        needs_calls = self._options.request is not None or (request.count or 1) > 1
+        if needs_calls:
+            consequence = "A budget or microbatches= needs several calls for a batch, and each may take items from it"
+        else:
+            consequence = "Wavelet therefore calls the loss once for each batch, as the plain loop does"
+        if not self._has_warned_of_iterator:
+            self._has_warned_of_iterator = True
+            warn(f"{text}. {consequence}. Take its items outside the loss, and add them to the batch.", ScheduleWarning)
+        return None if needs_calls else Refusal(Code.CHANGES_STATE, text)
 
     def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
         """Return why the batch is not split whatever a check would show, if it is not."""

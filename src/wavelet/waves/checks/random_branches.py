@@ -1,0 +1,70 @@
+"""Noticing a forward that reads a random number in Python, as LayerDrop does to decide whether a layer runs.
+
+The plain loop decides once for the batch, and microbatches would each decide for themselves. No comparison of values
+shows that reliably, since all its forwards may happen to take the usual branch. Random numbers that meet the data, such
+as noise, are left to those comparisons.
+
+For example, ``if torch.rand([]) < 0.1`` draws, compares and reads. With ``< 0.0``, as in the many models whose
+LayerDrop is off, the answer is always the same, and so does not count.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage
+
+_UNIFORM = frozenset({"rand", "rand_like"})
+_DRAWS = _UNIFORM | {
+    *("randn", "randn_like", "randint", "randint_like", "random_", "uniform_", "normal", "normal_", "multinomial"),
+    *("bernoulli", "bernoulli_", "exponential_", "geometric_", "poisson", "_sample_dirichlet", "_standard_gamma"),
+}
+_COMPARISONS = frozenset({"lt", "le", "gt", "ge"})
+_READS = frozenset({"_local_scalar_dense", "is_nonzero"})
+
+
+class RandomBranches:
+    """Follows the tensors of one forward that depend on random numbers alone.
+
+    Attributes:
+        is_found: whether Python has read one.
+    """
+
+    def __init__(self) -> None:
+        # For each of their storages, whether it holds numbers from 0 to 1 just as they were drawn.
+        self._is_uniform: weakref.WeakKeyDictionary[UntypedStorage, bool] = weakref.WeakKeyDictionary()
+        self.is_found = False
+
+    def add(self, name: str, args: Sequence[Any], result: Any) -> None:
+        """Note an ATen operator that is no view."""
+        if name in _DRAWS:
+            self._mark(result, is_uniform=name in _UNIFORM or (name == "uniform_" and tuple(args[1:]) in ((), (0, 1))))
+        elif self._is_uniform and self._are_random(args):
+            if name in _READS:
+                self.is_found = True
+            elif not self._has_certain_answer(name, args):
+                self._mark(result, is_uniform=False)
+
+    def _mark(self, result: Any, *, is_uniform: bool) -> None:
+        if _is_dense(result):
+            self._is_uniform[result.untyped_storage()] = is_uniform
+
+    def _are_random(self, args: Sequence[Any]) -> bool:
+        """Whether there is a tensor among the arguments, and all are random."""
+        tensors = [argument for argument in args if isinstance(argument, Tensor)]
+        return bool(tensors) and all(
+            _is_dense(tensor) and tensor.untyped_storage() in self._is_uniform for tensor in tensors
+        )
+
+    def _has_certain_answer(self, name: str, args: Sequence[Any]) -> bool:
+        """Whether a uniform number is compared with a bound that it never crosses."""
+        if name not in _COMPARISONS or isinstance(args[1], Tensor):
+            return False
+        return self._is_uniform[args[0].untyped_storage()] and not 0 < args[1] < 1
+
+
+def _is_dense(value: Any) -> bool:
+    return type(value) is Tensor and value.layout == torch.strided and not value.is_nested

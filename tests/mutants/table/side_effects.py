@@ -1,0 +1,138 @@
+"""Mutants of what makes a side effect happen once, and of what keeps a trial from harming the run."""
+
+from ..mutant import Mutant
+
+LOSS_STATE = "tests/waves/checks/test_loss_state.py"
+ONCE = f"{LOSS_STATE}::test_a_side_effect_happens_once_for_each_batch"
+EDITED = "tests/engine/synchronous/attempts/test_edited_batches.py"
+RANDOM = "tests/waves/checks/test_random_branches.py"
+ODD = "tests/engine/synchronous/audit/test_odd_batches.py"
+
+MUTANTS = [
+    Mutant(
+        "state-after-check",
+        "waves/checks/probe.py",
+        "LossState(self._loss, self._model)",
+        "LossState(None, self._model)",
+        f"{ONCE}[closure_variable]",
+    ),
+    Mutant(
+        "state-between-forwards",
+        "waves/checks/probe.py",
+        "self._loss_state.restore()",
+        "pass",
+        f"{LOSS_STATE}::test_a_loss_that_depends_on_its_own_state_still_skips",
+    ),
+    Mutant(
+        "state-after-audit",
+        "engine/synchronous/audit/runs.py",
+        "LossState(workspace.options.loss,",
+        "LossState(None,",
+        f"{ONCE}[closure_variable]",
+    ),
+    Mutant(
+        "state-after-measurement",
+        "engine/synchronous/budget/meter.py",
+        "LossState(self._options.loss,",
+        "LossState(None,",
+        f"{LOSS_STATE}::test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told",
+    ),
+    Mutant(
+        "state-after-attempt",
+        "waves/microbatches/forward_verification.py",
+        "self._loss_state.restore()",
+        "pass",
+        f"{ONCE}[closure_variable]",
+    ),
+    Mutant(
+        "state-written-tensor",
+        "waves/operator_observer.py",
+        "self._loss_state.holds(key)",
+        "False",
+        f"{ONCE}[running_center]",
+    ),
+    Mutant(
+        "state-in-microbatches",
+        "waves/microbatches/splitter.py",
+        "if verdict.refusal or not evidence.weightings:",
+        "if not evidence.weightings:",
+        f"{ONCE}[appended_list]",
+    ),
+    Mutant(
+        "state-under-budget",
+        "waves/microbatches/splitter.py",
+        "self._note_side_effect(verdict, request)",
+        "pass",
+        f"{LOSS_STATE}::test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told",
+    ),
+    Mutant(
+        "state-iterator",
+        "engine/synchronous/choosing/chooser.py",
+        "return self._against_repeated_calls(request)",
+        "return None",
+        f"{LOSS_STATE}::test_a_loss_that_uses_an_iterator_is_called_once_for_each_batch_after_one_warning[count]",
+    ),
+    Mutant(
+        "batch-of-audit",
+        "engine/synchronous/attempts/gradient.py",
+        " or peers.is_local  # an audit's",
+        "  # an audit's",
+        f"{EDITED}::test_an_audited_batch_is_edited_once[second wave alone-rescaling]",
+    ),
+    Mutant(
+        "batch-containers",
+        "devices/batches.py",
+        "enters=_is_batch, copies=True",
+        "enters=_is_batch",
+        f"{EDITED}::test_a_list_without_tensors_is_edited_once_in_a_batch_that_skips",
+    ),
+    Mutant(
+        "random-branch",
+        "waves/checks/probe.py",
+        "self._loss_state is None and sandbox.random_branches.is_found",
+        "False",
+        f"{RANDOM}::test_a_batch_whose_forward_reads_a_random_number_stays_whole[scalar]",
+    ),
+    Mutant(
+        "audit-empty-text",
+        "engine/synchronous/audit/novelty.py",
+        'traits.add("a text without tokens")',
+        "pass",
+        f"{ODD}::test_an_empty_text_is_audited_although_a_frozen_encoder_shows_no_gradient_at_its_padding[right]",
+    ),
+    Mutant(
+        "audit-cutting-slice",
+        "waves/operator_observer.py",
+        "self.calls.add(cutting)",
+        "pass",
+        f"{ODD}::test_a_slice_is_audited_when_it_first_cuts[dim]",
+    ),
+    Mutant(
+        "audit-metric-in-16-bits",
+        "engine/synchronous/audit/comparison.py",
+        " and result not in (GRADIENT, LOSS)",
+        "",
+        "tests/engine/synchronous/audit/test_faults.py::test_a_metric_in_16_bits_does_not_excuse_a_wrong_gradient",
+    ),
+    Mutant(
+        "attention-written-saved-mask",
+        "waves/kernels/attention.py",
+        "any(was_written() for was_written in self._saved_masks)",
+        "False",
+        "tests/waves/kernels/test_attention.py::test_a_mask_that_is_written_after_the_call_costs_only_the_kernel",
+    ),
+    Mutant(
+        "late-collective",
+        "engine/synchronous/attempts/attempt_verifier.py",
+        "raise Refused(*_COMMUNICATES)",
+        "was_called = False",
+        "tests/engine/synchronous/ranks/test_collectives.py::test_a_metric_that_is_reduced_every_third_step[whole]",
+    ),
+    Mutant(
+        "gpu-asserts",
+        "waves/checks/probe.py",
+        ", asserting_on_host(device.device)",
+        "",
+        "tests/waves/checks/test_device_asserts.py::test_outliers_at_the_padding_do_not_reach_a_binary_cross_entropy",
+    ),
+]

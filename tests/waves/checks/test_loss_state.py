@@ -1,0 +1,321 @@
+"""After each step, the user's variables and objects are what one call of the loss would have left."""
+
+import collections
+import dataclasses
+import functools
+import itertools
+import random
+import types
+
+import numpy
+import pytest
+import torch
+from torch.nn import functional as F
+
+import wavelet
+from tests.exchange.ranks import run
+from tests.support.texts import (
+    WORDS,
+    Text,
+    assert_close,
+    classify,
+    gradients,
+    joined,
+    masked_mean,
+    path_of,
+    pooled,
+    schedule_as_large,
+    texts,
+)
+from wavelet.waves.checks.loss_state import LossState
+
+pytestmark = pytest.mark.usefixtures("large_models")
+STEPS = 4
+NEW_LINE_AT = 2
+num_calls = 0
+
+# Each of these returns a function that changes something and gives a factor for the loss, and one that reads it.
+
+
+def closure_variable():
+    def effect(features):
+        nonlocal count
+        count += 1
+        return 1 / count
+
+    count = 0
+    return effect, lambda: count
+
+
+def global_variable():
+    def effect(features):
+        global num_calls
+        num_calls += 1
+        return 1 / num_calls
+
+    global num_calls
+    num_calls = 0
+    return effect, lambda: num_calls
+
+
+def appended_list():
+    sizes = []
+    append = sizes.append
+    return lambda features: append(len(features)) or 1, lambda: sizes
+
+
+def nested_containers():
+    def effect(features):
+        history["sizes"].append(len(features))
+        history["counts"]["calls"] += 1
+        return 1 / history["counts"]["calls"]
+
+    history = {"sizes": collections.deque(maxlen=3), "counts": collections.Counter()}
+    return effect, lambda: [*history["sizes"], history["counts"]["calls"]]
+
+
+class Meter:
+    total = 0.0
+
+    def add(self, features):
+        self.total += features.detach().sum().item()
+        return 1
+
+
+def own_object():
+    meter = Meter()
+    return lambda features: meter.add(features), lambda: meter.total  # noqa: PLW0108
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    calls: int = 0
+
+
+def count_in(holder, features):
+    holder.calls += 1
+    return 1 / holder.calls
+
+
+def object_with_slots():
+    holder = Slotted()
+    return functools.partial(count_in, holder), lambda: holder.calls
+
+
+def namespace():
+    holder = types.SimpleNamespace(calls=0)
+    return functools.partial(count_in, holder), lambda: holder.calls
+
+
+def attribute_of_a_class():
+    class Holder:
+        calls = 0
+
+    return functools.partial(count_in, Holder), lambda: Holder.calls
+
+
+def array():
+    def effect(features):
+        totals[:] += features.detach().sum(0).numpy()
+        return 1
+
+    totals = numpy.zeros(WORDS, dtype=numpy.float32)
+    return effect, lambda: torch.tensor(totals)
+
+
+def generators():
+    def effect(features):
+        return python.random() + modern.random() + legacy.rand()
+
+    python, modern, legacy = random.Random(0), numpy.random.default_rng(0), numpy.random.RandomState(0)
+    return effect, lambda: effect(None)
+
+
+def running_center():
+    def effect(features):
+        center.lerp_(features.detach().mean(0), 0.5)
+        return center.norm().item()
+
+    center = torch.zeros(WORDS)
+    return effect, lambda: center
+
+
+def assigned_data():
+    def effect(features):
+        center.data = center + features.detach().mean(0)
+        return center.norm().item()
+
+    center = torch.zeros(WORDS)
+    return effect, lambda: center
+
+
+def cache_with_a_flag():
+    def effect(features):
+        if "factor" not in filled:
+            cache.fill_(2.0)
+            filled.add("factor")
+        return cache.item()
+
+    cache, filled = torch.zeros(()), set()
+    return effect, lambda: cache
+
+
+def own_iterator():
+    class Factors:
+        last = 0
+
+        def __iter__(self):
+            return self
+
+        def __next__(self):
+            self.last += 1
+            return self.last
+
+    factors = Factors()
+    return lambda features: next(factors), lambda: factors.last
+
+
+EFFECTS = [
+    *(closure_variable, global_variable, appended_list, nested_containers),
+    *(own_object, object_with_slots, namespace, attribute_of_a_class, own_iterator),
+    *(array, generators, running_center, assigned_data, cache_with_a_flag),
+]
+
+
+def train(make, is_plain, **options):
+    """Return the gradients, the state and the schedules. One step runs a new line, so its first attempt is undone."""
+
+    def loss(model, batch):
+        features = pooled(model, batch)
+        factor = effect(features)
+        if step == NEW_LINE_AT:
+            features.detach().std()
+        return factor * F.cross_entropy(features, batch["classes"])
+
+    model = Text(depth=1, dropout=1e-12)  # which drops nothing, but gives every batch the fast dropout
+    found, schedules = [], []
+    effect, state = make()
+    with wavelet.Wavelet(model, None, loss, **options) as engine:
+        for step in range(STEPS):
+            if is_plain:
+                loss(model, texts(step)).backward()
+            else:
+                engine.backward(texts(step))
+            found.append(gradients(model))
+            schedules.append(engine.schedule)
+    return found, state(), schedules
+
+
+def assert_as_in_plain_loop(make, **options):
+    wanted, wanted_state, _ = train(make, is_plain=True)
+    found, state, schedules = train(make, is_plain=False, **options)
+    for ours, plain in zip(found, wanted, strict=True):
+        assert_close(ours, plain)
+    torch.testing.assert_close(state, wanted_state, rtol=1e-4, atol=1e-4)
+    return schedules
+
+
+@pytest.mark.parametrize("make", EFFECTS)
+def test_a_side_effect_happens_once_for_each_batch(make):
+    schedules = assert_as_in_plain_loop(make)
+    assert schedules[NEW_LINE_AT].audit.batch == NEW_LINE_AT, "the loss was called several times"
+
+
+def test_a_batch_with_a_side_effect_stays_whole_says_why_and_still_skips():
+    schedule = assert_as_in_plain_loop(appended_list)[-1]
+    assert path_of(schedule) == "whole skipping"
+    assert "the loss changes 'append'" in schedule.reason
+
+
+def test_a_loss_that_depends_on_its_own_state_still_skips():
+    assert path_of(assert_as_in_plain_loop(closure_variable)[-1]) == "whole skipping"
+
+
+@pytest.mark.parametrize("make_iterator", [itertools.count, lambda start: (number for number in range(start, 99))])
+def test_a_loss_that_uses_an_iterator_is_called_once_for_each_batch_after_one_warning(make_iterator):
+    def make():
+        factors = make_iterator(1)
+        return lambda features: next(factors), lambda: next(factors)
+
+    with pytest.warns(wavelet.ScheduleWarning, match="uses the iterator 'factors'.* once for each batch") as warnings:
+        schedules = assert_as_in_plain_loop(make)
+    assert len(warnings) == 1
+    assert {path_of(schedule) for schedule in schedules} == {"whole"}
+
+
+def test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told():
+    def loss(model, batch):
+        sizes.append(len(batch["ids"]))
+        return classify(model, batch)
+
+    model, sizes = Text(depth=1), []
+    with wavelet.Wavelet(model, None, loss, budget="1GiB") as engine:
+        with pytest.warns(wavelet.ScheduleWarning, match="changes 'sizes', and the budget .* for each microbatch"):
+            engine.backward(texts(size=12))
+    assert len(sizes) == engine.schedule.microbatches > 1
+    assert sum(sizes) == 12
+
+
+class Script:
+    """A training script whose loss is one of its methods."""
+
+    def __init__(self):
+        self.batches = iter([texts()])
+        self.history = []
+        self.factor = 2.0
+
+    def loss(self, model, batch):
+        return self.factor * classify(model.train(), batch)
+
+    def train(self, model):
+        with wavelet.Wavelet(model, None, self.loss) as engine:
+            engine.backward(next(self.batches))
+        return engine.schedule
+
+
+def test_what_the_loss_does_not_name_is_left_alone():
+    script, model = Script(), Text()
+    assert path_of(script.train(model)) == "split skipping"
+    with LossState(script.loss, model) as state:
+        script.history.append("from another thread")
+        assert not state.changed()
+    assert script.history
+
+
+def batch_of_rank(rank):
+    return texts(rank, longest=6 + 6 * rank)
+
+
+def step_with_a_side_effect(rank, size):
+    def loss(model, batch):
+        sizes.append(len(batch["ids"]))
+        return masked_mean(model, batch)
+
+    schedule_as_large()
+    model, sizes = Text(depth=1), []
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), lr=1), loss) as engine:
+        engine.step(batch_of_rank(rank))
+    assert sizes == [12]
+    return list(model.parameters())
+
+
+@pytest.mark.distributed
+def test_ranks_whose_loss_has_a_side_effect_are_still_weighed_by_their_tokens():
+    plain = Text(depth=1)
+    masked_mean(plain, joined([batch_of_rank(0), batch_of_rank(1)])).backward()
+    torch.optim.SGD(plain.parameters(), lr=1).step()
+    for weights in run(step_with_a_side_effect, 2):
+        assert_close(weights, list(plain.parameters()))
+
+
+def test_what_the_models_own_forward_names_is_reached():
+    class Noisy(torch.nn.Linear):
+        def forward(self, inputs):
+            return super().forward(inputs) * self.generator.random()
+
+    model = Noisy(2, 2)
+    model.generator = random.Random(0)
+    with LossState(lambda model, batch: model(batch).sum(), model) as state:
+        model(torch.ones(2))
+        assert state.changed() == "model.generator"
+    assert model.generator.random() == random.Random(0).random()
