@@ -17,7 +17,8 @@ import math
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 from torch import nn
 
@@ -26,22 +27,14 @@ from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.memory.profile import shapes_in
 from wavelet.waves.memory.recorders import BlockBytes
+from wavelet.waves.memory.sizing import GROWTH, Search, cut_evenly, num_fitting
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.skipping.fast_path import FastPath
 
-_GROWTH = 4
-"""How many times as large as the last one a measured microbatch may be. Larger steps need fewer but looser ones."""
 _PROPORTIONAL = 0.8
 """If more than this share of a measurement grows with the samples, a larger one would hardly tighten the bound."""
 _BOUND_EXCESS = 1.1
 """A bound is always somewhat too high, so what it puts this little above the room is still measured."""
-
-
-class _Measurement(NamedTuple):
-    """The bound on the bytes of the first ``size`` samples, right after they were measured."""
-
-    size: int
-    peak: float
 
 
 @dataclass
@@ -80,42 +73,31 @@ class Fitting:
 
     def cut(self, samples: list[int], recomputed: int, limit: float) -> list[list[int]]:
         """Cut samples, the longest first, into about equal groups that stay within ``limit`` if any can."""
-        footprint = self.footprint(recomputed)
-        groups = []
-        while len(samples) >= 2 * self.min_rows and self.peak(samples, recomputed, limit) > limit:
-            max_size = max(self.min_rows, self._num_fitting(footprint, samples, limit))
-            num_groups = math.ceil(len(samples) / max_size)
-            size = max(self.min_rows, len(samples) // num_groups)
-            groups.append(samples[:size])
-            samples = samples[size:]
-        return [*groups, samples]
+        bound = partial(self._bound, recomputed=recomputed)
+        tightened = partial(self.peak, recomputed=recomputed, limit=limit)
+        return cut_evenly(samples, self.min_rows, limit, bound=bound, tightened=tightened)
 
     def peak(self, samples: list[int], recomputed: int, limit: float) -> float:
         """Return a bound for a microbatch, improved by measurements while it is above ``limit``."""
         footprint = self.footprint(recomputed)
         shapes = shapes_in(self.select(samples))
-        size = min(self.min_rows, len(samples))
-        previous: _Measurement | None = None
-        while footprint.peak(shapes) > limit:
+        search = Search(self.min_rows, len(samples))
+        for size in search.sizes():
+            if footprint.peak(shapes) <= limit:
+                break
             has_all_samples = size == len(samples)
             # Where the bound decides whether the microbatch can run at all, a similar measurement is not close enough.
             exactly = has_all_samples and limit == self.room
             try:
-                latest = _Measurement(size, self.measure(self.select(samples[:size]), recomputed, exactly=exactly))
+                search.note(size, self.measure(self.select(samples[:size]), recomputed, exactly=exactly))
             except Exception as error:
                 if has_all_samples or not is_due_to_the_loss(error):
                     raise
-                size = min(len(samples), 2 * size)  # a loss that needs whole batches may refuse this size
+                search.limit_next(2 * size)  # a loss that needs whole batches may refuse this size
                 continue
-            if has_all_samples or latest.peak == math.inf:
+            if has_all_samples or search.peak == math.inf or _clearly_exceeds(search, len(samples), limit):
                 break
-            if previous is not None and _clearly_exceeds(previous, latest, len(samples), limit):
-                break
-            max_size = self._largest_measurable(footprint, samples, footprint.peak(shapes), latest, limit)
-            if max_size <= size:
-                break
-            previous = latest
-            size = min(max_size, _GROWTH * size)
+            search.limit_next(self._largest_measurable(samples, recomputed, search, limit))
         return footprint.peak(shapes)
 
     def settle(self, samples: list[int], recomputed: int) -> None:
@@ -123,9 +105,9 @@ class Fitting:
         peak = self.peak(samples, recomputed, self.room)
         if peak == math.inf:
             self.measure(self.select(samples), recomputed, exactly=True)
-        elif peak > _GROWTH * self.room:
+        elif peak > GROWTH * self.room:
             # The bound comes from far smaller measurements. More room allows larger ones, and no bound is within 0.
-            roomier = replace(self, room=peak / _GROWTH)
+            roomier = replace(self, room=peak / GROWTH)
             roomier.peak(samples, recomputed, limit=0)
 
     def bounds(self, split: Split, recomputed: int) -> list[BlockBytes]:
@@ -157,28 +139,20 @@ class Fitting:
             self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads, fast=self.fast)
         return footprint.peak(shapes)
 
-    def _largest_measurable(
-        self, footprint: Footprint, samples: list[int], bound: float, latest: _Measurement, limit: float
-    ) -> int:
-        """Return how many of the first samples a measurement has room for, given the ``bound`` for all of them."""
-        is_near = limit >= self.room and bound <= _BOUND_EXCESS * self.room
-        max_size = len(samples) if is_near else self._num_fitting(footprint, samples, self.room)
+    def _largest_measurable(self, samples: list[int], recomputed: int, search: Search, limit: float) -> int:
+        """Return how many of the first samples a measurement has room for."""
+        bound = self._bound(samples, recomputed)
         if bound == math.inf:  # a list of samples has other shapes at every size, so memory is taken as proportional
-            max_size = min(len(samples), int(latest.size * self.room / latest.peak))
-        return max_size
+            return int(search.size * self.room / search.peak)
+        if limit >= self.room and bound <= _BOUND_EXCESS * self.room:
+            return len(samples)
+        return num_fitting(samples, self.room, partial(self._bound, recomputed=recomputed))
 
-    def _num_fitting(self, footprint: Footprint, samples: list[int], limit: float) -> int:
-        """Return how many of the first samples are known to fit together."""
-
-        def exceeds_limit(size: int) -> bool:
-            return footprint.peak(shapes_in(self.select(samples[:size]))) > limit
-
-        return bisect_left(range(1, len(samples) + 1), True, key=exceeds_limit)
+    def _bound(self, samples: list[int], recomputed: int) -> float:
+        return self.footprint(recomputed).peak(shapes_in(self.select(samples)))
 
 
-def _clearly_exceeds(previous: _Measurement, latest: _Measurement, size: int, limit: float) -> bool:
+def _clearly_exceeds(search: Search, size: int, limit: float) -> bool:
     """Whether two measurements show that ``size`` samples will not fit, and give a bound close enough to cut by."""
-    per_sample = (latest.peak - previous.peak) / (latest.size - previous.size)
-    is_proportional = per_sample * latest.size > _PROPORTIONAL * latest.peak
-    extrapolated = latest.peak + per_sample * (size - latest.size)
-    return is_proportional and extrapolated > limit
+    is_proportional = search.per_sample * search.size > _PROPORTIONAL * search.peak
+    return is_proportional and search.extrapolated(size) > limit

@@ -20,12 +20,13 @@ from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.memory.footprint import Footprint, peak_of, single_block
 from wavelet.waves.memory.profile import fits, shapes_in
 from wavelet.waves.memory.recorders import BlockBytes
+from wavelet.waves.memory.sizing import Search
 from wavelet.waves.skipping.fast_path import FastPath
 
-_FIRST_SIZES = 2, 4
-"""The samples of the first two measurements. Fewer than two would not run as microbatches inside the model."""
-_GROWTH = 4
-"""How many times as many samples each further measurement has. Larger steps need fewer, but extrapolate further."""
+_FIRST_SIZE = 2
+"""The samples of the first measurement. Fewer would not run as microbatches inside the model."""
+_SECOND_SIZE = 4
+"""Those of the second. One measurement gives no line that would show a full step to fit."""
 _FAR_ABOVE = 2
 """A bound above so many times the room is too large to be measured without an estimate from fewer samples."""
 _EXCESS = 1.1
@@ -83,18 +84,21 @@ class WholeBatch:
         return block_bytes
 
     def _estimate(self) -> int:
-        """Extrapolate from ever more samples, until the next size would not fit or is the batch."""
-        peaks: list[tuple[int, int]] = []
-        for size in _sizes_below(self.rows.size):
-            if _extrapolated(peaks, size) > self.room:
+        """Extrapolate from ever more samples, until the next size would not fit or is above half the batch."""
+        total = self.rows.size
+        search = Search(_FIRST_SIZE, total)
+        for size in search.sizes():
+            is_near_batch = size == total or size > max(_SECOND_SIZE, total / 2)
+            if is_near_batch or search.extrapolated(size) > self.room:
                 break
+            if size == _FIRST_SIZE:
+                search.limit_next(_SECOND_SIZE)
             try:
-                block_bytes = self._measure(self.rows.select(list(range(size))))
-                peaks.append((size, peak_of(block_bytes)))
+                search.note(size, peak_of(self._measure(self.rows.select(list(range(size))))))
             except Exception as error:  # a loss that needs whole batches may refuse this size
                 if not is_due_to_the_loss(error):
                     raise
-        return _extrapolated(peaks, self.rows.size)
+        return int(search.extrapolated(total))
 
     def _measure(self, batch: Any) -> BlockBytes:
         """Measure a batch, and repeat that until no check has run in it, whose memory would count."""
@@ -103,23 +107,3 @@ class WholeBatch:
             block_bytes = self.meter.measure_whole(batch, self.recomputed, self.fast, inside)
             if block_bytes is not None:
                 return block_bytes
-
-
-def _sizes_below(total: int) -> list[int]:
-    """Return the numbers of samples to measure for an estimate. After the first two, none is above half the batch."""
-    sizes = list(_FIRST_SIZES)
-    while _GROWTH * sizes[-1] <= total / 2:
-        sizes.append(_GROWTH * sizes[-1])
-    return [size for size in sizes if size < total]
-
-
-def _extrapolated(peaks: Sequence[tuple[int, int]], size: int) -> int:
-    """Estimate the peak of ``size`` samples from the last two of some sizes with their peaks, along a line."""
-    if not peaks:
-        return 0
-    last_size, last_peak = peaks[-1]
-    if len(peaks) == 1:
-        return last_peak
-    previous_size, previous_peak = peaks[-2]
-    increase = max(0, last_peak - previous_peak)
-    return last_peak + increase * (size - last_size) // (last_size - previous_size)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -21,12 +20,10 @@ from wavelet.waves.graph import Graph
 from wavelet.waves.memory.footprint import Footprint, single_block
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.recorders import NODE_BYTES
+from wavelet.waves.memory.sizing import Search, cut_evenly, num_fitting
 from wavelet.waves.microbatches.split import SplitRequest
 from wavelet.waves.refusal import Code, Refused
 from wavelet.waves.turns import Turns
-
-_GROWTH = 4
-"""How many times as large as the last one a measured microbatch may be. Larger steps need fewer but looser ones."""
 
 
 @dataclass
@@ -59,10 +56,12 @@ class Sizes:
         can_overlap = request.overlaps and self.forwards.has_gradients
         waves = 2 if can_overlap and 2 * self._peak(longest) <= self.room else 1
 
+        limit = self.room / waves
+        tightened = partial(self._tightened, limit=limit)
         microbatches = []
         for group in self._preferred_groups(request, waves):
-            microbatches += self._cut(group, self.room / waves)
-        largest = max(map(self._peak, microbatches))
+            microbatches += cut_evenly(group, 1, limit, bound=self._peak, tightened=tightened)
+        largest = max(map(tightened, microbatches))  # a single sample cannot be cut, and so may not be measured yet
         if largest > self.room:
             raise Refused(Code.OVER_BUDGET, "one of its samples does not fit")
         waves = min(waves, len(microbatches), int(self.room // largest))
@@ -82,30 +81,14 @@ class Sizes:
         groups = [sorted(group, key=lambda row: -lengths[row].sum()) for group in groups]
         return sorted(groups, key=lambda group: -lengths[group[0]].sum())
 
-    def _cut(self, samples: list[int], limit: float) -> list[list[int]]:
-        """Cut samples, the longest first, into about equal groups that stay within ``limit`` if any can."""
-        groups = []
-        while samples:
-            self._tighten_bound(samples, limit)
-            max_size = max(1, self._num_fitting(samples, limit))
-            num_groups = math.ceil(len(samples) / max_size)
-            size = math.ceil(len(samples) / num_groups)
-            groups.append(samples[:size])
-            samples = samples[size:]
-        return groups
-
-    def _tighten_bound(self, samples: list[int], limit: float) -> None:
-        """Measure ever more of the first samples, until all are known to fit or nothing new can be measured."""
-        size = self._num_fitting(samples, limit)
-        while size < len(samples):
-            size = max(1, size)
-            if not self._measure(samples[:size]):
-                return
-            size = min(self._num_fitting(samples, limit), _GROWTH * size)
-
-    def _num_fitting(self, samples: list[int], limit: float) -> int:
-        """Return how many of the first samples are known to fit together."""
-        return bisect_left(range(1, len(samples) + 1), True, key=lambda size: self._peak(samples[:size]) > limit)
+    def _tightened(self, samples: list[int], limit: float) -> float:
+        """Return a bound, after measuring ever more of the first samples until all fit or nothing new is known to."""
+        search = Search(max(1, num_fitting(samples, limit, self._peak)), len(samples))
+        for size in search.sizes():
+            if self._peak(samples) <= limit or not self._measure(samples[:size]):
+                break
+            search.limit_next(num_fitting(samples, limit, self._peak))
+        return self._peak(samples)
 
     def _peak(self, samples: list[int]) -> float:
         """Return a bound on the bytes of a microbatch; infinite before any measurement."""

@@ -1,0 +1,101 @@
+"""Finding how many samples fit in some memory, by measuring ever more of them.
+
+A measurement takes memory too. So a `Search` starts with few samples, and its caller ends it, or shortens its next
+step, before a size that may not fit. The caller judges that by the bounds of a `Footprint`, or by the line through the
+last two measurements.
+
+For example, 1 and 4 samples take 30 and 60 MB. The line puts 16 at 180 MB, so they are not measured within 100 MB.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+
+GROWTH = 4
+"""How many times as many samples the next measurement may have. Larger steps need fewer, but extrapolate further."""
+_SAFETY = 1.2
+"""Memory may grow somewhat faster than the samples, as the scores of a contrastive loss do."""
+
+Bound = Callable[[list[int]], float]
+"""Returns the most bytes that some samples take together."""
+
+
+class Search:
+    """The numbers of samples to measure, from ``first`` up to ``total``, and the line through the last two results.
+
+    Attributes:
+        size, peak: the samples and the bytes of the last measurement; 0 before the first.
+        per_sample: the slope of the line; 0 before the second measurement.
+    """
+
+    def __init__(self, first: int, total: int) -> None:
+        self._next_size = min(first, total)
+        self._total = total
+        self.size = 0
+        self.peak = 0.0
+        self.per_sample = 0.0
+
+    def sizes(self) -> Iterator[int]:
+        """Yield each size to measure, until the next would be no larger."""
+        while True:
+            size = self._next_size
+            self._next_size = min(self._total, GROWTH * size)
+            yield size
+            if self._next_size <= size:
+                return
+
+    def limit_next(self, max_size: int) -> None:
+        """Shorten the next step."""
+        self._next_size = min(self._next_size, max_size)
+
+    def note(self, size: int, peak: float) -> None:
+        """Take in a measurement."""
+        if self.size:
+            self.per_sample = max(0.0, peak - self.peak) / (size - self.size)
+        self.size = size
+        self.peak = peak
+
+    def extrapolated(self, size: int) -> float:
+        """Estimate the peak of ``size`` samples."""
+        return self.peak + self.per_sample * (size - self.size)
+
+
+def most_samples(total: int, fewest: int, room: float, peak_of: Callable[[int], float]) -> int:
+    """Return how many samples fit in ``room``, by measuring fewer than all; 0 if not even the ``fewest`` do."""
+    search = Search(fewest, total)
+    fitting = 0
+    for size in search.sizes():
+        if size == total:
+            break
+        peak = peak_of(size)
+        if peak > room:
+            return search.size
+        search.note(size, peak)
+        per_sample = peak / size if size == fewest else search.per_sample
+        fitting = size + int((room - peak) / max(1.0, _SAFETY * per_sample))
+        is_roomy = GROWTH * peak * total / size <= room
+        if is_roomy or fitting < GROWTH * size:
+            break
+    return min(total, fitting)
+
+
+def num_fitting(samples: list[int], limit: float, bound: Bound) -> int:
+    """Return how many of the first samples are known to stay within ``limit`` together."""
+    return bisect_left(range(1, len(samples) + 1), True, key=lambda size: bound(samples[:size]) > limit)
+
+
+def cut_evenly(samples: list[int], min_rows: int, limit: float, *, bound: Bound, tightened: Bound) -> list[list[int]]:
+    """Cut samples, the longest first, into about equal groups that stay within ``limit`` if any can.
+
+    ``bound`` returns what is known, and ``tightened`` first measures if that is above the limit.
+    """
+    groups = []
+    while len(samples) >= 2 * min_rows and tightened(samples) > limit:
+        max_size = max(min_rows, num_fitting(samples, limit, bound))
+        num_groups = math.ceil(len(samples) / max_size)
+        size = max(min_rows, len(samples) // num_groups)
+        groups.append(samples[:size])
+        samples = samples[size:]
+    return [*groups, samples]
