@@ -11,8 +11,8 @@ exceed the budget. It is refused, and its backbone runs as microbatches, whose o
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -68,40 +68,6 @@ class WholeBatchPlan(NamedTuple):
         shapes = shapes_in(batch)
         footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), _UNTIMED))
         return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed)
-
-
-@dataclass
-class _Bounds:
-    """Bounds the memory of one batch in each of the ways that are tried.
-
-    Args:
-        footprints: all that are known; those of this batch have keys that start with ``key``.
-        make_inside: makes an attempt with microbatches inside modules, given the room for those.
-    """
-
-    meter: Meter
-    footprints: dict[str, Footprint]
-    key: str
-    history: ModuleHistory
-    rows: Rows
-    fast: FastPath | None
-    make_inside: Callable[[float], InsideModules]
-    room: int
-
-    def of(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
-        """Return the peak, and as ``saved`` what is held while a module runs its microbatches."""
-
-        def footprint() -> Footprint:  # a measurement may refuse modules, and so change the key
-            modules = self.history.checksum() if is_inside else False
-            return self.footprints.setdefault(f"{self.key}/{len(recomputed)}/{modules}", Footprint())
-
-        inside = partial(self.make_inside, self.room) if is_inside else None
-        return WholeBatch(self.meter, footprint, self.rows, recomputed, self.fast, inside, self.room).bound()
-
-    def leaves_room(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> bool:
-        """Whether the batch fits, and leaves enough of the room to microbatches."""
-        bound = self.of(recomputed, is_inside=is_inside)
-        return peak_of(bound) <= self.room and bound.saved[0] <= _MAX_HELD * self.room
 
 
 class InsidePlanner:
@@ -195,33 +161,33 @@ class InsidePlanner:
     def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:
         """Return the first plan that fits, or else the last that was tried. An unsharded batch is known not to fit."""
         is_sharded = self._model.is_sharded
-        bounds = self._bounds(kind, rows, request, fitting.fast, room)
-        history = bounds.history
+        whole = self._whole(kind, rows, request, fitting.fast, room)
+        history = whole.history
         if is_sharded and not self._is_needed(kind, rows.batch):
-            peak = peak_of(bounds.of((), is_inside=False))
+            peak = peak_of(whole.bound((), is_inside=False))
             if peak <= room:
                 return WholeBatchPlan(None, (), peak)
 
         if request.count != 1:
-            bound = bounds.of((), is_inside=True)
+            bound = whole.bound((), is_inside=True)
             while _refuse_what_does_not_fit(history, bound, rows.size, room):
-                bound = bounds.of((), is_inside=True)
+                bound = whole.bound((), is_inside=True)
         is_inside = request.count != 1 and bool(history.used())
         if not is_inside and not is_sharded:  # the caller recomputes blocks by itself
             return WholeBatchPlan(None, (), room + 1)
 
         recomputed: Sequence[nn.Module] = ()
         modules = [self._model.module.get_submodule(name) for name in history.used()] if is_inside else []
-        if not (is_inside and bounds.leaves_room((), is_inside=True)):
-            recomputed = _fewest_recomputed(bounds, _apart_from(fitting.blocks, modules), is_inside=is_inside)
-            bound = bounds.of(recomputed, is_inside=is_inside)
+        if not (is_inside and _leaves_room(bound, room)):
+            recomputed = _fewest_recomputed(whole, _apart_from(fitting.blocks, modules), is_inside=is_inside)
+            bound = whole.bound(recomputed, is_inside=is_inside)
         if not is_inside or peak_of(bound) > room:
             return WholeBatchPlan(None, recomputed, peak_of(bound))
         size = elements_of(rows.batch)
         self._needed[kind] = min(size, self._needed.get(kind, size))
-        return WholeBatchPlan(bounds.make_inside(room - bound.saved[0]), recomputed, room)
+        return WholeBatchPlan(whole.make_inside(room - bound.saved[0]), recomputed, room)
 
-    def _bounds(self, kind: str, rows: Rows, request: SplitRequest, fast: FastPath | None, room: int) -> _Bounds:
+    def _whole(self, kind: str, rows: Rows, request: SplitRequest, fast: FastPath | None, room: int) -> WholeBatch:
         history = self._histories.setdefault(kind, ModuleHistory())
         keeps_caches = self._meter.keeps_caches
         make_inside = partial(
@@ -231,7 +197,7 @@ class InsidePlanner:
             keeps_caches=keeps_caches,
         )
         key = f"{kind}/{rows.size}/{fast and fast.key()}/{keeps_caches}"
-        return _Bounds(self._meter, self._footprints, key, history, rows, fast, make_inside, room)
+        return WholeBatch(self._meter, self._footprints, key, history, rows, fast, make_inside, room)
 
 
 def _refuse_what_does_not_fit(history: ModuleHistory, bound: BlockBytes, num_samples: int, room: int) -> bool:
@@ -251,11 +217,16 @@ def _refuse_what_does_not_fit(history: ModuleHistory, bound: BlockBytes, num_sam
     return False
 
 
-def _fewest_recomputed(bounds: _Bounds, blocks: list[nn.Module], *, is_inside: bool) -> list[nn.Module]:
+def _leaves_room(bound: BlockBytes, room: int) -> bool:
+    """Whether the batch fits, and leaves enough of the room to microbatches."""
+    return peak_of(bound) <= room and bound.saved[0] <= _MAX_HELD * room
+
+
+def _fewest_recomputed(whole: WholeBatch, blocks: list[nn.Module], *, is_inside: bool) -> list[nn.Module]:
     """Return as few of the first blocks as leave enough room, but at least one; all if that does not suffice."""
 
     def leaves_room(count: int) -> bool:
-        return bounds.leaves_room(blocks[:count], is_inside=is_inside)
+        return _leaves_room(whole.bound(blocks[:count], is_inside=is_inside), whole.room)
 
     return blocks[: bisect_left(range(len(blocks)), True, lo=min(1, len(blocks)), key=leaves_room)]
 

@@ -14,6 +14,7 @@ from typing import Any
 from torch import nn
 
 from wavelet.engine.synchronous.budget.meter import Meter
+from wavelet.engine.synchronous.inside.history import ModuleHistory
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.faults import is_due_to_the_loss
@@ -37,33 +38,33 @@ _NEGLIGIBLE = 0.25
 
 @dataclass
 class WholeBatch:
-    """Bounds one way of running a batch.
+    """Bounds the memory of one batch in each of the ways that are tried.
 
     Args:
         meter: makes the measurements.
-        footprint: returns what is known for this way, which changes with the modules that run as microbatches.
-        rows: the batch.
-        recomputed: the blocks that are.
-        fast: the batch's fast path.
-        inside: makes an attempt with microbatches inside the model; None to run it as it is written.
+        footprints, key: all that are known, and how the keys of this batch's start.
+        history: says which modules run as microbatches.
+        rows, fast: the batch, and its fast path.
+        make_inside: makes an attempt with microbatches inside modules, given the room for those.
         room: the bytes for activations.
     """
 
     meter: Meter
-    footprint: Callable[[], Footprint]
+    footprints: dict[str, Footprint]
+    key: str
+    history: ModuleHistory
     rows: Rows
-    recomputed: Sequence[nn.Module]
     fast: FastPath | None
-    inside: Callable[[], InsideModules] | None
-    room: float
+    make_inside: Callable[[float], InsideModules]
+    room: int
 
-    def bound(self) -> BlockBytes:
+    def bound(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
         """Return the peak, and as ``saved`` the most that is held while a module runs its microbatches.
 
         A peak above the room may be an estimate.
         """
         shapes = shapes_in(self.rows.batch)
-        footprint = self.footprint()
+        footprint = self._footprint(recomputed, is_inside=is_inside)
         bound = footprint.bound(shapes)
         peak = math.inf if bound is None else peak_of(bound)
         # A bound that was scaled up may be too low here, since the loss's part may grow with the square of the samples.
@@ -75,15 +76,19 @@ class WholeBatch:
             if footprint.knows(shapes, exactly=True):
                 return bound
         if self.room < peak / _FAR_ABOVE:
-            estimate = self._estimate()
+            estimate = self._estimate(recomputed, is_inside=is_inside)
             if estimate > _EXCESS * self.room:
                 return single_block(estimate)
-        block_bytes = self._measure(self.rows.batch)
+        block_bytes = self._measure(self.rows.batch, recomputed, is_inside=is_inside)
         # The footprint is asked for again, since the measurement may have changed which modules run as microbatches.
-        self.footprint().measured.append((shapes, block_bytes))
+        self._footprint(recomputed, is_inside=is_inside).measured.append((shapes, block_bytes))
         return block_bytes
 
-    def _estimate(self) -> int:
+    def _footprint(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> Footprint:
+        modules = self.history.checksum() if is_inside else False
+        return self.footprints.setdefault(f"{self.key}/{len(recomputed)}/{modules}", Footprint())
+
+    def _estimate(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> int:
         """Extrapolate from ever more samples, until the next size would not fit or is above half the batch."""
         total = self.rows.size
         search = Search(_FIRST_SIZE, total)
@@ -94,16 +99,17 @@ class WholeBatch:
             if size == _FIRST_SIZE:
                 search.limit_next(_SECOND_SIZE)
             try:
-                search.note(size, peak_of(self._measure(self.rows.select(list(range(size))))))
+                block_bytes = self._measure(self.rows.select(list(range(size))), recomputed, is_inside=is_inside)
+                search.note(size, peak_of(block_bytes))
             except Exception as error:  # a loss that needs whole batches may refuse this size
                 if not is_due_to_the_loss(error):
                     raise
         return int(search.extrapolated(total))
 
-    def _measure(self, batch: Any) -> BlockBytes:
+    def _measure(self, batch: Any, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
         """Measure a batch, and repeat that until no check has run in it, whose memory would count."""
         while True:
-            inside = None if self.inside is None else self.inside()
-            block_bytes = self.meter.measure_whole(batch, self.recomputed, self.fast, inside)
+            inside = self.make_inside(self.room) if is_inside else None
+            block_bytes = self.meter.measure_whole(batch, recomputed, self.fast, inside)
             if block_bytes is not None:
                 return block_bytes
