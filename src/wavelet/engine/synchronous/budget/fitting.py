@@ -136,8 +136,13 @@ class Fitting:
         if may_exceed_room and can_recompute_more and self.meter.activation_bytes(batch, blocks) > self.room:
             footprint.measured.append((shapes, None))
         else:
-            self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads, fast=self.fast)
+            self.measure_anew(batch, recomputed)
         return footprint.peak(shapes)
+
+    def measure_anew(self, batch: Any, recomputed: int) -> None:
+        """Measure a microbatch, whatever is known of it."""
+        footprint, blocks = self.footprint(recomputed), self.blocks[:recomputed]
+        self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads, fast=self.fast)
 
     def _largest_measurable(self, samples: list[int], recomputed: int, search: Search, limit: float) -> int:
         """Return how many of the first samples a measurement has room for."""

@@ -114,20 +114,12 @@ class Gating:
 
     def _measure(self, batch: GatedBatch, index: int, as_in_forward: RandomState, edges: BlockEdges) -> None:
         """Measure a microbatch with the random numbers of its real forward, which may have chosen its path."""
-        fitting = batch.fitting
-        footprint = fitting.footprint(batch.recomputed)
+        footprint = batch.fitting.footprint(batch.recomputed)
         num_paths = len(footprint.paths)
         current = RandomState(self._device)
         as_in_forward.restore()
         try:
-            fitting.meter.measure(
-                footprint,
-                batch.split.microbatches[index].batch,
-                fitting.blocks[: batch.recomputed],
-                direct=fitting.direct,
-                threads=fitting.threads,
-                fast=fitting.fast,
-            )
+            batch.fitting.measure_anew(batch.split.microbatches[index].batch, batch.recomputed)
         finally:
             current.restore()
         if len(footprint.paths) == num_paths:  # the path cannot be repeated, and must not stop every attempt

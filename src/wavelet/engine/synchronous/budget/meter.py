@@ -134,11 +134,8 @@ class Meter:
         fast: FastPath | None,
     ) -> None:
         """Add a measurement; ``direct``, ``threads`` and ``fast`` are as in the real forward and backward."""
-
-        def measure(padded: Any) -> None:
-            self._measure_blocks(footprint, _Step(padded, recomputed, direct, fast), threads)
-
-        _padded_if_possible(batch, measure)
+        step = _Step(batch, recomputed, direct, fast)
+        _padded_if_possible(step, partial(self._measure_blocks, footprint, threads=threads))
 
     def measure_whole(
         self, batch: Any, recomputed: Sequence[nn.Module], fast: FastPath | None, inside: InsideModules | None
@@ -148,11 +145,7 @@ class Meter:
         That is so if a module was refused meanwhile, or if a check has run, whose memory counts.
         """
         direct = fast is not None and not self._model.communicates
-
-        def measure(padded: Any) -> BlockBytes | None:
-            return self._measure_whole(_Step(padded, recomputed, direct, fast), inside)
-
-        return _padded_if_possible(batch, measure)
+        return _padded_if_possible(_Step(batch, recomputed, direct, fast), partial(self._measure_whole, inside=inside))
 
     def _measure_whole(self, step: _Step, inside: InsideModules | None) -> BlockBytes | None:
         batch = move(step.batch, None, copy=True)
@@ -310,18 +303,18 @@ def _ending_at_refused_module() -> Iterator[None]:
             raise
 
 
-def _padded_if_possible(batch: Any, measure: Callable[[Any], _Result]) -> _Result:
+def _padded_if_possible(step: _Step, measure: Callable[[_Step], _Result]) -> _Result:
     """Without padding, attention skips its mask and takes less memory.
 
     A measurement must bound padded batches too, so it gets some padding unless the model rejects that.
     """
-    padded = with_padding(batch)
+    padded = with_padding(step.batch)
     try:
-        return measure(padded)
+        return measure(step._replace(batch=padded))
     except Exception as error:
-        if padded is batch or not is_due_to_the_loss(error):
+        if padded is step.batch or not is_due_to_the_loss(error):
             raise
-    return measure(batch)
+    return measure(step)
 
 
 @contextmanager
