@@ -59,15 +59,11 @@ class Placement(NamedTuple):
 
 def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[ModuleResult]) -> dict[int, Placement]:
     """Return the placement of each output with rows, by its index among the leaves. Raises `Mismatch` without one."""
-    whole_leaves = leaves_of(whole.result)
     leaves_of_parts = [leaves_of(part.result) for part in parts]
-    if any(len(leaves) != len(whole_leaves) for leaves in leaves_of_parts):
+    if any(len(leaves) != len(leaves_of(whole.result)) for leaves in leaves_of_parts):
         raise Mismatch(Code.OUTPUT, "its result has another structure for fewer samples")
     placements = {}
-    for index, output in enumerate(whole_leaves):
-        is_argument = any(output is tensor for tensor in whole.given.values())
-        if not isinstance(output, Tensor) or is_argument:
-            continue
+    for index, output in whole.made().items():
         shapes = [getattr(leaves[index], "shape", None) for leaves in leaves_of_parts]
         has_fixed_shape = shapes == [output.shape] * len(parts)
         if has_fixed_shape:
@@ -173,19 +169,14 @@ class Assembly:
 
     def _allocate(self, run: ModuleResult, leaves: list[Any], originals: Mapping[int, Tensor]) -> None:
         """Make the leaves of the whole result, given those of the first microbatch."""
-        new_leaves = [leaf for leaf in leaves if id(leaf) not in originals]
-        tensors = [value for value in (*run.given.values(), *new_leaves) if isinstance(value, Tensor)]
-        num_users = Counter(map(storage_id, tensors))
-        for index, leaf in enumerate(leaves):
-            if id(leaf) in originals:
-                self.leaves.append(originals[id(leaf)])
-            elif isinstance(leaf, Tensor):
-                self.made[index] = leaf.requires_grad
-                if num_users[storage_id(leaf)] > 1:  # the whole output gets memory of its own, which a write would show
-                    self.aliased.append(index)
-                self.leaves.append(self._new_output(leaf, self._placements.get(index)))
-            else:
-                self.leaves.append(leaf)
+        made = run.made()
+        num_users = Counter(map(storage_id, (*run.given.values(), *made.values())))
+        self.leaves = [originals.get(id(leaf), leaf) for leaf in leaves]
+        for index, part in made.items():
+            self.made[index] = part.requires_grad
+            if num_users[storage_id(part)] > 1:  # the whole output gets memory of its own, which a write would show
+                self.aliased.append(index)
+            self.leaves[index] = self._new_output(part, self._placements.get(index))
 
     def _new_output(self, part: Tensor, placement: Placement | None) -> Tensor:
         """Return a tensor with room for all samples, or a copy of an output that has no rows."""

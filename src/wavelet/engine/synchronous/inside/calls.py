@@ -88,6 +88,12 @@ class ModuleResult(NamedTuple):
     arguments: Any
     result: Any
 
+    def made(self) -> dict[int, Tensor]:
+        """Return the tensors in the result that are no arguments, by their indexes among its leaves."""
+        argument_ids = set(map(id, self.given.values()))
+        leaves = enumerate(leaves_of(self.result))
+        return {index: leaf for index, leaf in leaves if isinstance(leaf, Tensor) and id(leaf) not in argument_ids}
+
 
 @dataclass
 class ModuleCall:
@@ -122,7 +128,7 @@ class ModuleCall:
         for leaf in leaves_of(arguments):
             if not _is_understood(leaf):
                 raise Refused(Code.UNKNOWN_SAMPLES, f"it takes a {type(leaf).__name__}, which cannot be split")
-        if size > _PAIR and any(len(items) == size for items in _lists_in([*args, *kwargs.values()])):
+        if size > _PAIR and any(len(items) == size for items in _lists_in(listed((args, kwargs)))):
             raise Refused(Code.UNKNOWN_SAMPLES, "it takes a list that may have an entry for each sample")
         with_rows = [name for name, tensor in tensors.items() if tensor.shape[:1] == (size,)]
         lengths = torch.ones(size, 1, dtype=torch.long, device="cpu")

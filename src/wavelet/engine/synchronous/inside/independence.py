@@ -108,9 +108,8 @@ def sample_bytes(call: ModuleCall, device: Device) -> SampleBytes:
     longest = call.subset([int(call.lengths.sum(1).argmax())])
     dropped = DroppedActivations(call.module)
     with probing(call.module, device, watches=False), Sandbox(call.module), dropped:
-        leaves = leaves_of(longest.run(longest.piece([0]), {}).result)
-    arguments = set(map(id, longest.tensors.values()))
-    outputs = {id(leaf): leaf for leaf in leaves if isinstance(leaf, Tensor) and id(leaf) not in arguments}
+        made = longest.run(longest.piece([0]), {}).made()
+    outputs = {id(output): output for output in made.values()}
     return SampleBytes(dropped.bytes, sum(map(bytes_of, outputs.values())))
 
 

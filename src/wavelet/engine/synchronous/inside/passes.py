@@ -309,12 +309,7 @@ def weighted_sum(outputs: Sequence[Tensor], gradients: Sequence[Tensor]) -> Tens
 
 def _outputs_with_gradients(run: ModuleResult) -> dict[int, Tensor]:
     """Return the tensors that the module has made and that require a gradient, by their indexes among the leaves."""
-    argument_ids = set(map(id, run.given.values()))
-    return {
-        index: leaf
-        for index, leaf in enumerate(leaves_of(run.result))
-        if isinstance(leaf, Tensor) and leaf.requires_grad and id(leaf) not in argument_ids
-    }
+    return {index: output for index, output in run.made().items() if output.requires_grad}
 
 
 def _trained_leaves(graph: Graph, run: ModuleResult) -> dict[int, Tensor]:

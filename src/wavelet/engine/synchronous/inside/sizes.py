@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 
 import torch
-from torch import Tensor
 
-from wavelet.engine.synchronous.inside.calls import ModuleMicrobatch, leaves_of
+from wavelet.engine.synchronous.inside.calls import ModuleMicrobatch
 from wavelet.engine.synchronous.inside.independence import sample_bytes
 from wavelet.engine.synchronous.inside.passes import Forwards, weighted_sum
 from wavelet.waves.backward import Accumulation, Backward
@@ -116,7 +115,7 @@ class Sizes:
     def _run(self, microbatch: ModuleMicrobatch, cleanup: ExitStack) -> int:
         """Run a forward and a backward, and return the number of nodes."""
         run = self.forwards.run(microbatch, self.forwards.shared(), measuring=True)
-        outputs = [leaf for leaf in leaves_of(run.result) if isinstance(leaf, Tensor) and leaf.grad_fn is not None]
+        outputs = [output for output in run.made().values() if output.grad_fn is not None]
         if not outputs:
             return 0
         loss = weighted_sum(outputs, list(map(torch.ones_like, outputs)))
