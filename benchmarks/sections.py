@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
-LAST_RELEASE = "78ecc17"
+LAST_RELEASE = "65ef36a"
 
 _SHORT = "benchmarks/pretrained/run.py DATA --cases"
 _LONG = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --loops --rounds 6 --cases"

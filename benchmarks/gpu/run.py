@@ -2,7 +2,7 @@
 
     python benchmarks/gpu/run.py
 
-The models have their real sizes, but only integers are computed, so the sampled check is taken to pass. It does for
+The models have their real sizes, but only integers are computed, so the audit is taken to pass. It does for
 small models of the same families in the tests. Lengths are spread evenly over each job's range.
 """
 
@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import peft
 import torch
@@ -20,6 +21,7 @@ import transformers
 from torch import Tensor, nn
 
 import wavelet
+from wavelet.engine.synchronous.audit import comparison
 from wavelet.tools.bench.provenance import provenance
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -101,12 +103,10 @@ def study(job: GpuJob) -> dict[str, Any]:
         value.backward()
 
     found = {"job": job.name, "plain": counted(model, plain)}
-    with wavelet.Wavelet(model, None, loss, autocast=job.autocast) as engine:
+    passing = mock.patch.object(comparison, "differences", return_value={"gradient": 0.0})  # there are no values
+    with passing, wavelet.Wavelet(model, None, loss, autocast=job.autocast) as engine:
         found["first"] = counted(model, lambda: engine.backward(batch))
-        check_seconds = None
-        while check_seconds != engine.runtime.check_seconds:  # without floats an audit may be inconclusive, and recur
-            check_seconds = engine.runtime.check_seconds
-            found["default"] = counted(model, lambda: engine.backward(batch))
+        found["default"] = counted(model, lambda: engine.backward(batch))
     return found | {"schedule": str(engine.schedule)}
 
 

@@ -1,6 +1,7 @@
 """The default's speed and memory in this tree, relative to an earlier commit's and to the plain loop's.
 
 python benchmarks/last_release/run.py COMMIT DATA [--cases minilm dpo] [--loops] [--between-checks] [--json FILE]
+python benchmarks/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with their checks
 
 DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
 checks and audits is taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs,
@@ -108,6 +109,16 @@ def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, 
     }
 
 
+def report_start(cases: list[str], sources: dict[str, str | None], data: Path, rounds: int) -> None:
+    """Print the seconds of the first two steps. Each round has new processes."""
+    rows = []
+    for case in cases:
+        runs = [run_sides(train, sources, data, 2, 2, case=case, run_steps=0) for _ in range(rounds)]
+        before, now = ([2 * run[name][0]["seconds"] for run in runs] for name in ("before", "now"))
+        rows.append([f"`{case}`", spread(before), spread(now), spread(speedups(before, over=now))])
+    print_markdown("Seconds of the first two steps", ["Case", "Before", "Now", "Now over before"], rows)
+
+
 def mean_over(cases: dict[str, Any], other: str) -> str:
     """Format the geometric means of the speed and of the memory."""
     relative = [case["over"][other] for case in cases.values()]
@@ -152,6 +163,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, help="long.json with --loops, short.json with --between-checks")
     parser.add_argument("--loops", action="store_true", help="also run the plain loop, as written and tuned")
     parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
+    parser.add_argument("--start", action="store_true", help="time only the first two steps")
     given = parser.parse_args()
     if given.loops and not set(given.cases) <= suite.JOBS.keys():
         parser.error("--loops takes only the pretrained jobs; benchmarks/trainers/run.py has the unmodified trainers")
@@ -164,6 +176,9 @@ def main() -> None:
         shutil.unpack_archive(f"{folder}/tree.zip", folder)
         share_harness(Path(folder, "src", "wavelet"))
         sources = {"before": f"{folder}/src", "now": "", **dict.fromkeys(loops)}
+        if given.start:
+            report_start(given.cases, sources, given.data, given.rounds)
+            return
         for case in given.cases:
             found = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
             store_case(path, case, {"before": given.commit, "between_checks": given.between_checks, **found})

@@ -15,6 +15,7 @@ import itertools
 import random
 import statistics
 import time
+import warnings
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -57,16 +58,22 @@ def model_loss_and_batches(name: str, data: str, count: int) -> tuple[Any, Any, 
     return load_model("AutoModelForSeq2SeqLM", T5, 0), classification_loss, batches
 
 
-def is_alternative(options: dict[str, Any], default: Any, batch: Any) -> bool:
+def can_be_split(model: Any, loss: Any, batch: Any) -> bool:
+    """Whether the loss passes the gradient check, which the default runs only where microbatches pay."""
+    with warnings.catch_warnings(), wavelet.Wavelet(model, None, loss, microbatches=2, audit=None) as engine:
+        warnings.simplefilter("ignore", wavelet.ScheduleWarning)
+        engine.backward(batch)
+        return any(verdict.evidence.weightings for verdict in engine.runtime.chooser.verdicts.values())
+
+
+def is_alternative(options: dict[str, Any], default: Any, batch: Any, *, may_split: bool) -> bool:
     """Whether these options keep the gradient, and may run the batch in another way than the default has."""
     schedule = default.schedule
     if "fast_attention" in options:
         return "fast attention" in schedule.rewritten
     if "fast_products" in options:
         return "fast products" in schedule.rewritten
-    if not any(verdict.evidence.weightings for verdict in default.runtime.chooser.verdicts.values()):
-        return False  # the loss cannot be split
-    return options.get("microbatches", 1) <= num_samples(batch)
+    return may_split and options.get("microbatches", 1) <= num_samples(batch)
 
 
 def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
@@ -86,10 +93,11 @@ def measure(name: str, data: str, rounds: int) -> dict[str, list[Any]]:
         default = stack.enter_context(wavelet.Wavelet(model, None, loss, audit=None))
         default.backward(first)
         engines: dict[str, Any] = {"Default": default}
+        may_split = can_be_split(model, loss, first)
         for way, options in WAYS.items():
-            if is_alternative(options, default, first):
+            if is_alternative(options, default, first, may_split=may_split):
                 engines[way] = stack.enter_context(wavelet.Wavelet(model, None, loss, audit=None, **options))
-                engines[way].runtime.chooser.load_state_dict(default.runtime.chooser.state_dict())  # spares its checks
+                engines[way].backward(first)  # its checks would count in the memory of a turn
         return take_turns(engines, rounds, turn)
 
 

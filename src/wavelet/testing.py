@@ -12,7 +12,7 @@ __all__ = ["as_large_model"]
 
 @contextmanager
 def as_large_model() -> Iterator[None]:
-    """Lift the size thresholds, so that a tiny model is checked, split and scheduled as a large one is.
+    """Lift the size thresholds, so that a tiny model is checked, split and scheduled as the largest ones are.
 
     Use it to test your loss on a miniature of your model. Batches get up to four microbatches, and still run whole
     where splitting would change the gradient. It makes small models slower. It holds for all threads of this process,

@@ -35,7 +35,7 @@ def test_padding_is_skipped_with_any_number_of_threads(threads, fast_attention):
         mock.patch("torch.set_num_threads"),
         wavelet.Wavelet(model, None, loss, fast_attention=fast_attention) as engine,
     ):
-        stays_whole = threads == 64 or fast_attention  # which leaves microbatches little padding to save
+        stays_whole = threads > 4 or fast_attention  # which leaves microbatches little padding to save
         assert_plain(engine, model, loss, batch, path="whole skipping" if stays_whole else "split skipping")
     assert engine.schedule.trimmed
     assert engine.schedule.computed < 0.7

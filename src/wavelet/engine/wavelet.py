@@ -71,7 +71,7 @@ class Wavelet:
             default is as for ``fast_dropout``.
         audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
             for growing intervals. With either, a batch is also audited if its program or its kind of data is new. None
-            audits nothing, and neither do the asynchronous rules.
+            only compares skipping on four samples at the start. The asynchronous rules audit nothing.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor

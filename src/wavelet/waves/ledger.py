@@ -33,12 +33,14 @@ class Products:
     Args:
         total: those that the plain loop makes.
         at_padding: the part of ``total`` that is for padding.
+        at_prefixes: the part that was saved since samples share a prefix.
         computed: those that were made.
         repeated: the part of ``computed`` that was made for selected tokens, before all were needed after all.
     """
 
     total: int = 0
     at_padding: int = 0
+    at_prefixes: int = 0
     computed: int = 0
     repeated: int = 0
 
@@ -48,7 +50,8 @@ class Ledger:
 
     Args:
         parts: those that may be used.
-        is_trial: whether this is a check, which fills the padding with values that stand out.
+        is_trial: whether a few samples stand for a batch, so that each part is used however little it saves.
+        has_outliers: whether skipped tokens get values that stand out, as in an audit.
         fills_in_range: whether those stay within the range of the real tokens' values.
         is_bounded: whether a forward must take no more memory than one that was measured.
         is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
@@ -71,6 +74,7 @@ class Ledger:
         parts: Collection[Feature],
         *,
         is_trial: bool = False,
+        has_outliers: bool = False,
         fills_in_range: bool = False,
         is_bounded: bool = False,
         is_lenient: bool = False,
@@ -78,6 +82,7 @@ class Ledger:
     ) -> None:
         self.parts = parts
         self.is_trial = is_trial
+        self.has_outliers = has_outliers
         self.fills_in_range = fills_in_range
         self.is_bounded = is_bounded
         self.is_lenient = is_lenient
@@ -97,9 +102,10 @@ class Ledger:
         self.products.total += total
         self.products.at_padding += at_padding
 
-    def count_computed(self, multiplications: int) -> None:
-        """Count those that were made."""
+    def count_computed(self, multiplications: int, at_prefixes: int = 0) -> None:
+        """Count those that were made, and those that shared prefixes have saved beside them."""
         self.products.computed += multiplications
+        self.products.at_prefixes += at_prefixes
 
     def count_unskipped(self, multiplications: int) -> None:
         """Count those of a layer that has run as in the plain loop."""
@@ -154,7 +160,7 @@ class Ledger:
             self.verify()
 
     def forgo(self, code: Code, text: str, part: Feature) -> None:
-        """Do without a part from now on, which is a failure if it has been used. A check then keeps it."""
+        """Do without a part from now on, which is a failure if it has been used. A trial then keeps it."""
         if part not in self.used:
             self.parts = {*self.parts} - {part}
         elif not self.is_trial:

@@ -8,6 +8,7 @@ import torch
 import wavelet
 from tests.exchange.ranks import run
 from tests.support import models
+from tests.support.logs import Log
 from tests.support.texts import Text, assert_close, classify, next_token, pooled, texts
 from wavelet.exchange.compression.gradients import Coarse
 from wavelet.waves.batch import cost
@@ -27,7 +28,7 @@ def make(model, loss=next_token, **options):
 
 def train(loss, rank, reentrant=None, **options):
     """Return the weights, the steps, the last schedule, and the number of padded tokens that were trained on."""
-    model, tokens = Text(depth=1, reentrant=reentrant), []
+    model, tokens = Text(depth=1, reentrant=reentrant), Log()
 
     def counting(model, batch):
         tokens.append(0 if engine.checking else batch["ids"].numel())

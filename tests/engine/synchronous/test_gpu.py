@@ -291,7 +291,7 @@ def test_an_audit_keeps_the_activations_of_the_plain_loop_on_the_host():
     assert found.peak < wanted.peak
 
 
-@pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.25), (0, None), ("unknown", 1)])
+@pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.5), (0, None), ("unknown", 1)])
 @on_cuda
 def test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host(free, share):
     """``free`` is in multiples of what the plain loop saves for its backward."""
@@ -313,7 +313,7 @@ def test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host(free, sh
     with as_large_model(), small_host, wavelet.Wavelet(model, None, loss, budget="1GiB") as engine:
         engine.backward(batch)
     assert_close(gradients(model), gradients(plain))
-    assert engine.schedule.computed < 0.75, engine.schedule
+    assert engine.schedule.computed < 0.75 if share else engine.schedule.computed == 1, engine.schedule
     assert (engine.schedule.audit and engine.schedule.audit.share) == share, engine.schedule
 
 

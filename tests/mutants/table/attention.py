@@ -103,8 +103,8 @@ MUTANTS = [
     Mutant(
         "attention-outliers",
         KERNEL,
-        "if not self._ledger.is_trial:",
-        "if True:",
+        "if self._ledger.has_outliers:",
+        "if False:",
         f"{IN_ENGINE}::test_skipped_queries_are_zero_but_stand_out_in_a_check",
     ),
     Mutant(

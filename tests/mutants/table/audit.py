@@ -33,14 +33,14 @@ MUTANTS = [
     Mutant(
         "audit-random-loss",
         "engine/synchronous/audit/comparison.py",
-        " or self._is_random()",
-        "",
+        "self._require_repeatable()",
+        "pass",
         f"{FAULTS}::test_a_loss_that_changes_a_little_with_each_call_does_not_pass_for_rounding",
     ),
     Mutant(
         "audit-buffers",
         "engine/synchronous/audit/outcome.py",
-        "_largest_error(found.buffers, wanted.buffers, ())",
+        "_largest_error(found.buffers, wanted.buffers, (), has_outliers=False)",
         "0.0",
         f"{FAULTS}::test_a_fault_that_shows_only_in_a_buffer_is_caught",
     ),
@@ -75,8 +75,8 @@ MUTANTS = [
     Mutant(
         "audit-new-traits",
         "engine/synchronous/audit/auditor.py",
-        "if not self._traits_of(choice) <= record.traits:",
-        "if False:",
+        " | novelty.traits_of(self._context, choice)",
+        "",
         f"{TIMING}::test_it_runs_once_for_each_new_kind_of_data",
     ),
     Mutant(

@@ -32,7 +32,12 @@ EXEMPTIONS = [
     ),
     Exemption(CHECK, "if size < _ZERO:", "The next statements refuse too. This one only makes the refusal temporary."),
     Exemption(SPLITTER, "Split.whole(rows.batch, NOT_FASTER)", SAVES_TIME),
-    Exemption(SPLITTER, "Split.whole(rows.batch, TOO_SMALL)", SAVES_TIME),
+    Exemption(SPLITTER, "if objection and not request.needs_check(objection):", SAVES_TIME),
+    Exemption(SPLITTER, "keep_whole(objection)\n        return Split.whole(rows.batch, objection)", SAVES_TIME),
+    Exemption(SKIPPER, "raise Refused(*refusal) from None", "It saves an audit, whose attempt would fail alike."),
+    Exemption(
+        "engine/synchronous/audit/auditor.py", "BatchChoice.plain(", "It is what an audit compares, and never counts."
+    ),
     Exemption(
         SPLITTER,
         "Split.whole(rows.batch, pause)",
@@ -59,11 +64,6 @@ EXEMPTIONS = [
     ),
     Exemption(CHOOSER, "Split.whole(batch, rows)", REPORTS),
     Exemption(CHOOSER, "Split.whole(batch, _CASTS)", BOUNDS_MEMORY),
-    Exemption(
-        SHARDED,
-        "raise Refused(*_FAILED_ELSEWHERE)",
-        "It keeps the collectives of a check in step. The ranks vote again before any of them skips.",
-    ),
     Exemption("engine/synchronous/audit/runs.py", "results.require_complete()", "Reading an output raises it too."),
     Exemption(SHARDED, "BatchChoice.plain(self._context.batch, refusal)", REPORTS),
     Exemption(RELEASED, "if not context.is_last or", AS_RELEASED),

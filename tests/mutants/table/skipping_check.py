@@ -1,4 +1,4 @@
-"""Mutants of the sampled check of skipping, and of what an attempt at skipping verifies."""
+"""Mutants of the check and the audit of skipping, and of what an attempt at skipping verifies."""
 
 from ..mutant import Mutant
 
@@ -6,76 +6,125 @@ SKIPPER = "waves/skipping/skipper.py"
 LEDGER = "waves/ledger.py"
 FAST_PATH = "waves/skipping/fast_path.py"
 PROBE = "waves/checks/probe.py"
+AUDITOR = "engine/synchronous/audit/auditor.py"
+COMPARISON = "engine/synchronous/audit/comparison.py"
+OUTCOME = "engine/synchronous/audit/outcome.py"
+RUNS = "engine/synchronous/audit/runs.py"
 
 PREFIX_GUARDS = "tests/waves/skipping/test_prefix_guards.py"
 REPLAYS_TESTS = "tests/waves/skipping/test_replays.py"
 SKIPPING_GUARDS = "tests/waves/skipping/test_guards.py"
 SKIPPING_TESTS = "tests/waves/skipping/test_skipping.py"
+AUDITED = "tests/engine/synchronous/audit/test_skipping.py"
+WHOLE_BATCHES = "tests/engine/synchronous/choosing/test_whole_batches.py"
+UNREACHED = "tests/waves/skipping/test_experts.py::test_an_expert_that_only_padding_reaches_gets_the_plain_loops_zeros"
 FALSE_REFUSALS = "tests/waves/skipping/test_false_refusals.py"
 
 MUTANTS = [
     Mutant(
-        "skipper-beyond-rounding",
-        SKIPPER,
-        "error if is_rounding else plain.tolerance",
-        "error",
-        f"{FALSE_REFUSALS}::test_a_small_difference_passes_only_if_rounding_moves_the_plain_gradient_as_far",
+        "audit-outliers",
+        RUNS,
+        "has_outliers=True",
+        "has_outliers=False",
+        f"{SKIPPING_TESTS}::test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens",
     ),
     Mutant(
-        "skipper-noise",
-        SKIPPER,
-        "error_under(nullcontext()) > plain.tolerance",
-        "False",
-        f"{FALSE_REFUSALS}::test_noise_in_the_loss_does_not_pass_for_rounding",
-    ),
-    Mutant(
-        "skipper-extremes",
+        "audit-extremes",
         "waves/checks/outliers.py",
-        "torch.where(signs == 0, dense.detach(), extremes)",
-        "dense.detach()",
+        "torch.where(signs > 0, largest, values, out=values)",
+        "pass",
         f"{FALSE_REFUSALS}::test_a_maximum_over_the_padding_still_shows_beside_such_a_loss",
     ),
     Mutant(
-        "skipper-gradient-comparison",
-        SKIPPER,
-        "has_same_loss and has_same_gradient",
-        "has_same_loss",
-        f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[gradient]",
+        "audit-outliers-outside-domain",
+        RUNS,
+        "raise NotFinite(",
+        "NotFinite(",
+        f"{FALSE_REFUSALS}::test_a_loss_that_cannot_take_outliers_skips[entropy]",
     ),
     Mutant(
-        "skipper-comparison-for-each-parameter",
-        PROBE,
-        "max(overall, worst_parameter)",
+        "audit-small-parameter",
+        OUTCOME,
+        "max(overall, of_parameter)",
         "overall",
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[small parameter]",
     ),
     Mutant(
-        "skipper-loss-comparison",
-        SKIPPER,
-        "has_same_loss and has_same_gradient",
-        "has_same_gradient",
-        f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[value]",
+        "audit-integer-outputs",
+        OUTCOME,
+        "(plain.is_complex() or not has_outliers)",
+        "True",
+        f"{AUDITED}::test_an_output_of_any_type_that_reads_the_padding_keeps_all_tokens[integers]",
     ),
     Mutant(
-        "skipper-whole-comparison",
-        SKIPPER,
-        "_require_same(probe, reference, skipped, path, samples)",
-        "pass",
-        f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[gradient]",
-    ),
-    Mutant(
-        "skipper-output-comparison",
-        SKIPPER,
-        'raise Mismatch(Code.OUTPUT, f"the output {name!r} depends ',
-        'Mismatch(Code.OUTPUT, f"the output {name!r} depends ',
-        f"{SKIPPING_TESTS}::test_an_output_at_the_padding_keeps_all_tokens",
-    ),
-    Mutant(
-        "skipper-zero-gradient",
-        SKIPPER,
-        "has_passed_before=bool(verdict.first_norm)",
-        "has_passed_before=True",
+        "audit-zero-gradient",
+        COMPARISON,
+        "self._record.last is None and not norm_of(outcome.gradient)",
+        "False",
         f"{SKIPPING_GUARDS}::test_a_check_without_a_gradient_allows_nothing",
+    ),
+    Mutant(
+        "audit-loss-scale",
+        COMPARISON,
+        "request.estimate or 1.0",
+        "1.0",
+        f"{AUDITED}::test_both_sides_have_the_loss_scale[True]",
+    ),
+    Mutant(
+        "audit-inconclusive-for-new-program",
+        AUDITOR,
+        " or self._is_new(self._record, choice))",
+        ")",
+        f"{AUDITED}::test_an_inconclusive_audit_does_not_permit_a_new_program",
+    ),
+    Mutant(
+        "audit-of-four-samples",
+        AUDITOR,
+        "not choice.fast.verdict.is_compared",
+        "False",
+        f"{AUDITED}::test_without_audits_skipping_is_compared_on_four_samples[whole]",
+    ),
+    Mutant(
+        "audit-routine-vouches-for-no-line",
+        AUDITOR,
+        "Program() if self._is_routine else record.program",
+        "record.program",
+        f"{AUDITED}::TestBriefAudits::test_a_line_that_is_new_after_the_first_update_gets_a_whole_audit",
+    ),
+    Mutant(
+        "audit-part-with-padding",
+        "engine/synchronous/audit/parts.py",
+        "if choice.skips else groups",
+        "if False else groups",
+        f"{AUDITED}::TestBriefAudits::test_a_part_has_padding_even_if_the_first_microbatches_have_none",
+    ),
+    Mutant(
+        "skipper-unknown-output",
+        SKIPPER,
+        "raise Refused(Code.OUTPUT",
+        "Refused(Code.OUTPUT",
+        f"{AUDITED}::test_an_output_of_any_type_that_reads_the_padding_keeps_all_tokens[array]",
+    ),
+    Mutant(
+        "experts-unreached",
+        "waves/skipping/experts.py",
+        "raise ExpertUnreached(Code",
+        "ExpertUnreached(Code",
+        f"{UNREACHED}[False-split]",
+    ),
+    Mutant(
+        "experts-verified",
+        "engine/synchronous/attempts/attempt_verifier.py",
+        "require_reached_experts(self._model.module,",
+        "(self._model.module,",
+        f"{UNREACHED}[False-split]",
+    ),
+    Mutant(
+        "weighting-of-whole-ranks",
+        "waves/microbatches/split.py",
+        "self.needs_weighting and",
+        "False and",
+        f"{WHOLE_BATCHES}::test_ranks_with_whole_batches_are_weighed_by_what_their_loss_is_a_mean_over",
     ),
     Mutant(
         "skipper-caught-side-effect",
@@ -97,20 +146,6 @@ MUTANTS = [
         'raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor ',
         'Refused(Code.EARLIER_GRAPH, "the loss uses a tensor ',
         f"{SKIPPING_GUARDS}::test_the_check_does_not_use_up_a_graph_from_before_the_call",
-    ),
-    Mutant(
-        "skipper-final-difference",
-        SKIPPER,
-        "text, TOKENS, Scope.FOREVER)",
-        "text, TOKENS)",
-        f"{SKIPPING_GUARDS}::test_a_loss_that_has_differed_is_not_trusted_when_it_matches_later",
-    ),
-    Mutant(
-        "skipper-withdrawal-warning",
-        SKIPPER,
-        "if verdict.refusal and verdict.checks.passed_at is None:",
-        "if False:",
-        f"{SKIPPING_GUARDS}::test_a_later_check_withdraws_the_pass_and_warns",
     ),
     Mutant(
         "skipper-unconfirmed-guess",

@@ -169,7 +169,7 @@ MUTANTS = [
     Mutant(
         "deferred-outliers",
         DEFERRED,
-        "if ledger.is_trial:",
+        "if ledger.has_outliers:",
         "if False:",
         f"{SKIPPING_TESTS}::test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens",
     ),

@@ -85,7 +85,7 @@ def test_any_other_mask_is_drawn_as_outside_a_check(apply):
 
 
 @pytest.mark.parametrize("name", ["choose_tokens", "drop_tokens"])
-@pytest.mark.parametrize(("apply", "path"), [(divided_in_place, "split skipping"), (unscaled, "whole")])
+@pytest.mark.parametrize(("apply", "path"), [(divided_in_place, "split skipping"), (unscaled, "whole skipping")])
 def test_the_name_of_a_function_does_not_change_the_schedule(apply, path, name):
     def loss(model, batch):
         return F.cross_entropy(named(apply, name)(pooled(model, batch)), batch["classes"])

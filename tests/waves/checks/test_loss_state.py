@@ -1,5 +1,6 @@
 """After each step, the user's variables and objects are what one call of the loss would have left."""
 
+import argparse
 import collections
 import dataclasses
 import functools
@@ -14,6 +15,7 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.exchange.ranks import run
+from tests.support.logs import Log
 from tests.support.texts import (
     WORDS,
     Text,
@@ -319,3 +321,99 @@ def test_what_the_models_own_forward_names_is_reached():
         model(torch.ones(2))
         assert state.changed() == "model.generator"
     assert model.generator.random() == random.Random(0).random()
+
+
+def train_beside_plain_loop(make_loss):
+    """Compare the gradients and the state of each step. ``make_loss`` returns a loss and what reads its state."""
+    (plain_loss, plain_state), (loss, state) = make_loss(), make_loss()
+    plain, model = Text(depth=1), Text(depth=1)
+    with wavelet.Wavelet(model, None, loss) as engine:
+        for step in range(STEPS):
+            batch = {**texts(step), "step": torch.full((12,), step)}
+            engine.backward(batch)
+            plain_loss(plain, batch).backward()
+            assert_close(gradients(model), gradients(plain))
+            torch.testing.assert_close(state(), plain_state())
+    return engine.schedule
+
+
+PADDING_STATISTICS = {
+    "in a dict": lambda kept, mean: kept.update(center=0.9 * kept["center"] + 0.1 * mean),
+    "as a number": lambda kept, mean: kept["log"].append({"mean": float(mean.sum())}),
+    "in an array": lambda kept, mean: numpy.copyto(kept["array"], mean.numpy()),
+}
+
+
+@pytest.mark.parametrize("case", PADDING_STATISTICS)
+def test_state_that_reads_the_padding_keeps_all_tokens(case):
+    def make_loss():
+        def loss(model, batch):
+            scores = model(batch["ids"], batch["attention_mask"])
+            result = F.cross_entropy(scores[:, 0] - kept["center"], batch["classes"])
+            keep(kept, scores.detach().mean((0, 1)))
+            return result
+
+        keep = PADDING_STATISTICS[case]
+        kept = {"center": torch.zeros(WORDS), "log": [], "array": numpy.zeros(WORDS, "float32")}
+        return loss, lambda: kept
+
+    schedule = train_beside_plain_loop(make_loss)
+    assert path_of(schedule) == "whole"
+    assert "the value of" in schedule.reason
+
+
+def test_state_that_differs_between_plain_runs_is_no_obstacle_to_skipping():
+    def make_loss():
+        def loss(model, batch):
+            calls.append(None)
+            durations.append(float(len(calls)))  # as a clock would, it moves on in every call
+            return classify(model, batch)
+
+        calls, durations = Log(), []
+        return loss, lambda: len(durations)
+
+    assert path_of(train_beside_plain_loop(make_loss)) == "whole skipping"
+
+
+@pytest.mark.parametrize("place", ["variable", "module"])
+@pytest.mark.parametrize("first_step", [0, 2])
+def test_a_hook_behind_a_flag_is_registered_once(place, first_step):
+    def make_loss():
+        def loss(model, batch):
+            owner = model if place == "module" else flags
+            if batch["step"][0] >= first_step and not hasattr(owner, "is_hooked"):
+                model.words.weight.register_hook(lambda gradient: gradient / 2)
+                owner.is_hooked = True
+            return classify(model, batch)
+
+        flags = types.SimpleNamespace()
+        return loss, tuple
+
+    assert "gradient hook" in train_beside_plain_loop(make_loss).reason
+
+
+@pytest.mark.parametrize("namespace", [types.SimpleNamespace, argparse.Namespace])
+def test_a_namespace_is_restored_whatever_else_it_holds(namespace):
+    def make_loss():
+        def loss(model, batch):
+            args.step += 1
+            return classify(model, batch) / args.step
+
+        args = namespace(step=0, device=torch.device("cpu"), recent=collections.deque())
+        return loss, lambda: args.step
+
+    assert path_of(train_beside_plain_loop(make_loss)) == "whole skipping"
+
+
+def test_logging_that_begins_later_happens_once_for_each_batch():
+    def make_loss():
+        def loss(model, batch):
+            result = classify(model, batch)
+            if batch["step"][0] >= 2:
+                losses.append(result.item())
+            return result
+
+        losses = []
+        return loss, lambda: losses
+
+    assert "the loss changes 'losses'" in train_beside_plain_loop(make_loss).reason

@@ -294,8 +294,8 @@ def test_a_gradient_at_a_skipped_query_repeats_the_batch():
             assert (FAST in engine.schedule.rewritten) == (not leak)
 
 
-def new_kernel(*, is_trial=False):
-    return FastAttention(Ledger({Feature.FAST_ATTENTION}, is_trial=is_trial))
+def new_kernel(**options):
+    return FastAttention(Ledger({Feature.FAST_ATTENTION}, **options))
 
 
 def attend(query, mask, layout=None, *, kernel=None, is_bounded=False):
@@ -326,7 +326,7 @@ def test_skipped_queries_are_zero_but_stand_out_in_a_check():
     query, mask, layout = torch.randn(2, 2, 10, 4, requires_grad=True), real[:, None, None], Layout(real, 0)
     plain = F.scaled_dot_product_attention(query, query, query, mask)
     torch.testing.assert_close(attend(query, mask, layout), plain * real[:, None, :, None])
-    in_check = attend(query, mask, layout, kernel=new_kernel(is_trial=True))
+    in_check = attend(query, mask, layout, kernel=new_kernel(has_outliers=True))
     assert (in_check[1, :, 4:].abs() > plain[1, :, :4].abs().amax(1, keepdim=True)).all()
     # Without a gradient nothing would show that they are read.
     torch.testing.assert_close(attend(query.detach(), mask, layout), plain)
@@ -382,7 +382,7 @@ def test_the_saved_memory_grows_linearly():
             saved.append(Graph(result).activation_bytes())
             return result.detach().requires_grad_()  # the backward would only take time
 
-        with wavelet.Wavelet(model, None, loss, **ALONE, fast_dropout=True) as engine:
+        with wavelet.Wavelet(model, None, loss, **ALONE, fast_dropout=True, audit=None) as engine:
             engine.backward(texts(0, 1, longest=length, padding="none"))
         return saved[-1]
 

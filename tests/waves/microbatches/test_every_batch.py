@@ -219,7 +219,7 @@ def test_features_and_positions_are_verified_to_be_padding(padding):
 
 def test_noise_under_the_mask_is_not_taken_for_padding():
     batch = texts()
-    (schedule,) = run_all(Text(), classify, [{**batch, "noise": torch.randn(batch["ids"].shape)}], ["split skipping"])
+    (schedule,) = run_all(Text(), classify, [{**batch, "noise": torch.randn(batch["ids"].shape)}], ["split"])
     assert "padding stays" in schedule.reason
     assert "'noise' would lose values" in schedule.reason
 

@@ -63,7 +63,7 @@ def with_a_draw_in_the_backward(model, batch):
 def with_a_mask_of_its_own(model, batch):
     """Taken for dropout, the mask would be constant in the check, which would then see a mean over samples."""
     chosen = torch.empty(len(batch["ids"])).bernoulli_(1 - 1e-7)
-    return coupled(model, batch, float((chosen == 1).all()))
+    return coupled(model, batch, (chosen == 1).all().float())
 
 
 def with_a_backward_of_its_own(model, batch):

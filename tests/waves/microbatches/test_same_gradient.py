@@ -140,7 +140,7 @@ def test_a_term_that_joins_the_loss_later_is_noticed_at_once():
         assert_plain(engine, model, loss, texts(), path="split skipping")
         assert engine.schedule.microbatches > 1
         terms.append(contrastive)
-        assert_plain(engine, model, loss, texts(1), path="whole")
+        assert_plain(engine, model, loss, texts(1), path="whole skipping")
 
 
 @pytest.mark.filterwarnings(WITHDRAWN)

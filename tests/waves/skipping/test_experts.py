@@ -111,3 +111,40 @@ def test_a_capacity_that_overflows_only_later():
             assert_plain(engine, model, classify, texts(longest=longest), path="whole")
     assert "applies a running count across the samples" in engine.schedule.reason
     assert "ranks or counts tokens" in engine.schedule.reason
+
+
+class ExpertsAsModules(nn.Module):
+    """Each word has its expert, and the padding has the first to itself unless ``padding_shares``."""
+
+    def __init__(self, *, padding_shares):
+        super().__init__()
+        torch.manual_seed(0)
+        self.words, self.head = nn.Embedding(WORDS, WIDTH), nn.Linear(WIDTH, WORDS)
+        self.experts = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(3))
+        self.routes = (
+            torch.arange(WORDS) % 3
+            if padding_shares
+            else (torch.arange(WORDS) % 2 + 1).index_fill(0, torch.tensor(0), 0)
+        )
+
+    def forward(self, ids, _mask):
+        tokens, choices = self.words(ids).view(-1, WIDTH), self.routes[ids].flatten()
+        total = torch.zeros_like(tokens)
+        for number, expert in enumerate(self.experts):
+            (rows,) = torch.where(choices == number)
+            if len(rows):
+                total.index_add_(0, rows, expert(tokens[rows]))
+        return self.head(total).view(*ids.shape, -1)
+
+
+@pytest.mark.parametrize(("padding_shares", "path"), [(False, "split"), (True, "split skipping")])
+def test_an_expert_that_only_padding_reaches_gets_the_plain_loops_zeros(padding_shares, path):
+    """Sorted by length, the microbatches of these texts have no padding left."""
+    batch = texts(size=8, padding="none")
+    batch["ids"][4:, 5:] = batch["attention_mask"][4:, 5:] = 0
+    del batch["labels"]
+    model = ExpertsAsModules(padding_shares=padding_shares)
+    with wavelet.Wavelet(model, None, classify) as engine:
+        for _ in range(2):
+            assert_plain(engine, model, classify, batch, path={path, "split trimmed"} if padding_shares else path)
+    assert padding_shares or "no real token reaches 'experts.0'" in engine.schedule.reason

@@ -57,11 +57,11 @@ def test_a_small_difference_passes_only_if_rounding_moves_the_plain_gradient_as_
     run(loss, path, tolerance=1e-3)
 
 
-def test_noise_in_the_loss_does_not_pass_for_rounding():
+def test_noise_from_torchs_generator_is_the_same_on_both_sides_of_an_audit():
     def loss(model, batch):
         return masked_mean(logits(model, batch).square() * (1 + 1e-3 * torch.randn(WORDS)), batch)
 
-    assert "draws random numbers" in run(loss, "whole", tolerance=1e-2)
+    run(loss, "whole skipping", tolerance=1e-2)
 
 
 @pytest.mark.parametrize(("dim", "path"), [(-1, "whole skipping"), (0, "whole")])

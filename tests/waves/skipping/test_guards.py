@@ -142,7 +142,7 @@ def test_a_later_check_withdraws_the_pass_and_warns():
     with_prefix["ids"][:, :3] = 1  # which causes that check
     with wavelet.Wavelet(model, None, reading_padding_when_on, **WHOLE) as engine:
         assert_plain(engine, model, reading_padding_when_on, switched(False), path="whole skipping")
-        with pytest.warns(wavelet.ScheduleWarning, match="passed its check at batch 0 but fails at batch 1"):
+        with pytest.warns(wavelet.ScheduleWarning, match="at batch 1, .* depends on the padding"):
             assert_plain(engine, model, reading_padding_when_on, with_prefix, path="whole")
 
 

@@ -128,7 +128,7 @@ def test_a_resumed_run_skips_once_the_function_is_no_longer_compiled():
     ("options", "expected"),
     [
         ({}, "the loss uses the higher-order operator cond"),
-        (WHOLE, COMPILED),  # as the fast dropout finds, after the check has refused the operator
+        (WHOLE, "the loss uses the higher-order operator cond"),
         ({"microbatches": 1, "fast_dropout": True}, "the options ask for whole batches"),
     ],
     ids=["default", "skipping", "fast dropout"],

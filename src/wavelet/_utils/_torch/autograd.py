@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cache
 from typing import Any, TypeVar
 
@@ -10,6 +11,7 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.nn.utils import parametrize
 from torch.utils import checkpoint
+from torch.utils.hooks import RemovableHandle
 
 _Hook = TypeVar("_Hook")
 ALLOCATION_EVENT = torch._C._profiler._EventType.Allocation
@@ -103,6 +105,20 @@ def has_gradient_hooks(tensor: Tensor) -> bool:
 def gradient_hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
     """Return the dicts that hold those hooks."""
     return [each for each in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks) if each]
+
+
+def next_hook_number() -> int:
+    """Return the key that the next hook will have in its table, whatever it is registered on."""
+    return RemovableHandle.next_id
+
+
+def remove_users_hooks(tensors: Iterable[Tensor], first_number: int) -> None:
+    """Remove the gradient hooks that were registered from that number on, other than torch's and Wavelet's."""
+    for hooks in (table for tensor in tensors for table in gradient_hook_tables(tensor)):
+        for number, hook in list(hooks.items()):
+            owner = getattr(getattr(hook, "func", hook), "__module__", None) or ""
+            if number >= first_number and not owner.startswith(("torch.", "wavelet.")):
+                del hooks[number]
 
 
 def has_hooks(node: Any) -> bool:

@@ -27,6 +27,7 @@ class BatchContext:
         fuses_update: whether the engine makes the optimizer step, with a fused kernel where it can.
         can_repeat: whether it can be repeated, or its gradient corrected, after its last backward.
         overlapped_bytes: how much the ranks can send during that backward.
+        weighs_ranks: whether the ranks are weighed by what their losses are means over.
     """
 
     batch: Any
@@ -38,6 +39,7 @@ class BatchContext:
     fuses_update: bool = False
     can_repeat: bool = True
     overlapped_bytes: int = 0
+    weighs_ranks: bool = False
 
     @cached_property
     def elements(self) -> int:

@@ -27,6 +27,8 @@ from wavelet.waves.refusal import Code, Refusal
 
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
+_COPIES_IF_TRAINED = 4
+"""A weight, its gradient and Adam's two moments. The optimizer may be the user's, or have no state yet."""
 
 
 class Model:
@@ -39,6 +41,7 @@ class Model:
         size: the number of elements in all parameters.
         has_tokens: whether it has an embedding table.
         others: the modules outside it that checks have seen the loss call, by their ids.
+        has_unrepeatable_loss: whether an audit has seen two plain runs of a batch differ.
 
     Raises:
         ValueError: there is nothing to train.
@@ -50,6 +53,7 @@ class Model:
         self._is_gathered = False
         self.ever_trained: set[int] = set()
         self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
+        self.has_unrepeatable_loss = False
         self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.refresh()
@@ -104,6 +108,10 @@ class Model:
         """Remember that the loss calls a module outside the model."""
         self.others[id(module)] = module
 
+    def note_unrepeatable_loss(self) -> None:
+        """Remember that a call of the loss cannot be undone."""
+        self.has_unrepeatable_loss = True
+
     def sharded_modules(self) -> list[nn.Module]:
         """Return the modules whose weights FSDP gathers during a forward."""
         return list(filter(is_fsdp_module, self.modules)) if self._is_gathering else []
@@ -118,6 +126,11 @@ class Model:
         """Whether a backward computes few weight gradients, as with LoRA."""
         trained = sum(parameter.numel() for parameter in self.parameters if parameter.requires_grad)
         return trained < _MOSTLY_FROZEN * self.size
+
+    def training_bytes(self) -> int:
+        """Estimate the memory of the weights, their gradients and the optimizer's state."""
+        weights = (parameter for parameter in self.parameters if not is_lazy(parameter))
+        return sum(weight.nbytes * (_COPIES_IF_TRAINED if weight.requires_grad else 1) for weight in weights)
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""

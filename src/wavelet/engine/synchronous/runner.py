@@ -74,7 +74,7 @@ class Runner:
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
         """Run a batch, and return its loss and outputs."""
         self._prepare()
-        audit = BatchAudit(self.auditor, context)
+        audit = BatchAudit(self.auditor, context, request)
         standing = self.auditor.refusals(context)
         recovery = Recovery(self._model, self._device, self.planner, request, peers, standing)
         retry = recovery.retry
@@ -107,9 +107,10 @@ class Runner:
 
     def check_without_training(self, context: BatchContext) -> None:
         """For benchmarks: run the checks and the audits that a batch would cause, and count it as if it had run."""
-        audit = BatchAudit(self.auditor, context)
+        request = GradientRequest.constant(1.0)
+        audit = BatchAudit(self.auditor, context, request)
         standing = self.auditor.refusals(context)
-        recovery = Recovery(self._model, self._device, self.planner, GradientRequest.constant(1.0), Peers(), standing)
+        recovery = Recovery(self._model, self._device, self.planner, request, Peers(), standing)
         while True:
             attempt = None
             try:

@@ -355,6 +355,7 @@ class SynchronousRuntime(Runtime):
             overlapped_bytes = self._simulated_overlap
         else:
             overlapped_bytes = self._ranks.overlapped_bytes() if sends else 0
+        has_ranks = self._ranks is not None or self._sharding is not None
         is_alone = self._ranks is None and not self._model.wrappers
         return BatchContext(
             batch,
@@ -366,6 +367,7 @@ class SynchronousRuntime(Runtime):
             fuses_update=self.options.tuning.fused and not self._uses_backward,
             can_repeat=is_alone or self._can_correct(),
             overlapped_bytes=overlapped_bytes,
+            weighs_ranks=has_ranks and self._has_stepped and not (self._model.wrappers or accumulates),
         )
 
     def _can_correct(self) -> bool:

@@ -210,14 +210,14 @@ def best_groups(
     return chosen
 
 
+def sizes_of(lengths: Lengths, groups: list[list[int]], padding: float) -> list[float]:
+    """Return the tokens of each group, where one of padding counts as ``padding``."""
+    return [padding * len(rows) * lengths[rows].max(0).sum() + (1 - padding) * lengths[rows].sum() for rows in groups]
+
+
 def largest_first(lengths: Lengths, groups: list[list[int]], padding: float = 1.0) -> list[list[int]]:
     """Order groups by padded size. Neighbours then wait least for each other, and the lone last backward is short."""
-    sizes = []
-    for rows in groups:
-        width = lengths[rows].max(0).sum()
-        real_tokens = lengths[rows].sum()
-        sizes.append(padding * len(rows) * width + (1 - padding) * real_tokens)
-    return [groups[index] for index in numpy.argsort(-numpy.array(sizes), kind="stable")]
+    return [groups[index] for index in numpy.argsort(-numpy.array(sizes_of(lengths, groups, padding)), kind="stable")]
 
 
 def _feasible_count(lengths: Lengths, count: int, min_rows: int) -> int:

@@ -22,7 +22,7 @@ _Arguments = Mapping[str, Any]
 
 
 def asserting_on_host(device: torch.device) -> AbstractContextManager[Any]:
-    """Surround a trial. A bad argument then raises as on a CPU, before the kernel is launched."""
+    """Surround a trial that has no sandbox. A bad argument then raises as on a CPU, before the kernel is launched."""
     return _HostAsserts() if device.type == "cuda" else nullcontext()  # type: ignore[no-untyped-call]
 
 
@@ -31,13 +31,19 @@ class _HostAsserts(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        name = "" if is_higher_order(func) else func.overloadpacket.__name__.strip("_")
-        is_plain = all(kind is Tensor for kind in types)  # reading a sharded tensor would call a collective
-        if name in _FAULT_FINDERS and is_plain and args[0].is_cuda:
-            names = (argument.name for argument in schema_of(func).arguments)
-            if fault := _FAULT_FINDERS[name](dict(zip(names, args, strict=False)) | kwargs):
-                raise RuntimeError(f"{name}: {fault}")
+        if not is_higher_order(func):
+            assert_on_host(func, types, args, kwargs)
         return delegate(func, *args, **kwargs)
+
+
+def assert_on_host(func: Any, types: Any, args: Any, kwargs: _Arguments) -> None:
+    """Raise if an ATen operator would fail an assertion on a GPU."""
+    name = func.overloadpacket.__name__.strip("_")
+    is_plain = all(kind is Tensor for kind in types)  # reading a sharded tensor would call a collective
+    if name in _FAULT_FINDERS and is_plain and args[0].is_cuda:
+        names = (argument.name for argument in schema_of(func).arguments)
+        if fault := _FAULT_FINDERS[name]({**dict(zip(names, args, strict=False)), **kwargs}):
+            raise RuntimeError(f"{name}: {fault}")
 
 
 def _out_of_range(indexes: Tensor, size: int, *, may_be_negative: bool = False) -> str:

@@ -18,6 +18,9 @@ FIRST_RECHECK = 8
 """By then the weights have moved, so terms and adapters that start at zero have a gradient."""
 GROWTH = 8
 """The factor between regular checks, which makes three of them in a run of 300 steps."""
+FIRST_REGULAR_AUDIT = 64
+"""The batch of the first audit that no change has caused. An audit takes up to six steps, so with those of the first
+batch and of the first update, that is all that a run of a few hundred steps can afford."""
 _RETRY_GROWTH = 4
 _NEVER = sys.maxsize
 _RESHAPING = (

@@ -8,6 +8,7 @@ So all that `Reach` finds is restored together:
 2. Lists, dicts, sets and deques get their items back, and NumPy arrays their values.
 3. The generators of Python, NumPy and torch get their states back.
 4. Tensors are not copied beforehand. Whoever watches the operators asks `LossState.holds` whether to log a write.
+5. If anything was undone, so are new gradient hooks, since it may have been the flag that says they are registered.
 
 An iterator cannot be rewound, so a loss that reaches one is called once for each batch.
 """
@@ -29,6 +30,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch.autograd import next_hook_number, remove_users_hooks
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import has_storage, storage_id
 from wavelet.waves.checks.reach import CONTAINERS, UNSET, Reach, contents_of, is_users, own_attribute
@@ -54,6 +56,8 @@ class LossState:
 
     def __init__(self, loss: Any, model: nn.Module) -> None:
         reach = Reach(loss, model)
+        self._model = model
+        self._first_hook = next_hook_number()
         with without_modes():
             self._saved = [(place, place.read()) for place in _places_in(reach)]
             self._storages = {storage_id(value): value for _, value in reach.values if _is_plain_tensor(value)}
@@ -73,11 +77,19 @@ class LossState:
         with without_modes():
             return next((place.name for place, _ in self._changes()), "")
 
+    def new_values(self) -> dict[str, Any]:
+        """Return by their names what has been assigned, added to a container, or written to an array."""
+        with without_modes():
+            return {place.name: _new_part(place.read(), saved) for place, saved in self._changes()}
+
     def restore(self) -> None:
         """Undo those changes."""
         with without_modes():
-            for place, saved in self._changes():
+            changes = list(self._changes())
+            for place, saved in changes:
                 place.write(saved)
+            if changes:
+                remove_users_hooks(self._model.parameters(), self._first_hook)
 
     def _changes(self) -> Iterator[tuple[_Place, Any]]:
         return ((place, saved) for place, saved in self._saved if not place.are_same(place.read(), saved))
@@ -130,6 +142,14 @@ def _is_plain_tensor(value: Any) -> bool:
     if type(value) is not Tensor or value.layout != torch.strided or value.is_nested:
         return False
     return value.grad_fn is None and has_storage(value)
+
+
+def _new_part(value: Any, saved: Any) -> Any:
+    if isinstance(value, list) and isinstance(saved, list):
+        old_ids = set(map(id, saved))
+        return [_new_part(item, None) for item in value if id(item) not in old_ids]
+    is_array = isinstance(value, (numpy.ndarray, numpy.floating)) and value.dtype.kind == "f"
+    return torch.tensor(value, device="cpu") if is_array else value
 
 
 def _write_cell(cell: CellType, value: Any) -> None:

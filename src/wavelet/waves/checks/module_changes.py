@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet._utils._torch.autograd import clear_cached_weights, next_hook_number, remove_users_hooks
 from wavelet._utils._torch.modules import watching_modules
 from wavelet.devices.device import Device, RandomState
 from wavelet.devices.gradients import give_gradients, take_gradients
@@ -52,6 +52,7 @@ class ModuleChanges:
             self._add(module)
         self._num_known = len(self._snapshots)
         self._has_traced = False
+        self._first_hook = next_hook_number()
 
     @property
     def modules(self) -> Iterable[nn.Module]:
@@ -141,6 +142,7 @@ class ModuleChanges:
         for snapshot in self._snapshots[: self._num_known] if only_known else self._snapshots:
             if any(snapshot.changes(by_value=True)):
                 snapshot.restore()
+                remove_users_hooks(self._model.parameters(), self._first_hook)  # an attribute may have been their flag
 
     def _before_call(self, module: nn.Module) -> None:
         if is_outside_ddp(module, self._model_ids):

@@ -1,4 +1,4 @@
-"""The extreme values that a check puts at skipped tokens, so that a loss which reads them changes."""
+"""The extreme values that an audit puts at skipped tokens, so that a loss which reads them changes."""
 
 from __future__ import annotations
 
@@ -13,23 +13,19 @@ _OUTLIER_FACTOR = 3
 """A real value plus this many times the largest magnitude lies outside of all real values. Any factor above 2 does."""
 
 
-def outliers(values: Tensor, layout: Layout) -> Tensor:
-    """Return what, when added, takes each feature of the skipped tokens above or below all real ones."""
-    return _OUTLIER_FACTOR * _signs_of_skipped(layout) * values.abs().amax(0)
+def make_outliers(dense: Tensor, layout: Layout, token_dims: int = 1, *, in_range: bool = False) -> None:
+    """Move each feature of the skipped tokens beyond all other values, or only to the largest or smallest of them.
 
-
-def standing_out(dense: Tensor, values: Tensor, layout: Layout, *, in_range: bool) -> Tensor:
-    """Move the skipped tokens beyond the real ``values``, or only to each feature's largest or smallest."""
-    if not in_range:
-        return dense + outliers(values, layout)
-    signs = _signs_of_skipped(layout)
-    extremes = torch.where(signs > 0, values.amax(0), values.amin(0))
-    # The first term is exactly zero and only carries the gradient, so that rounding cannot leave the range.
-    return (dense + dense.detach().neg()) + torch.where(signs == 0, dense.detach(), extremes)
-
-
-def _signs_of_skipped(layout: Layout) -> Tensor:
-    """Return a column with a random sign for each skipped position, and zero for the others."""
+    The first ``token_dims`` dimensions count the tokens. It writes in place, so that a budget needs no more room.
+    """
+    values = dense.data  # a backward that has saved them reads no skipped token
+    dims = tuple(range(token_dims))
+    largest, smallest = values.amax(dims), values.amin(dims)
     generator = numpy.random.default_rng(0)  # torch's generator must not advance
-    signs = torch.from_numpy(generator.choice([-1, 1], (layout.size, 1)))
-    return send(signs * ~layout.real[:, None], layout.device)
+    signs = torch.from_numpy(generator.choice([-1, 1], layout.size)) * ~layout.real
+    signs = send(signs, layout.device).view(*values.shape[:token_dims], *[1] * largest.dim())
+    if in_range:
+        torch.where(signs > 0, largest, values, out=values)
+        torch.where(signs < 0, smallest, values, out=values)
+    else:
+        values.addcmul_(signs.to(values.dtype), torch.maximum(largest, -smallest), value=_OUTLIER_FACTOR)

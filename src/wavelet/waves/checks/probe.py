@@ -1,6 +1,6 @@
-"""The one way to compare a candidate with a reference on a few samples, without leaving a trace.
+"""The one way to run the loss on a few samples, and to compare two such runs, without leaving a trace.
 
-The checks of splitting, of skipping and of microbatches inside modules differ only in the forwards that they run:
+The checks of splitting, of skipping and of microbatches inside modules differ only in what they run:
 
     with probing(model, device) as probe:
         reference = probe.gradient(probe.forward(run_plainly))
@@ -31,8 +31,8 @@ from torch import Tensor, nn
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
 from wavelet.devices import Device
+from wavelet.waves.batch.cost import Cost, work_of
 from wavelet.waves.checks.assignments import Assignments
-from wavelet.waves.checks.device_asserts import asserting_on_host
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
@@ -68,6 +68,19 @@ class Probed(Generic[_Extra]):
     extra: _Extra
     graph: Graph
     sandbox: Sandbox
+
+    def cost(self, elements: int, saved_bytes: int) -> Cost:
+        """Return its cost, given the elements of its batch and the bytes of its activations."""
+        counts = self.sandbox.counts
+        elements = max(1, elements)
+        return Cost(
+            per_element=max(1, work_of(counts)) / elements,
+            operators=counts.operators,
+            weights=counts.weights,
+            largest=counts.largest / elements,
+            saved=saved_bytes / elements,
+            casts_weights=self.sandbox.casts_weights,
+        )
 
 
 class Probe:
@@ -136,12 +149,7 @@ class Probe:
 
     def trained_graph(self, probed: Probed[Any]) -> Graph:
         """Return the graph without the leaves that the forward has made, as checkpointing does for frozen inputs."""
-
-        def is_trained(leaf: Tensor) -> bool:
-            is_gathered_weight = self._is_sharded and isinstance(leaf, nn.Parameter)
-            return is_gathered_weight or not probed.sandbox.has_made(leaf)
-
-        return probed.graph.with_leaves(is_trained)
+        return probed.graph.with_leaves(lambda leaf: not probed.sandbox.has_made(leaf))
 
     def backward_of(self, probed: Probed[Any]) -> Callable[..., Projection]:
         """Return a function that takes the arguments of ``torch.autograd.backward``, and returns the gradient.
@@ -165,16 +173,10 @@ class Probe:
         """Compare a gradient with weighted sums of others; ``first_norm`` is its norm at the first check, if known."""
         return Comparison(self._model, reference, parts, first_norm / FLOOR)
 
-    def is_same_gradient(
-        self, reference: Projection, candidate: Projection, tolerance: float, first_norm: float = 0.0
-    ) -> bool:
+    def is_same_gradient(self, reference: Projection, candidate: Projection, tolerance: float) -> bool:
         """Whether two gradients are equal up to rounding, both overall and for each parameter."""
-        return math.isfinite(norm_of(reference)) and self.gradient_error(reference, candidate, first_norm) <= tolerance
-
-    def gradient_error(self, reference: Projection, candidate: Projection, first_norm: float = 0.0) -> float:
-        """Return their relative difference overall, or that of one parameter on the same scale if it is larger."""
-        overall, worst_parameter, _ = self.compare(reference, [candidate], first_norm).errors([1.0])
-        return max(overall, worst_parameter)
+        overall, worst_parameter, _ = self.compare(reference, [candidate]).errors([1.0])
+        return math.isfinite(norm_of(reference)) and max(overall, worst_parameter) <= tolerance
 
 
 @contextmanager
@@ -187,7 +189,7 @@ def probing(
     is_sharded: bool = False,
 ) -> Iterator[Probe]:
     """Surround a check, and afterwards restore all that it has changed. The arguments are those of `rehearsal`."""
-    with rehearsal(model, device, others, watches=watches) as state, eager(), asserting_on_host(device.device):
+    with rehearsal(model, device, others, watches=watches) as state, eager():
         yield Probe(model, device, state, is_sharded=is_sharded)
 
 

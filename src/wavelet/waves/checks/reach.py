@@ -1,8 +1,8 @@
 """Finding the Python objects that a loss function can reach, by reading its code. Nothing is run.
 
 1. A function of the user's reaches its closure, its default arguments and the globals that its code names.
-2. An object, class or Python module of the user's reaches the attributes that any reached code names. So a loss that
-   is a method of a training script does not reach that script's data loader.
+2. A namespace, or an object, class or Python module of the user's, reaches the attributes that any reached code names.
+   So a loss that is a method of a training script does not reach that script's data loader.
 3. A container reaches its items, and a library's object that holds only values reaches all of those.
 4. The functions that are running, such as the script's ``train``, are not part of the loss, even if it calls
    ``model.train()``.
@@ -15,6 +15,7 @@ For example, ``self.meter.add(loss)`` reaches ``self.meter``, the method ``add``
 
 from __future__ import annotations
 
+import argparse
 import dis
 import os
 import site
@@ -25,7 +26,16 @@ from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache, partial
 from pathlib import Path
-from types import BuiltinMethodType, CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import (
+    BuiltinMethodType,
+    CellType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any, NamedTuple
 
 import torch
@@ -125,7 +135,7 @@ class Reach:
                 self._owners.append((named, set()))
         elif issubclass(kind, (*CONTAINERS, tuple)):
             self._pending.extend(_items_of(named))
-        elif issubclass(kind, nn.Module) or is_users(kind):
+        elif issubclass(kind, (nn.Module, SimpleNamespace, argparse.Namespace)) or is_users(kind):
             self._owners.append((named, set()))
             self._pending.extend(Named(base.__name__, base) for base in kind.__mro__)
         elif parts := _parts_of_callable(value):

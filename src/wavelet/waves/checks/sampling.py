@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from wavelet.waves.batch.padding import Side, needed_widths, sample_lengths, trim
-from wavelet.waves.batch.rows import Rows
+from wavelet.waves.batch.padding import IGNORED, Side, needed_widths, sample_lengths, trim
+from wavelet.waves.batch.rows import Rows, fields_of
 
 _KEPT_PADDING = 2
 """The columns of padding that a check leaves to its longest sample, so that trimming has an effect on every sample."""
@@ -20,6 +20,16 @@ def narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:
 def shortest_first(rows: Rows, sides: Sequence[Side]) -> list[int]:
     """Return the indexes of all samples, ordered by their length on all sides together."""
     return sample_lengths(rows, sides).sum(1).argsort(stable=True).tolist()
+
+
+def with_labels(rows: Rows, order: list[int]) -> list[int]:
+    """Leave out the samples whose labels are all ignored, unless none would remain."""
+    labelled = order
+    for field in fields_of(rows.batch).values() if rows.is_aligned else ():
+        if field.dim() == 2 and len(field) == rows.size:
+            has_label = (field != IGNORED).any(1).tolist()
+            labelled = [sample for sample in labelled if has_label[sample]]
+    return labelled or order
 
 
 def at_quantiles(order: Sequence[int], quantiles: Sequence[float]) -> list[int]:

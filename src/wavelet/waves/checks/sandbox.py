@@ -38,6 +38,7 @@ from wavelet._utils.blame import delegate
 from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.operator_counts import OperatorCounts
 from wavelet.waves.checks.arrangements import Arrangements
+from wavelet.waves.checks.device_asserts import assert_on_host
 from wavelet.waves.checks.dropout import DropoutMasks
 from wavelet.waves.checks.random_branches import RandomBranches
 from wavelet.waves.refusal import Code, Refusal, Refused
@@ -185,6 +186,7 @@ class Sandbox(EagerDispatchMode):
             return delegate(func, *args, **kwargs)
 
         arguments = dict(zip(operator.arguments, args, strict=False)) | kwargs
+        assert_on_host(func, types, args, kwargs)
         self._contain_side_effects(operator, arguments)
         if operator.name == "bernoulli_" and _may_be_dropout_mask(arguments):
             self.random_branches.add(operator.name, args, args[0])

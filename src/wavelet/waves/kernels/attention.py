@@ -30,7 +30,7 @@ from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import outliers
+from wavelet.waves.checks.outliers import make_outliers
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.interface import Handler, Kernel
 from wavelet.waves.ledger import DROPOUT, Ledger
@@ -147,11 +147,9 @@ class FastAttention(Kernel):
         assert output.grad_fn is not None
         self._ledger.note_padding()
         output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
-        if not self._ledger.is_trial:
-            return output
-        # A maximum over the tokens might pass over zeros, where it takes the padding's values in the plain loop.
-        by_token = output.detach().transpose(1, 2)
-        return output + outliers(by_token.reshape(layout.size, -1), layout).view_as(by_token).transpose(1, 2)
+        if self._ledger.has_outliers:  # a maximum might pass over zeros where the plain loop takes the padding's values
+            make_outliers(output.transpose(1, 2), layout, token_dims=2)
+        return output
 
 
 def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[Tensor | None, ...]) -> None:

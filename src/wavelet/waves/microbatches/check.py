@@ -29,7 +29,7 @@ from wavelet._utils.blame import delegate
 from wavelet.devices import move
 from wavelet.devices.device import Device, RandomState
 from wavelet.exchange.counts import SAMPLES
-from wavelet.waves.batch.cost import Cost, elements_of, work_of
+from wavelet.waves.batch.cost import Cost, elements_of
 from wavelet.waves.batch.padding import IGNORED, Side, needed_widths
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.arrangements import Arrangements, reordering_of_samples, strides_over_padding
@@ -157,17 +157,8 @@ class Check:
         """Count the work in a forward of the two shortest samples."""
         shortest = narrowed(rows, shortest_first(rows, sides)[:2], sides)
         saved_before = self._dropped.bytes
-        sandbox = self._forward(_whole(shortest), self._dropped).sandbox
-        counts = sandbox.counts
-        elements = max(1, elements_of(shortest.batch))
-        return Cost(
-            per_element=max(1, work_of(counts)) / elements,
-            operators=counts.operators,
-            weights=counts.weights,
-            largest=counts.largest / elements,
-            saved=(self._dropped.bytes - saved_before) / elements,
-            casts_weights=sandbox.casts_weights,
-        )
+        probed = self._forward(_whole(shortest), self._dropped)
+        return probed.cost(elements_of(shortest.batch), self._dropped.bytes - saved_before)
 
     def compare_gradients(self, rows: Rows, evidence: Evidence, *, can_repeat: bool) -> Evidence:
         """Return ``evidence`` with the weightings under which a few samples have the same gradient split and unsplit.

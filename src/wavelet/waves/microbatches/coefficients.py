@@ -191,8 +191,10 @@ class Coefficients:
         """Whether a count that is known apart from the divisor confirms that a divisor of one is a true count."""
         if self._form.weighting in (SUM, DIVISOR) or count != 1:
             return False
-        if len(result.microbatch.rows) == 1:
-            return True
+        terms = [term for term in _terms(result) if term.uses_samples]
+        may_be_length = not any(term.ones for term in terms)  # unlike a tensor, which counts something in the data
+        if len(result.microbatch.rows) == 1 and may_be_length:
+            return all(term.elements != 0 for term in terms)
         # A sum of nothing would be zero, but another term could hide that.
         return len(self._form.kinds) == 1 and float(result.loss) != 0
 

@@ -6,6 +6,7 @@ A check has seen a few batches, and the loss may do something else in any other.
 2. No forward may replay its dropout masks, or run a backward.
 3. The loss may have only the kinds of operator, the terms and the coefficients that were checked.
 4. No gradient may reach the padding that is left, since the padding that was trimmed would have got one too.
+5. The loss may not begin to change its own variables, as one does that logs from some step on.
 
 For example, a loss that adds a penalty from step 100 on has a second term there. Rule 3 fails after the first
 microbatch, the attempt is undone, and the batch is checked again with both terms.
@@ -117,6 +118,9 @@ class ForwardVerification:
                 changes.add(differs, partial(_stay_whole, name))
             changes.read()
 
+        variable = self._loss_state.changed()
+        if self._verdict.is_new_side_effect(bool(variable)):
+            raise Refused(Code.LOSS_CHANGED, f"the loss has begun to change {variable!r}")
         require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
         with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
             terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from wavelet.exchange.counts import REPORTED
 from wavelet.waves.batch import cost, sharing
 from wavelet.waves.batch.cost import elements_of
-from wavelet.waves.batch.padding import Side, sample_lengths
+from wavelet.waves.batch.padding import Side, find_sides, sample_lengths
 from wavelet.waves.batch.rows import Rows, fields_of
 from wavelet.waves.microbatches.check import CheckLimit
 from wavelet.waves.microbatches.microbatch import Microbatch
@@ -19,6 +19,16 @@ from wavelet.waves.refusal import Code, Refusal
 
 NOT_FASTER = Refusal(Code.NOT_FASTER, "microbatches would not be faster")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the model and the batch are too small to gain from microbatches or from skipping")
+_MUCH = 0.25
+"""The part of the peak memory that microbatches must save if they are no faster, since a whole batch is plainer."""
+
+
+class _Fastest(NamedTuple):
+    """The samples of each microbatch, whether they skip, and whether they are clearly better than a whole batch."""
+
+    groups: list[list[int]]
+    skips: bool
+    pays: bool
 
 
 class Split(NamedTuple):
@@ -125,6 +135,8 @@ class SplitRequest:
         batch_number: for warnings.
         skipped: the time of a skipped token, relative to that of a real one.
         prefixes: the batch's tokens, if its samples have common prefixes that skipping computes once.
+        resting_bytes: the memory that training takes beside the activations.
+        needs_weighting: whether even a whole batch needs the check, to learn what its loss is a mean over.
     """
 
     count: int | None
@@ -141,14 +153,28 @@ class SplitRequest:
     batch_number: int = 0
     skipped: float = cost.SKIPPED
     prefixes: sharing.Prefixes | None = None
+    resting_bytes: int = 0
+    needs_weighting: bool = False
 
-    def is_worthwhile(self, rows: Rows, evidence: Evidence) -> bool:
-        """Whether the batch would be split at all."""
-        if self.count or self.min_count > 1 or evidence.cost is None:
-            return True
+    def objection(self, rows: Rows, evidence: Evidence, *, was_split: bool) -> Refusal | None:
+        """Return why a batch is not worth splitting, if it is not. A kind of batch that ``was_split`` goes on so."""
+        measured = evidence.cost
+        if self.count or self.min_count > 1 or measured is None:
+            return None
         elements = elements_of(rows.batch)
-        is_large = cost.is_large(elements * evidence.cost.per_element, 1)  # trimming needs no second wave
-        return is_large and evidence.cost.max_microbatches(elements, 1) > 1
+        is_large = cost.is_large(elements * measured.per_element, 1)  # trimming needs no second wave
+        if not is_large or measured.max_microbatches(elements, 1) <= 1:
+            return TOO_SMALL
+        is_wanted = self.limit is not None or not cost.MIN_WORK  # by a budget, or by `wavelet.testing.as_large_model`
+        if is_wanted or was_split:
+            return None
+        evidence = replace(evidence, sides=find_sides(rows.batch, self.padding_ids) if self.trim else ())
+        lengths = sample_lengths(rows, evidence.sides).numpy()
+        return None if self._fastest_groups(rows, evidence, lengths, evidence.min_rows).pays else NOT_FASTER
+
+    def needs_check(self, objection: Refusal | None) -> bool:
+        """Whether a batch with this objection needs the gradient check, which also learns the weighting."""
+        return objection is None or (self.needs_weighting and objection.code is Code.NOT_FASTER)
 
     def groups(self, rows: Rows, evidence: Evidence) -> tuple[list[list[int]], bool]:
         """Return the samples of each microbatch, and whether skipping is worth its cost in them."""
@@ -158,8 +184,8 @@ class SplitRequest:
 
     def checked_groups(self, rows: Rows, evidence: Evidence, is_repeat: bool) -> list[list[int]]:
         """Return the microbatches for a check, which needs at least two. For a repeat, two are enough."""
-        if not is_repeat:
-            groups, _ = self._free_groups(rows, evidence)
+        if not is_repeat:  # samples with a common prefix may be coupled, which shows only if they are apart
+            groups, _ = replace(self, prefixes=None)._free_groups(rows, evidence)
             if len(groups) > 1:
                 return groups
         groups, _ = replace(self, count=2)._free_groups(rows, evidence)
@@ -173,21 +199,19 @@ class SplitRequest:
         min_rows = 2 if needs_pairs else evidence.min_rows
         if self.count or self.is_on_gpu or evidence.cost is None:
             return cost.group(lengths, wanted, min_rows), True
-        groups, skips = self._fastest_groups(rows, evidence, lengths, min_rows)
+        groups, skips, _ = self._fastest_groups(rows, evidence, lengths, min_rows)
         if len(groups) < self.min_count:
             groups = cost.group(lengths, self.min_count, min_rows)
         return groups, skips
 
-    def _fastest_groups(
-        self, rows: Rows, evidence: Evidence, lengths: cost.Lengths, min_rows: int
-    ) -> tuple[list[list[int]], bool]:
+    def _fastest_groups(self, rows: Rows, evidence: Evidence, lengths: cost.Lengths, min_rows: int) -> _Fastest:
         """Ask the cost model for the best groups with and without skipping, and take the better."""
         measured = evidence.cost
         assert measured is not None
         elements = max(1, elements_of(rows.batch))
         fields = fields_of(rows.batch)
-        padded_width = sum(side.width(fields) or 0 for side in evidence.sides)
-        elements_per_token = elements / rows.size / max(1, padded_width)
+        padded_width = max(1, sum(side.width(fields) or 0 for side in evidence.sides))
+        elements_per_token = elements / rows.size / padded_width
 
         is_large = self.min_count > 1 or cost.is_large(elements * measured.per_element, self.threads)
         overlaps = self.overlaps and not measured.is_serial and is_large
@@ -198,17 +222,27 @@ class SplitRequest:
             max_count = max(2, measured.max_microbatches(lengths.sum() * elements_per_token, self.threads))
 
         overhead = measured.overhead(self.threads) / elements_per_token
-        plain = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps)
-        if self.skipping is None:
-            return plain.groups, True
-        overhead = measured.overhead(self.threads, skips=True) / elements_per_token
-        skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=self.skipped)
-        if self.prefixes is not None and len(self.prefixes.tokens) == rows.size:  # a check may take a part of the batch
-            skipped = sharing.best_groups(
-                skipped.groups, self.prefixes, lengths, overhead, overlaps=overlaps, padding=self.skipped
-            )
-        # Skipping prefers fewer and so larger microbatches, and must pay for that memory with speed.
-        doublings = math.log2(len(plain.groups) / len(skipped.groups))
-        if doublings <= 0 or plain.time > cost.AS_FAST ** max(1, doublings) * self.skipping * skipped.time:
-            return skipped.groups, True
-        return plain.groups, False
+        groups, time = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps)
+        skips = True
+        padding = 1.0
+        if self.skipping is not None:
+            padding = self.skipped
+            overhead = measured.overhead(self.threads, skips=True) / elements_per_token
+            skipped = cost.best_groups(lengths, max_count, min_rows, overhead, overlaps=overlaps, padding=padding)
+            if self.prefixes is not None and len(self.prefixes.tokens) == rows.size:  # a sample may have several rows
+                skipped = sharing.best_groups(
+                    skipped.groups, self.prefixes, lengths, overhead, overlaps=overlaps, padding=padding
+                )
+            # Skipping prefers fewer and so larger microbatches, and must pay for that memory with speed.
+            doublings = math.log2(len(groups) / len(skipped.groups))
+            skips = doublings <= 0 or time > cost.AS_FAST ** max(1, doublings) * self.skipping * skipped.time
+            groups = skipped.groups if skips else groups
+            overlaps = False  # measured against a whole batch that skips, a second wave gains no time
+
+        whole = padding * rows.size * padded_width + (1 - padding) * lengths.sum()
+        sizes = cost.sizes_of(lengths, groups, padding)
+        whole_time = cost.time_of(whole, 1, overhead, overlaps=overlaps)
+        is_faster = whole_time > cost.AS_FAST * cost.time_of(sum(sizes), len(sizes), overhead, overlaps=overlaps)
+        bytes_per_token = measured.saved * elements_per_token
+        saves_memory = bytes_per_token * (whole - max(sizes)) > _MUCH * (self.resting_bytes + bytes_per_token * whole)
+        return _Fastest(groups, skips, pays=bool(is_faster or saves_memory))

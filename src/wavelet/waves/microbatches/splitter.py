@@ -1,6 +1,6 @@
 """Deciding for each batch whether and how it is split, and when the gradient check must run.
 
-A batch is checked before it is split if any of these holds:
+A batch stays whole unless microbatches are asked for or pay. It is checked before it is split if any of these holds:
 
 1. A regular check is due. None is while whole batches pass their audits.
 2. It has padding that no checked batch had.
@@ -25,7 +25,7 @@ from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.microbatches.check import Check
 from wavelet.waves.microbatches.leaks import READS_PADDING
 from wavelet.waves.microbatches.selecting import make_microbatch
-from wavelet.waves.microbatches.split import NOT_FASTER, TOO_SMALL, Split, SplitRequest
+from wavelet.waves.microbatches.split import NOT_FASTER, Split, SplitRequest
 from wavelet.waves.microbatches.terms import OPAQUE
 from wavelet.waves.microbatches.verdict import Evidence, Verdict
 from wavelet.waves.microbatches.weighting import DIVISOR, SUM, agreed_shares
@@ -47,12 +47,26 @@ class Splitter(Checker):
         """Split a batch, after a check if ``verdict`` does not cover it. The check updates ``verdict``."""
         if rows.size < 2 * verdict.evidence.min_rows:
             return Split.whole(rows.batch, _TOO_FEW)
-        if not request.is_worthwhile(rows, verdict.evidence):
-            return Split.whole(rows.batch, TOO_SMALL)
+        was_split = verdict.allows_splitting
+        objection = request.objection(rows, verdict.evidence, was_split=was_split)
+        if objection and not request.needs_check(objection):
+            return Split.whole(rows.batch, objection)
         is_optional = not request.count and request.limit is None
         if is_optional and (pause := verdict.pause()):
             return Split.whole(rows.batch, pause)
 
+        verdict.reconsider()
+        was_measured = verdict.evidence.cost is not None
+        split = self._checked_split(rows, verdict, request)
+        if not was_measured:
+            objection = request.objection(rows, verdict.evidence, was_split=was_split)
+        if objection is None or verdict.refusal:
+            return split
+        if verdict.evidence.weightings:
+            verdict.keep_whole(objection)
+        return Split.whole(rows.batch, objection)
+
+    def _checked_split(self, rows: Rows, verdict: Verdict, request: SplitRequest) -> Split:
         checks_gradients = verdict.checks.is_due or _is_new(rows, verdict, request)
         has_new_size = not verdict.refusal and rows.size not in verdict.evidence.sizes
         if checks_gradients or has_new_size or verdict.is_rescaled:
@@ -136,7 +150,7 @@ def _allowed_split(rows: Rows, verdict: Verdict, request: SplitRequest) -> Split
     """Return the split that ``verdict`` allows; None if the weightings that have matched disagree about it."""
     evidence = verdict.evidence
     if verdict.refusal or not evidence.weightings:  # without a refusal, the batch was not worth comparing
-        return Split.whole(rows.batch, verdict.refusal or TOO_SMALL)
+        return Split.whole(rows.batch, verdict.refusal or NOT_FASTER)
     groups, skips = request.groups(rows, evidence)
     split = weighted_split(rows, verdict, groups, request.padding_ids)
     if split is None:
@@ -243,7 +257,7 @@ def _try_sides(
             if verdict.evidence.cost is None:
                 verdict.note_cost(check.measure(rows, sides))
             known = verdict.evidence
-            if not request.is_worthwhile(rows, known):
+            if not request.needs_check(request.objection(rows, known, was_split=verdict.allows_splitting)):
                 return known
             keeps_outputs = known.weightings and len(sides) == len(known.sides)  # the merge rules name the sides
             outputs = known.outputs if keeps_outputs else None

@@ -16,7 +16,7 @@ from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.microbatches.coefficients import Form
 from wavelet.waves.microbatches.merging import MergeRules
-from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 
 _FREE_RECHECKS = 2
 """How many times a failed batch is checked again at once. Later ones wait for 1, 2, 4, ... batches, so that a loss
@@ -144,6 +144,7 @@ class Verdict:
         reads_padding: whether a backward has shown that the loss depends on the padding.
         is_rescaled: whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
         obstacle: why a whole batch's backward is not shared between two waves, if it is not.
+        has_side_effect: whether the first microbatch after the last check had one; None before it. It is not stored.
     """
 
     evidence: Evidence = field(default_factory=Evidence)
@@ -154,6 +155,12 @@ class Verdict:
     reads_padding: bool = False
     is_rescaled: bool = False
     obstacle: Refusal | None = None
+    has_side_effect: bool | None = None
+
+    @property
+    def allows_splitting(self) -> bool:
+        """Whether the last check has passed, and its batch was to be split."""
+        return bool(self.evidence.weightings) and self.refusal is None
 
     # What the checks report.
 
@@ -164,6 +171,7 @@ class Verdict:
     def accept(self, evidence: Evidence, operators: set[str]) -> None:
         """Take over what a check of the gradient has shown."""
         self.refusal = None
+        self.has_side_effect = None
         self.operators |= operators
         self.confirm(evidence)
         self.checks.postpone(is_urgent=evidence.has_faint_term)  # a faint term is checked while it is still small
@@ -191,6 +199,11 @@ class Verdict:
         """Split nothing until the next check, although this one has passed. Ranks are still weighed as it has found."""
         self.refusal = refusal.of(Feature.SPLIT)
 
+    def reconsider(self) -> None:
+        """Drop a refusal that says only that microbatches have not paid for the last batch."""
+        if self.refusal is not None and self.refusal.code is Code.NOT_FASTER:
+            self.refusal = None
+
     def forget(self) -> None:
         """Make the next batch start with a full check, since the loss is no longer the checked one."""
         self.evidence = replace(self.evidence, weightings=())
@@ -203,6 +216,12 @@ class Verdict:
         self.checks.count_batch()
         if was_split:
             self.setbacks.num_failures = 0
+
+    def is_new_side_effect(self, has_side_effect: bool) -> bool:
+        """Note whether a microbatch has changed the loss's own state. Return whether no check can have seen that."""
+        if self.has_side_effect is None:
+            self.has_side_effect = has_side_effect
+        return has_side_effect and not self.has_side_effect
 
     def note_obstacle(self, obstacle: Refusal) -> None:
         """Give later whole batches one wave from the start."""

@@ -35,7 +35,7 @@ from wavelet._utils._torch.tensors import (
 from wavelet._utils.blame import delegate
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import standing_out
+from wavelet.waves.checks.outliers import make_outliers
 from wavelet.waves.ledger import NEEDS_SKIPPED, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Refused
 
@@ -175,7 +175,7 @@ class TokenRows:
     def of_packed(cls, ledger: Ledger, layout: Layout, packed: Tensor, *, work: int = 0) -> TokenRows:
         """Take a packed matrix that has been computed at once, with ``work`` multiplications for each row."""
         ledger.count_layer(work * layout.size, at_padding=work * len(layout.skipped))
-        ledger.count_computed(work * len(packed))
+        ledger.count_computed(work * len(packed), work * len(layout.shared))
 
         def select(wanted: Tensor | None) -> Tensor:
             return packed if wanted is None else packed.index_select(0, wanted)
@@ -207,7 +207,8 @@ class TokenRows:
         self._context.verify()
         with self._context.modes():
             values = self._compute(wanted, *operands)
-        self.ledger.count_computed(self.work * len(values))
+        num_shared = len(self.layout.shared) if wanted is None else 0
+        self.ledger.count_computed(self.work * len(values), self.work * num_shared)
         if wanted is not None:
             self._num_selected += len(values)
         return values
@@ -236,8 +237,8 @@ class TokenRows:
             return values
         with self._context.modes():
             dense = values.index_select(0, layout.on_device.packed_row)
-            if ledger.is_trial:  # a copy only ties with a real token, so a maximum would not show that it reads it
-                dense = standing_out(dense, values.detach(), layout, in_range=ledger.fills_in_range)
+            if ledger.has_outliers:  # a copy only ties with a real token, so a maximum would not show that it reads it
+                make_outliers(dense, layout, in_range=ledger.fills_in_range)
 
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:

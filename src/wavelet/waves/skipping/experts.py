@@ -10,13 +10,15 @@ They compute the rows [0, 1, 2] with the offsets [1, 3].
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice, operators_named
 from wavelet.waves.skipping.deferred import TokenRows
 
@@ -30,6 +32,12 @@ _MOVE_ROWS = operators_named(
 )
 _LOWEST_PRIORITY = False, -1
 """Where the experts' results are added to the original tokens, the layout of those holds."""
+_COMBINE_RESULTS = "IndexAdd", "IndexPut", "IndexCopy", "Scatter"
+"""The beginnings of the names of the nodes that put the experts' results back among the tokens."""
+
+
+class ExpertUnreached(Refused):
+    """The plain loop may route padding to an expert that no real token reaches, and then gives it zeros for None."""
 
 
 class RoutedLayout(Layout):
@@ -47,6 +55,24 @@ class RoutedLayout(Layout):
         if func is Tensor.__getitem__ and not (type(args[1]) is tuple and is_full_slice(args[1][0])):
             return self.origin
         return self
+
+
+def require_reached_experts(model: nn.Module, kinds: Collection[type], leaf_ids: Collection[int]) -> None:
+    """Raise `ExpertUnreached` if a graph routes tokens, and lacks a trained module of a list of which it has others."""
+    if not any(kind.__name__.startswith(_COMBINE_RESULTS) for kind in kinds):
+        return
+    for path, experts in model.named_modules():
+        if not isinstance(experts, (nn.ModuleList, nn.ModuleDict)):
+            continue
+        trained = {name: _trained_ids(expert) for name, expert in experts.named_children()}
+        unreached = [name for name, ids in trained.items() if ids and ids.isdisjoint(leaf_ids)]
+        if unreached and any(ids.intersection(leaf_ids) for ids in trained.values()):
+            text = f"no real token reaches '{path}.{unreached[0]}', to which the padding may be routed"
+            raise ExpertUnreached(Code.READS_PADDING, text, scope=Scope.THIS_BATCH)
+
+
+def _trained_ids(module: nn.Module) -> set[int]:
+    return {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
 
 
 def routed_layout(values: Tensor, index: tuple[Any, ...], layout: Layout | None) -> RoutedLayout | None:

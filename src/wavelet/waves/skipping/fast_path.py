@@ -14,12 +14,12 @@ from wavelet._utils._torch.tensors import is_last_held_elsewhere
 from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.devices import map_tensors
 from wavelet.waves.batch.layouts import Layout, Padding
-from wavelet.waves.checks.history import require_checked_operators
+from wavelet.waves.checks.history import operators_of, require_checked_operators
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PREFIXES, TOKENS, Ledger
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused, blames_fast_path, refusal_for
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, blames_fast_path, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
@@ -43,13 +43,12 @@ class FastPath:
         parts: those that are on.
         padding_ids: the token ids that may mean padding.
         sharded: the modules whose weights FSDP gathers in this forward, which then always runs to its end.
-        is_trial: whether this is for a check.
+        is_trial, has_outliers, fills_in_range: as for the `Ledger`.
         is_bounded: whether the forward must take no more memory than a `measuring` one of the same shapes.
         gates: the modules before which a budget may let the forward wait.
-        verifies: False for the repetition of an attempt that has failed, which must do the same again.
+        verifies: False if a failure must not end the forward, as when an attempt that has failed is repeated.
         is_on_gpu: whether the model is.
-        has_dropout: False gives the fast dropout masks that keep everything, as a check has them anyway.
-        fills_in_range: as for the `Ledger`.
+        has_dropout: False gives the fast dropout masks that keep everything, as a sandbox has them anyway.
         masked: the modules whose masks may show padding that the loss has made.
     """
 
@@ -58,22 +57,24 @@ class FastPath:
     padding_ids: Sequence[int] = ()
     sharded: Sequence[nn.Module] = ()
     is_trial: bool = False
+    has_outliers: bool = False
+    fills_in_range: bool = False
     is_bounded: bool = False
     gates: Sequence[nn.Module] = ()
     verifies: bool = True
     is_on_gpu: bool = False
     has_dropout: bool = True
-    fills_in_range: bool = False
     masked: Sequence[nn.Module] = ()
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(
             self.parts,
             is_trial=self.is_trial,
+            has_outliers=self.has_outliers,
             fills_in_range=self.fills_in_range,
             is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
-            has_dropout=self.has_dropout and not self.is_trial,
+            has_dropout=self.has_dropout,
         )
 
     @property
@@ -154,7 +155,9 @@ class FastPath:
         if any(isinstance(leaf, Lazy) for leaf in graph.leaves.values()):  # the gradient would end there
             self.ledger.stop(Code.HIDDEN_CODE, "a custom autograd function is called in a way that skipping cannot see")
         require_gradient_in_masked_calls(self.ledger, graph)
-        if is_whole and not self.is_trial:
+        if is_whole and self.has_outliers:  # an audit, which is a better judge of them than the check
+            self.verdict.operators.update(operators_of(graph))
+        elif is_whole and not self.is_trial:
             with self.verifying():
                 require_checked_operators(graph, self.verdict.operators, self._added_by_kernels() | added)
 
@@ -181,7 +184,9 @@ class FastPath:
         if blames_fast_path(error) and refusal.feature is not TOKENS:
             self.verdict.refuse_parts([refusal])
             return [refusal]
-        if self.skips:
+        if self.skips and self.has_outliers:  # the next batch's audit would only fail again
+            self.verdict.refuse(refusal._replace(scope=Scope.UNTIL_NEXT_CHECK))
+        elif self.skips:
             self.verdict.note_failure(refusal)
         return _of_whole_fast_path(refusal)
 

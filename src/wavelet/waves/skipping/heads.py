@@ -73,9 +73,8 @@ def _needs_only_labels(options: Any) -> bool:
 
 
 def _chunk_size(wanted: Tensor, *, is_trial: bool) -> int:
-    if is_trial:
-        return (len(wanted) + 1) // 2  # a check has few tokens, and must still see two chunks
-    return CHUNK if wanted.is_cpu else CHUNK_ON_GPU
+    size = CHUNK if wanted.is_cpu else CHUNK_ON_GPU
+    return min(size, (len(wanted) + 1) // 2) if is_trial else size  # a trial has few tokens, and must see two chunks
 
 
 def _weight_for_early_gradient(steps: Sequence[TokenRows], inputs: Tensor) -> Tensor | None:

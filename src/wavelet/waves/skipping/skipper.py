@@ -1,46 +1,42 @@
-"""Deciding for each kind of batch whether tokens are skipped, by a sampled comparison with the unskipped model.
+"""Finding out for each kind of batch whether skipping is possible and what it saves. Only an audit shows it right.
 
-1. A few samples run once as they are written and once with skipping. Their loss, their gradient and their outputs at
-   the real tokens must agree.
-2. In that trial the skipped tokens hold outliers, so that even a maximum over the padding shows. If the loss cannot
-   take those, as a logarithm of probabilities cannot, they hold the extremes of the real tokens instead.
-3. If the trial fails and has used a fast kernel or a guess, such as shared prefixes, it is repeated without those.
-4. A difference beyond rounding is final, since a later match would be luck. Too little gain is tried again soon.
+1. A few short samples run one forward as they are written. That gives the cost of the model, and shows side effects.
+2. They run another with skipping, whose ledger tells which parts have had work to do, and how much they save.
+3. If that fails and has used a fast kernel or a guess, such as shared prefixes, it is repeated without those.
 
-For example, of a batch of shape (32, 60) the check takes four texts with 31, 8, 60 and 17 tokens. The linear layers
-compute 240 rows in the reference, and at most 116 in the trial.
+For example, of a batch of shape (32, 60) the check takes four texts with 14, 8, 17 and 11 tokens, padded to 19. The
+linear layers compute 76 rows in the first forward, and at most 50 in the second.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Collection, Mapping
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from wavelet._utils._torch.collectives import LocalCollectives
+from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
-from wavelet._utils.text.warnings import ScheduleWarning, warn
-from wavelet.devices import map_tensors, move
+from wavelet.devices import move
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import elements_of
 from wavelet.waves.batch.layouts import Padding
-from wavelet.waves.batch.padding import Side, find_sides
+from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows, fields_of
-from wavelet.waves.checks.history import operators_of
-from wavelet.waves.checks.probe import FLOOR, Checker, Probe, Probed, require_gradient
-from wavelet.waves.checks.projection import Projection, norm_of
-from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
-from wavelet.waves.checks.sampling import at_quantiles, narrowed, shortest_first
-from wavelet.waves.faults import is_own_fault
+from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, operators_of
+from wavelet.waves.checks.probe import Checker, Probe, Probed
+from wavelet.waves.checks.sampling import at_quantiles, narrowed, shortest_first, with_labels
+from wavelet.waves.checks.sandbox import DroppedActivations
+from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION, TOKENS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION
 from wavelet.waves.loss import split_result
-from wavelet.waves.outputs import is_same_output, needs_padding, without_caches
-from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Scope, refusal_for, refused_feature
+from wavelet.waves.outputs import is_same_output, without_caches
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
 from wavelet.waves.skipping.verdict import GUESSES
@@ -51,17 +47,13 @@ _MAX_REPEATED = 0.03
 """The share of that work which selecting tokens may waste, where all of them are needed later."""
 _WITH_DROPOUT = 0.93
 """The time that is left when dropout is ours, and draws no masks for the padding."""
-_SMALL_LOSS = 1e-2
-"""A loss may be what is left of larger terms, so below this size losses are compared absolutely."""
 _ALWAYS_ADDED = {"IndexSelectBackward0", "IndexBackward0", "SplitBackward0", "SoftmaxBackward0", "SafeSoftmaxBackward0"}
 """The nodes that packing, selecting and attention may add in other batches than the checked one."""
 _ADDED_BY_CHUNKS = {"GatherBackward0", "LogSoftmaxBackward0"}
 """A frozen head has these under autocast, which the check turns off."""
-_MIN_GPU_BATCH = 8
-"""The check computes in 32 bits, and must fit on a GPU that the plain loop fills with 16. So it takes four samples
-only from a batch of twice as many."""
-_SHORT_PART = 3
-"""Where memory is scarce, the samples come from the shortest third."""
+_QUANTILES = 0.25, 0.0, 0.4, 0.1
+"""The checked samples are short, which saves time and memory. They have several lengths, in no order, which a model
+that sorts would need."""
 
 
 class SkipRequest(NamedTuple):
@@ -70,45 +62,44 @@ class SkipRequest(NamedTuple):
     Args:
         batch, rows: the batch, and its samples or why they cannot be told apart.
         path: with the parts that the options allow.
-        split_sides: the padding that is trimmed, or None unless it is split. Splitting shows that its samples are
-            independent.
-        batch_number: for warnings.
-        saving: surrounds the forwards of a check, to save memory.
-        together: surrounds each phase of a check under FSDP, and raises on all ranks if it has raised on one.
+        batch_number: at which a check would pass.
     """
 
     batch: Any
     rows: Rows | Refusal
     path: FastPath
-    split_sides: Sequence[Side] | None
     batch_number: int
-    saving: Callable[[], AbstractContextManager[Any]] = nullcontext
-    together: Callable[[], AbstractContextManager[Any]] = nullcontext
 
     @property
     def allowed(self) -> set[Feature]:
         """The parts that the options allow and that have not failed."""
         return self.path.verdict.allowed(self.path.parts)
 
+    @property
+    def has_matrices(self) -> bool:
+        """Whether the batch shows its lengths, unlike one whose texts the loss tokenizes."""
+        return any(field.dim() > 1 for field in fields_of(self.batch).values())
+
+    def is_large(self) -> bool:
+        """Whether it has enough work to gain, as far as that is known."""
+        per_element = self.path.verdict.work_per_element
+        return not per_element or cost.is_large(per_element * elements_of(self.batch), 1)
+
+    def real_share(self) -> float:
+        """Return the share of its tokens that are not known to be padding."""
+        return Padding(self.batch, self.path.padding_ids).real_share()
+
     def sharing_rows(self) -> list[int]:
         """Return two rows with a common prefix, if the batch has enough to share; otherwise none."""
         return Padding(self.batch, self.path.padding_ids).sharing_rows() if PREFIXES in self.allowed else []
 
 
-class _NotFinite(Mismatch):
-    """A trial's loss or gradient is not finite, although the reference's is."""
+class _Forward(NamedTuple):
+    """One forward of the checked ``samples``, what it costs, and its outputs."""
 
-
-class _Run(NamedTuple):
-    """One forward and backward of the checked samples."""
-
-    loss: float
-    outputs: Mapping[str, Any]
-    gradient: Projection
-    operators: set[str]
-    work: int
-    tolerance: float
-    workload: GpuWorkload | None
+    samples: Any
+    cost: cost.Cost
+    probed: Probed[Mapping[str, Any]]
 
 
 class Skipper(Checker):
@@ -117,11 +108,14 @@ class Skipper(Checker):
     def is_due(self, request: SkipRequest) -> bool:
         """Whether the batch needs a check."""
         verdict = request.path.verdict
-        if verdict.checks.is_due:
-            return True
-        if verdict.refusal:
-            return False
-        return PREFIXES not in verdict.confirmed and bool(request.sharing_rows())
+        if verdict.refusal is None:
+            return verdict.checks.is_due or (PREFIXES not in verdict.confirmed and bool(request.sharing_rows()))
+        if verdict.refusal.code is Code.TOO_SMALL:
+            return request.is_large()
+        if not verdict.checks.is_due or verdict.refusal.code is not Code.TOO_LITTLE_TO_SKIP:
+            return verdict.checks.is_due
+        may_have_more = not request.has_matrices or request.real_share() < _MAX_COMPUTED or request.sharing_rows()
+        return bool(may_have_more) or verdict.checks.num_batches >= FIRST_REGULAR_AUDIT
 
     def plan(self, request: SkipRequest) -> FastPath | Refusal:
         """Count the batch, and return how it skips or why it does not."""
@@ -133,164 +127,112 @@ class Skipper(Checker):
             unconfirmed |= {FastAttention.feature}
         return verdict.refusal or replace(request.path, parts=request.allowed - unconfirmed)
 
-    def check(self, request: SkipRequest) -> None:
-        """Compare a few samples with and without skipping, and write the outcome into the verdict."""
+    def check(self, request: SkipRequest) -> cost.Cost | None:
+        """Write the outcome of a check into the verdict. Return the cost of a plain forward, unless that has failed."""
         verdict = request.path.verdict
-        passed_at = verdict.checks.passed_at
-        guesses_in_use = verdict.allowed(verdict.confirmed)
+        plain = None
         try:
             with self._probing(is_sharded=bool(request.path.sharded)) as probe:
-                self._compare(probe, request)
+                plain = self._plain_forward(probe, request)
+                self._try_skipping(probe, request, plain)
         except Exception as error:
             verdict.refuse(refusal_for(error, "the loss", " in the check for skipping"))
             if is_own_fault(error):
                 raise
         else:
             verdict.accept(request.batch_number)
+        return None if plain is None else plain.cost
 
-        if passed_at is None:
-            return
-        if verdict.refusal and verdict.checks.passed_at is None:
-            _warn_of_withdrawal("skipping tokens", passed_at, request.batch_number, verdict.refusal.text)
-        for guess in sorted(guesses_in_use):
-            if guess in verdict.refused and verdict.refused[guess].code is Code.DIFFERENT_RESULT:
-                _warn_of_withdrawal(f"skipping with {guess}", passed_at, request.batch_number, "it changes the result")
+    def _plain_forward(self, probe: Probe, request: SkipRequest) -> _Forward:
+        """Run the cheapest samples that the loss accepts."""
+        *cheaper, last_resort = _checked_samples(request)
+        for samples in cheaper:
+            try:
+                return self._forward(probe, samples, request, None)
+            except Exception as error:
+                if isinstance(error, Refused) or not is_due_to_the_loss(error):
+                    raise
+            probe.state.restore()
+        return self._forward(probe, last_resort, request, None)
 
-    def _compare(self, probe: Probe, request: SkipRequest) -> None:
-        """Raise `Refused` unless skipping gives the same result, and gains enough."""
-        verdict = request.path.verdict
-        sharing = request.sharing_rows()
-        parts = request.allowed if sharing else request.allowed - {PREFIXES}
-        samples = _checked_samples(request, sharing)
+    def _try_skipping(self, probe: Probe, request: SkipRequest, plain: _Forward) -> None:
+        """Raise `Refused` unless the samples can skip, and gain enough."""
+        request.path.verdict.note_work(plain.cost.per_element, _workload_of(plain) if request.path.is_on_gpu else None)
+        if not request.is_large():
+            raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
+        for name, output in without_caches(plain.probed.extra).items():
+            if not is_same_output(output, output, 0):  # it is of an unknown type, or NaN
+                text = f"the output {name!r} cannot be compared, and may depend on the padding"
+                raise Refused(Code.OUTPUT, text, scope=Scope.UNTIL_RETRY)
 
-        plain = self._run(probe, samples, request, None)
-        with request.together():
-            work_of_batch = plain.work * elements_of(request.batch) / max(1, elements_of(samples))
-            if not cost.is_large(work_of_batch, 1):
-                raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
-            norm = norm_of(plain.gradient)
-            require_gradient(norm, has_passed_before=bool(verdict.first_norm))
-        verdict.note_reference(norm, plain.loss, plain.workload)
+        has_prefixes = bool(request.sharing_rows())
+        parts = request.allowed if has_prefixes else request.allowed - {PREFIXES}
+        path, skipped = self._first_that_runs(probe, plain.samples, request, parts)
+        products = path.ledger.products
+        real_share = request.real_share()
+        # The cost model takes padding that the loss makes for real tokens, so skipping it must make those cheaper.
+        at_known_padding = products.at_padding if real_share < 1 else 0
+        not_shared = products.at_prefixes if PREFIXES in path.verdict.refused else 0
+        per_token = (products.computed - products.repeated + not_shared) / max(1, products.total - at_known_padding)
+        _note_parts(path, plain, skipped, per_token, has_tried_prefixes=has_prefixes)
 
-        path, skipped = self._first_match(probe, samples, request, plain, parts)
-        shows_padding = Padding(request.batch, path.padding_ids).real_share() < 1
-        _note_match(path, plain, skipped, has_tried_prefixes=bool(sharing), shows_padding=shows_padding)
-        with request.together():
-            products = path.ledger.products
-            # Narrowed samples have less padding than their batch, so any padding in them is enough.
-            is_narrowed = request.split_sides is not None or path.is_on_gpu
-            skips_enough = products.computed - products.repeated < _MAX_COMPUTED * products.total
-            if not skips_enough and not (is_narrowed and path.ledger.has_padding):
-                raise Refused(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", scope=Scope.UNTIL_RETRY)
+        # A budget gains memory from the parts that come with skipping, and a GPU has a cost model of its own.
+        is_any_padding_enough = path.is_bounded or path.is_on_gpu
+        computed = per_token * (real_share if path.ledger.has_padding else 1) if products.total else 1
+        if computed >= _MAX_COMPUTED and not (is_any_padding_enough and path.ledger.has_padding):
+            raise Refused(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", scope=Scope.UNTIL_RETRY)
 
-    def _first_match(
-        self, probe: Probe, samples: Any, request: SkipRequest, plain: _Run, parts: Collection[Feature]
-    ) -> tuple[FastPath, _Run]:
+    def _first_that_runs(
+        self, probe: Probe, samples: Any, request: SkipRequest, parts: Collection[Feature]
+    ) -> tuple[FastPath, _Forward]:
         """Try with all parts, and then without the kernels and guesses that may be at fault."""
-        path = replace(request.path, parts=parts, is_trial=True)
+        path = replace(request.path, parts=parts, is_trial=True, has_dropout=False, verifies=False)
+        ledger = path.ledger
         try:
-            skipped = self._run(probe, samples, request, path)
-            reference = plain._replace(tolerance=self._tolerance_for(probe, samples, request, plain, skipped))
-            with request.together():
-                _require_same(probe, reference, skipped, path, samples)
+            skipped = self._forward(probe, samples, request, path)
+            path.before_backward(skipped.probed.graph)
+            ledger.alarms.read()
+            if ledger.failure is not None and ledger.failure.feature is PREFIXES:
+                path.verdict.refuse_parts([ledger.failure])  # as for most encoders, so that is not worth another call
+            else:
+                ledger.verify()
             return path, skipped
         except Exception as error:
-            if path.ledger.calls_compiled:
+            if ledger.calls_compiled:
                 path.refuse_compiled()
+            if is_own_fault(error):
                 raise
-            may_be_due_to_outliers = _may_be_due_to_outliers(error, path)
-            named = refused_feature(error)
+            refusal = ledger.failure or refusal_for(error, "the loss", " in the check for skipping")
             optional = GUESSES | {kernel.feature for kernel in KERNELS}
-            suspects = {named} if named in optional else optional & path.ledger.used
-            if is_own_fault(error) or not (suspects or may_be_due_to_outliers):
-                raise
-            refusal = refusal_for(error, "the loss")
+            suspects = {refusal.feature} if refusal.feature in optional else optional & ledger.used
+            if ledger.calls_compiled or not suspects:
+                raise Refused(*refusal) from None
         probe.state.restore()
-        if may_be_due_to_outliers:
-            in_range = request._replace(path=replace(request.path, fills_in_range=True))
-            return self._first_match(probe, samples, in_range, plain, parts)
-        match = self._first_match(probe, samples, request, plain, {*parts} - suspects)
+        found = self._first_that_runs(probe, samples, request, {*parts} - suspects)
         path.verdict.refuse_parts(refusal.of(suspect) for suspect in sorted(suspects))  # only now is it their fault
-        return match
+        return found
 
-    def _tolerance_for(self, probe: Probe, samples: Any, request: SkipRequest, plain: _Run, skipped: _Run) -> float:
-        """Return the usual one, or more if the gradients differ a little and other rounding moves the reference too."""
-        first_norm = request.path.verdict.first_norm
-        error = probe.gradient_error(plain.gradient, skipped.gradient, first_norm)
-        if request.path.sharded or not plain.tolerance < error <= MAX_ROUNDING:  # FSDP's ranks must run equally often
-            return plain.tolerance
-
-        def error_under(context: AbstractContextManager[Any]) -> float:
-            with context:
-                again = self._run(probe, samples, request, None)
-            return probe.gradient_error(plain.gradient, again.gradient, first_norm)
-
-        if error_under(nullcontext()) > plain.tolerance:  # the loss is random, which must not pass for rounding
-            return plain.tolerance
-        is_rounding = any(error <= ROUNDING_MARGIN * error_under(OtherRounding(sign)) for sign in (1, -1))
-        return error if is_rounding else plain.tolerance
-
-    def _run(self, probe: Probe, samples: Any, request: SkipRequest, path: FastPath | None) -> _Run:
-        """Run a forward and a backward, with ``path`` or else as they are written."""
+    def _forward(self, probe: Probe, samples: Any, request: SkipRequest, path: FastPath | None) -> _Forward:
+        """Run a forward that keeps no activations, with ``path`` or else as it is written."""
         batch = move(samples, self._device.device, copy=True)
+        dropped = DroppedActivations(self._model)
 
         def call_loss() -> tuple[Tensor, Mapping[str, Any]]:
-            with request.saving(), nullcontext() if path is None else path.forward(batch):
+            with dropped, probe.state.tracing_once(), nullcontext() if path is None else path.forward(batch):
                 loss, _, outputs = split_result(delegate(self._loss, self._model, batch))
             return loss, outputs
 
-        with request.together():
+        with ExitStack() as stack:
+            if request.path.sharded:  # this rank's shards stand in for the others, as in an audit
+                stack.enter_context(LocalCollectives())
+                stack.callback(abandon_forward, self._model)
             probed = probe.forward(call_loss)
-            if path is not None:
-                path.before_backward(probed.graph)
-            backward = probe.backward_of(probed)
-        workload = _workload_of(probed, batch) if request.path.is_on_gpu else None
-        with request.together():
-            gradient = backward(probed.loss)
-            if path is not None:
-                path.ledger.alarms.read()
-                if not math.isfinite(probed.loss.item() + norm_of(gradient)):
-                    text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
-                    raise _NotFinite(Code.DIFFERENT_RESULT, text, TOKENS)
-                path.ledger.verify()
-        return _Run(
-            probed.loss.item(),
-            without_caches(probed.extra),
-            gradient,
-            operators_of(probed.graph),
-            cost.work_of(probed.sandbox.counts),
-            probe.tolerance,
-            workload,
-        )
+        return _Forward(samples, probed.cost(elements_of(samples), dropped.bytes), probed)
 
 
-def _may_be_due_to_outliers(error: Exception, path: FastPath) -> bool:
-    """Whether a trial has failed in the way that it does for values outside a function's domain."""
-    if path.fills_in_range or path.sharded or not path.ledger.has_padding:  # FSDP's ranks must run equally often
-        return False
-    return isinstance(error, _NotFinite) or not isinstance(error, Refused)
-
-
-def _require_same(probe: Probe, plain: _Run, skipped: _Run, path: FastPath, samples: Any) -> None:
-    """Raise `Mismatch` if skipping has changed the result, although no gradient has reached a skipped token."""
-    verdict = path.verdict
-    scale = max(abs(plain.loss), verdict.first_loss / FLOOR, _SMALL_LOSS)
-    has_same_loss = abs(skipped.loss - plain.loss) <= plain.tolerance * scale
-    has_same_gradient = probe.is_same_gradient(plain.gradient, skipped.gradient, plain.tolerance, verdict.first_norm)
-    if not (has_same_loss and has_same_gradient):
-        text = "the loss depends on the padding, or draws random numbers"
-        raise Mismatch(Code.DIFFERENT_RESULT, text, TOKENS, Scope.FOREVER)
-
-    sides = [] if needs_padding(plain.outputs) else find_sides(samples, path.padding_ids)
-    paddings = [side.padding(fields_of(samples)) for side in sides]
-    tolerance = 2 * plain.tolerance  # an output is not averaged as a loss is
-    for name, output in plain.outputs.items():
-        with_skipping = _at_real_tokens(skipped.outputs.get(name), paddings)
-        if not is_same_output(with_skipping, _at_real_tokens(output, paddings), tolerance):
-            raise Mismatch(Code.OUTPUT, f"the output {name!r} depends on the padding", TOKENS, Scope.FOREVER)
-
-
-def _note_match(path: FastPath, plain: _Run, skipped: _Run, *, has_tried_prefixes: bool, shows_padding: bool) -> None:
+def _note_parts(
+    path: FastPath, plain: _Forward, skipped: _Forward, per_token: float, *, has_tried_prefixes: bool
+) -> None:
     """Tell the verdict which parts are worth using, what they save, and which nodes they add."""
     verdict, used, products = path.verdict, path.ledger.used, path.ledger.products
     if has_tried_prefixes and PREFIXES not in {*used, *verdict.confirmed, *verdict.refused}:
@@ -299,79 +241,42 @@ def _note_match(path: FastPath, plain: _Run, skipped: _Run, *, has_tried_prefixe
     if products.repeated > _MAX_REPEATED * products.total:
         verdict.refuse_parts([Refusal(Code.TOO_LITTLE_TO_SKIP, "all tokens are needed later", SELECTION)])
 
-    # The cost model takes padding that the loss makes for real tokens, so skipping it must make those cheaper.
-    at_known_padding = products.at_padding if shows_padding else 0
-    per_token = (products.computed - products.repeated) / max(1, products.total - at_known_padding)
     if DROPOUT in used:
         per_token *= _WITH_DROPOUT
-    added = (skipped.operators - plain.operators) | _ALWAYS_ADDED
+    operators = operators_of(plain.probed.graph)
+    added = (operators_of(skipped.probed.graph) - operators) | _ALWAYS_ADDED
     if CHUNKS in used:
         added |= _ADDED_BY_CHUNKS
-    verdict.note_match(used, per_token, plain.operators, added)
+    verdict.note_parts(used, per_token, operators, added)
 
 
-def _workload_of(probed: Probed[Any], batch: Any) -> GpuWorkload:
-    """Describe a forward for the GPU's cost model. Its backward must not have run yet, which frees the activations."""
-    counts = probed.sandbox.counts
-    elements = max(1, elements_of(batch))
+def _workload_of(plain: _Forward) -> GpuWorkload:
+    """Describe a forward for the GPU's cost model."""
+    sandbox = plain.probed.sandbox
+    elements = max(1, elements_of(plain.samples))
     return GpuWorkload(
-        products=counts.product_flops / elements,
-        written=counts.bytes_written / elements,
-        saved=probed.graph.activation_bytes() / elements,
-        launches=counts.launches,
-        operators=counts.operators,
-        is_half=probed.sandbox.has_rounded,
+        products=sandbox.counts.product_flops / elements,
+        written=sandbox.counts.bytes_written / elements,
+        saved=plain.cost.saved,
+        launches=sandbox.counts.launches,
+        operators=sandbox.counts.operators,
+        is_half=sandbox.has_rounded,
     )
 
 
-def _checked_samples(request: SkipRequest, sharing: list[int]) -> Any:
-    """Return a batch of a few samples. They have several lengths, in no order, which a model that sorts would need.
-
-    The rows in ``sharing`` have a common prefix, and are among them.
-    """
-    rows, path = request.rows, request.path
-    is_split = request.split_sides is not None
+def _checked_samples(request: SkipRequest) -> list[Any]:
+    """Return the batches to try: two samples with little padding, and four with all of it, which more losses accept."""
+    rows = request.rows
     if isinstance(rows, Refusal):
-        return request.batch
-    # Two samples are enough if they are known to be independent, and their lengths are known before the loss runs.
-    is_pair_enough = is_split and any(field.dim() > 1 for field in fields_of(request.batch).values())
-    count = 2 if is_pair_enough or (path.is_on_gpu and rows.size < _MIN_GPU_BATCH) else 4
-    if rows.size <= count:
-        return request.batch
-
-    longer = 0.25 if path.is_bounded else 0.5
-    quantiles = [longer, 0.0] if is_split else [0.6, 0.0, 1.0, 0.3]
-    is_memory_scarce = path.is_on_gpu or (path.is_bounded and bool(path.sharded))
-    if is_memory_scarce:
-        quantiles = [quantile / _SHORT_PART for quantile in quantiles]
-    sides = find_sides(request.batch, path.padding_ids) if request.split_sides is None else request.split_sides
+        return [request.batch]
+    sides = find_sides(request.batch, request.path.padding_ids)
     order = shortest_first(rows, sides)
-    chosen = at_quantiles(order, quantiles)
-    rows_are_samples = rows.is_aligned and all(row < rows.size for row in sharing)
-    if sharing and rows_are_samples:
-        chosen = [*sharing, *reversed(chosen)]
-    chosen = list(dict.fromkeys([*chosen, *order]))[:count]  # in a small batch several quantiles are one sample
-    return narrowed(rows, chosen, sides).batch if is_split or is_memory_scarce else rows.select(chosen)
-
-
-def _at_real_tokens(output: Any, paddings: Sequence[Tensor]) -> Any:
-    """Zero the padding of the tensors that have features for each token, such as logits."""
-
-    def zeroed(value: Any) -> Any:
-        if not (isinstance(value, Tensor) and value.is_floating_point() and value.dim() == 3):
-            return value
-        fitting = [padding for padding in paddings if padding.shape == value.shape[:2]]
-        if len(fitting) != 1:  # it is not known which tokens are its own, so all must agree
-            return value
-        return value.masked_fill(fitting[0][..., None].to(value.device), 0)
-
-    return map_tensors(output, zeroed, opens=lambda _: True)
-
-
-def _warn_of_withdrawal(what: str, passed_at: int, batch_number: int, reason: str) -> None:
-    warn(
-        f"{what} passed its check at batch {passed_at} but fails at batch {batch_number}, counting from 0, because "
-        f"{reason}. Results since batch {passed_at} may differ from the plain loop's. To compute all tokens from the "
-        "start, pass skip=False.",
-        ScheduleWarning,
-    )
+    sharing = request.sharing_rows()
+    if not (rows.is_aligned and all(row < rows.size for row in sharing)):  # they are no samples
+        sharing = []
+    chosen = list(dict.fromkeys([*sharing, *at_quantiles(with_labels(rows, order), _QUANTILES), *order]))[
+        : len(_QUANTILES)
+    ]
+    four = rows.select(chosen) if len(chosen) < rows.size else request.batch
+    # Without sides, any padding is the loss's own, and two samples may have the same length by chance.
+    return [narrowed(rows, chosen[:2], sides).batch, four] if sides else [four]

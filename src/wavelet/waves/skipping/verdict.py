@@ -29,10 +29,11 @@ class SkipVerdict:
         confirmed: the `GUESSES` that a check has seen at work.
         operators: the kinds of autograd node that the checked loss had, with and without skipping.
         added: those among them that skipping has added.
-        first_norm, first_loss: the gradient norm and the loss at the first check.
+        is_compared: whether skipping has matched the plain loop since the last check.
         idle: the elements of a batch in which no operator was large enough to rewrite.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
         workload: of a forward, on a GPU.
+        work_per_element: of a forward; 0 until a check has counted it. It only saves checks, and so is not stored.
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
@@ -42,11 +43,11 @@ class SkipVerdict:
     confirmed: set[Feature] = field(default_factory=set)
     operators: set[str] = field(default_factory=set)
     added: set[str] = field(default_factory=set)
-    first_norm: float = 0.0
-    first_loss: float = 0.0
+    is_compared: bool = False
     idle: int = 0
     per_token: float = 0.0
     workload: GpuWorkload | None = None
+    work_per_element: float = 0.0
 
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
         """Return the parts that have not failed."""
@@ -59,33 +60,35 @@ class SkipVerdict:
 
     # What the checks report.
 
-    def note_reference(self, norm: float, loss: float, workload: GpuWorkload | None) -> None:
+    def note_work(self, work_per_element: float, workload: GpuWorkload | None) -> None:
         """Keep what the forward without skipping has shown."""
-        self.first_norm = self.first_norm or norm
-        self.first_loss = self.first_loss or abs(loss)
+        self.work_per_element = work_per_element
         self.workload = workload
 
-    def note_match(self, used: set[Feature], per_token: float, operators: set[str], added: set[str]) -> None:
-        """Keep what the forward with skipping has shown, after it has matched."""
+    def note_parts(self, used: set[Feature], per_token: float, operators: set[str], added: set[str]) -> None:
+        """Keep what the forward with skipping has shown."""
         self.confirmed |= used & GUESSES
         self.per_token = per_token
         self.added |= added
         self.operators |= operators | added
 
     def accept(self, batch_number: int) -> None:
-        """Allow skipping after a check. From then on the audits compare it with the plain loop."""
+        """Allow skipping after a check. That makes an audit due, which compares it with the plain loop."""
         self.refusal = None
+        self.is_compared = False
         self.checks.note_pass(batch_number)
         self.checks.note_decided()
         self.checks.postpone(Scope.FOREVER)
+
+    def note_compared(self) -> None:
+        """Note that an audit has passed."""
+        self.is_compared = True
 
     def refuse(self, refusal: Refusal) -> None:
         """Skip nothing for as long as the refusal's scope says."""
         # If a compiled function was called, any error may come from running it uncompiled.
         self.refusal = self.refused.get(TOKENS) or refusal.of(TOKENS)
         self.checks.postpone(refusal.scope)
-        if refusal.scope is Scope.FOREVER:  # the results differ, so they may have differed before
-            self.checks.withdraw()
 
     # What the batches report.
 
@@ -97,7 +100,6 @@ class SkipVerdict:
         """Skip nothing until a check passes, which the next batch gets unless too many have failed."""
         self.num_failures += 1
         self.refusal = refusal.of(TOKENS)
-        self.checks.withdraw()
         if self.num_failures < _MAX_FAILURES:
             self.checks.check_next_batch()
         else:
@@ -117,11 +119,13 @@ class SkipVerdict:
             "confirmed": sorted(part.value for part in self.confirmed),
             "operators": sorted(self.operators),
             "added": sorted(self.added),
-            "norm": self.first_norm,
-            "loss": self.first_loss,
+            "norm": float(
+                self.is_compared
+            ),  # the format has the norm and the loss of a comparison, or zeros before one
+            "loss": 0.0,
             "idle": self.idle,
             "per_token": self.per_token,
-            "workload": [] if self.workload is None else _workload_to_state(self.workload),
+            "workload": [] if self.workload is None else list(self.workload),
         }
 
     @classmethod
@@ -138,8 +142,7 @@ class SkipVerdict:
             confirmed=set(map(Feature, state["confirmed"])),
             operators=set(state["operators"]),
             added=set(state["added"]),
-            first_norm=state["norm"],
-            first_loss=state["loss"],
+            is_compared=bool(state["norm"]),
             idle=state["idle"],
             per_token=state["per_token"],
             workload=GpuWorkload(*state["workload"]) if state["workload"] else None,
@@ -147,10 +150,3 @@ class SkipVerdict:
         if has_called_compiled:
             verdict.checks.check_next_batch()
         return verdict
-
-
-def _workload_to_state(workload: GpuWorkload) -> list[Any]:
-    return [
-        *(workload.products, workload.written, workload.saved),
-        *(workload.launches, workload.operators, workload.is_half),
-    ]

@@ -17,7 +17,7 @@ from wavelet.waves.faults import RAISE_FAULTS
 FAULT = r"Wavelet's own code raised TypeError .* in wavelet\.\S+, line \d+\. The fault is Wavelet's"
 PLACES = {
     "gradient check": ("waves.microbatches.check.norm_of", next_token, {}),
-    "check for skipping": ("waves.skipping.skipper.norm_of", next_token, {}),
+    "check for skipping": ("waves.skipping.skipper.operators_of", next_token, {}),
     "handler of an operator": ("waves.skipping.operators.Storage", contrastive, {}),
     "verification of a microbatch": ("waves.microbatches.forward_verification.read_terms", next_token, {}),
     "verification of skipping": (

@@ -198,14 +198,14 @@ def test_batches_that_keep_failing_are_tried_less_often():
 
 @pytest.mark.parametrize("budget", ["2MiB", "8MiB"])
 def test_a_batch_that_must_stay_whole_under_a_budget_runs_inside_modules_or_raises_before_any_update(budget):
-    """The whole batch's logits alone take more than the smaller budget."""
+    """The smaller budget has room only for single samples, in which a count of zero boxes is clamped to one."""
 
     def loss(model, batch):
         return classify(model, batch) + (boxes(model, batch) if is_on else 0)
 
     model, is_on = Text(), False
     optimizer, batch = torch.optim.SGD(model.parameters(), lr=0.1), texts(0, 256, longest=100)
-    with warnings.catch_warnings(), wavelet.Wavelet(model, optimizer, loss, budget=budget) as engine:
+    with warnings.catch_warnings(), wavelet.Wavelet(model, optimizer, loss, budget=budget, skip=False) as engine:
         warnings.simplefilter("ignore", wavelet.BudgetWarning)
         engine.step(batch)
         before, is_on = copy.deepcopy(list(model.parameters())), True

@@ -1,7 +1,6 @@
 """The audit catches a wrong result of any feature before it counts, and gives up only that feature."""
 
 import copy
-import random
 from contextlib import ExitStack
 from unittest import mock
 
@@ -13,6 +12,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.engine.synchronous.budget.test_choices import MIB
 from tests.engine.synchronous.inside.test_same_gradient import negatives
+from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, assert_close, assert_plain, classify, gradients, logits, pooled, texts
 from tests.support.torch_versions import IS_OLDEST
 from tests.waves.skipping.test_skipping_together import Head, answers
@@ -268,10 +268,12 @@ def test_outputs_are_compared_at_real_tokens():
 
 def test_a_loss_that_changes_a_little_with_each_call_does_not_pass_for_rounding():
     def loss(model, images):
-        return of_images(model, images) * draw.uniform(1, 1.005)
+        factors.append(1 + 1e-3 * (len(factors) % 5))
+        return of_images(model, images) * factors[-1]
 
-    draw = random.Random(0)
-    with wavelet.Wavelet(convolutions(), None, loss, channels_last=False) as engine:
+    factors = Log()
+    engine = wavelet.Wavelet(convolutions(), None, loss, channels_last=False)
+    with engine, pytest.warns(wavelet.ScheduleWarning, match="gives another result each time"):
         engine.backward(torch.randn(4, 3, 8, 8))
     assert engine.runtime.num_checks == 1
     assert engine.schedule.audit is None

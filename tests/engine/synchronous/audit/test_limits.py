@@ -119,7 +119,7 @@ def test_an_attempt_that_fails_on_a_part_of_the_batch_does_not_fail_the_real_one
     model, original = Text(width=32), Shares.add
     monkeypatch.setattr(Shares, "add", add)
     with wavelet.Wavelet(model, None, classify, budget=2 * MIB) as engine:
-        assert_plain(engine, model, classify, texts(size=96, longest=30), path="split skipping")
+        assert_plain(engine, model, classify, texts(size=96, longest=30), path="split trimmed")
     assert engine.schedule.audit is None
     assert engine.runtime.chooser.splitter.num_checks == 1
 
@@ -152,7 +152,7 @@ def test_a_full_disk_costs_only_the_audit_and_lets_the_forward_end(all_spilled, 
     monkeypatch.setattr(tempfile, "TemporaryFile", lambda dir: full)
     model, running = Text(), []
     with caplog.at_level(logging.INFO, "wavelet"), wavelet.Wavelet(model, None, loss) as engine:
-        assert_plain(engine, model, loss, texts(), path="split skipping")
+        assert_plain(engine, model, loss, texts(), path="split trimmed")
     assert engine.schedule.audit is None
     assert "Batch 0 is not audited, because [Errno 28] No space left" in caplog.text
     assert not running

@@ -59,7 +59,7 @@ def contrasted(model, batch):
 )
 def test_key_value_caches_are_written_once(name, loss, microbatches, reason):
     model, batch = language_model(name), texts(0, 16, longest=32, padding="none" if loss is continued else "right")
-    paths = {"recomputed": "whole", "passed": "split", "inside the model": "inside skipping"}
+    paths = {"recomputed": "whole", "passed": {"split", "split skipping"}, "inside the model": "inside skipping"}
     with wavelet.Wavelet(model, None, loss, budget="7MiB", microbatches=microbatches) as engine:
         for _ in range(2):
             assert_plain(engine, model, loss, batch, path=paths[reason])
@@ -99,7 +99,7 @@ def test_one_time_setup_does_not_keep_the_first_batch_whole():
 
     for model, function in ((language_model("Llama"), loss), (SetUp(lambda _: torch.linspace(1, 2, 23)), next_token)):
         with wavelet.Wavelet(model, None, function, budget="4MiB") as engine:
-            assert_plain(engine, model, function, texts(0, 48, longest=40), path="split skipping")
+            assert_plain(engine, model, function, texts(0, 48, longest=40), path={"split skipping", "split trimmed"})
         assert engine.schedule.name == TICK_TOCK
 
 

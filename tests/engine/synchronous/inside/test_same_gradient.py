@@ -223,7 +223,7 @@ def test_a_coupling_that_only_a_rare_sample_switches_on_is_noticed():
     forward, batch["is_rare"] = model.forward, torch.arange(64) == 5
     model.forward = lambda batch: forward(batch).cumsum(0) if batch["is_rare"].any() else forward(batch)
     with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
-        assert_plain(engine, model, of_coupled, batch, path="inside")
+        assert_plain(engine, model, of_coupled, batch, path="inside skipping")
     assert inside(engine) == ["text"]
 
 
@@ -321,7 +321,7 @@ def test_weights_that_the_loss_freezes_for_one_call_get_no_gradient_from_it(micr
 
     model = Text(width=32, depth=3)
     with wavelet.Wavelet(model, None, loss, budget=8 * MIB, microbatches=microbatches) as engine:
-        assert_plain(engine, model, loss, batch_of(), path="whole" if microbatches else "inside")
+        assert_plain(engine, model, loss, batch_of(), path="whole" if microbatches else "inside skipping")
     assert ("recomputed" if microbatches else "inside the model") in engine.schedule.reason
 
 
@@ -415,7 +415,7 @@ def test_a_resumed_run_has_the_same_bits():
 
 
 def test_ten_times_the_samples_take_ten_times_the_tokens_and_no_garbage_stays(peak):  # noqa: F811
-    model, tokens, found = Text(width=32, depth=3), [], []
+    model, tokens, found = Text(width=32, depth=3), Log(), []
     forward = model.forward
     model.forward = lambda ids, mask: tokens.append(ids.numel()) or forward(ids, mask)
     gc.disable()

@@ -21,6 +21,7 @@ from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.program import NewProgram
 from wavelet.waves.refusal import Code, Refusal, Refused, Scope
+from wavelet.waves.skipping.experts import require_reached_experts
 
 _COMMUNICATES = Refusal(Code.COMMUNICATES, "the loss communicates with other ranks", scope=Scope.THIS_BATCH)
 
@@ -36,6 +37,7 @@ class AttemptVerifier:
         self._model = model
         self._choice = choice
         self._new_program: Refusal | None = None
+        self._leaf_ids: set[int] = set()  # of all forwards so far
         self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
         make_verification: Callable[..., ForwardVerification] = ForwardVerification
         fast = choice.fast
@@ -76,6 +78,15 @@ class AttemptVerifier:
         rewritten = set() if fast is None else fast.added_operators
         return self._verification.after_forward(result, loss, graph, is_last=is_last, added=rewritten)
 
+    def follow_experts(self, graph: Graph, *, is_last: bool) -> None:
+        """Verify after the last forward that leaving out the padding has left no expert without a gradient."""
+        split, fast = self._choice.split, self._choice.fast
+        self._leaf_ids.update(map(id, graph.leaves.values()))
+        is_cut = any(any(cut) for microbatch in split.microbatches for cut in microbatch.cuts)
+        lacks_padding = is_cut or (fast is not None and fast.ledger.has_padding)
+        if is_last and lacks_padding and not self._model.sharded_modules():  # FSDP's forward cannot be abandoned
+            require_reached_experts(self._model.module, graph.kinds, self._leaf_ids)
+
     def compare_program(self) -> None:
         """After a forward, raise `NewProgram` if it has called anything that no audit has seen.
 
@@ -85,6 +96,8 @@ class AttemptVerifier:
         if choice.program is None:
             return
         used = set() if fast is None else {part.value for part in fast.ledger.used}
+        if fast is not None and fast.ledger.has_padding:  # the loss may have made it, so that the batch shows none
+            used.add("skipped padding")
         refusal = self._verification.add_to(choice.program, used)
         if refusal is None or not choice.refuses_new_program:
             return

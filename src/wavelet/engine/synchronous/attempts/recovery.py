@@ -5,6 +5,7 @@
 | A refusal of a part of the fast path | That part |
 | A refusal of the microbatches | Nothing if another check may help, and otherwise the microbatches |
 | A failed audit | The feature that it names |
+| An expert that only padding may reach | Skipping and trimming |
 | A new program | Nothing; the next attempt is checked and audited first |
 | A refusal of the budget's plan | The plan, which is made again with what the attempt has shown |
 | A failed allocation under a budget | Half of the memory that the plan has used |
@@ -25,6 +26,7 @@ from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit.auditor import AuditFailed
+from wavelet.engine.synchronous.audit.comparison import AuditAgain
 from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.model import Model
@@ -37,6 +39,7 @@ from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.microbatches.retry import Retry, drop_frames, may_be_due_to_splitting
 from wavelet.waves.program import NewProgram
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, blames_fast_path, refused_feature
+from wavelet.waves.skipping.experts import ExpertUnreached
 
 logger = logging.getLogger("wavelet")
 _MAX_FAILED_ALLOCATIONS = 5
@@ -86,6 +89,8 @@ class Recovery:
         try:
             if isinstance(error, AuditFailed):
                 self.retry.give_up([error.refusal])
+                may_repeat = True
+            elif isinstance(error, AuditAgain):
                 may_repeat = True
             elif isinstance(error, NewProgram):
                 assert attempt is not None
@@ -157,6 +162,9 @@ class Recovery:
             return True
         if isinstance(error, Refused) and error.refusal.feature in (Feature.PLAN, Feature.DROPPED_CACHES):
             return self._plan_again(error, attempt)
+        if isinstance(error, ExpertUnreached):
+            self.retry.give_up([error.refusal.of(Feature.TOKENS), error.refusal.of(Feature.TRIM)])
+            return True
         if isinstance(error, Refused) and attempt.was_sent:
             self._take_back(error, attempt)
             self._give_up_suspects(error, attempt.choice)

@@ -5,7 +5,10 @@
 2. It compares only results. After a mismatch the batch gives up its first feature, and is chosen and audited again.
 3. When it then passes, or has become the plain loop, the feature that went last is at fault. That one stays off for
    this kind of batch, and the others come back with the next batch, which is audited too.
-4. If it cannot be made, the features that have a check of their own stay on. Fast kernels have none, and so wait.
+4. If it cannot be made, it permits nothing. The fast path waits unless an earlier audit covers the batch, and
+   microbatches rely on their own check.
+5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it.
+6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
 
 For example, a batch has the fast dropout, skipping and two waves, and skipping is wrong. It fails with all three, fails
 without the fast dropout, and passes without skipping. Later batches have the fast dropout and two waves.
@@ -23,18 +26,28 @@ from typing import Any
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
-from wavelet.engine.synchronous.audit import novelty
-from wavelet.engine.synchronous.audit.comparison import BatchComparison, Inconclusive
+from wavelet.engine.synchronous.audit import novelty, parts
+from wavelet.engine.synchronous.audit.comparison import AuditAgain, BatchComparison, Inconclusive, Unrepeatable
+from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS
 from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.microbatches.split import NOT_FASTER
+from wavelet.waves.program import Program
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
 from wavelet.waves.schedules import Audit, Schedule
 
 logger = logging.getLogger("wavelet")
 _EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
 """A schedule's reason says already why one of these is off."""
+_ONLY_AUDITED = {Feature.TOKENS, Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)}
+"""The features that nothing but an audit compares with the plain loop. The other parts need skipping."""
+_START = 2
+"""The batches whose audits are brief under a budget, where batches tend to be huge: those around the first update."""
+_FEW_SAMPLES = 4
+"""What is compared under ``audit=None``. A loss may need pairs, or pairs of pairs."""
 
 
 class AuditFailed(Refused):
@@ -46,7 +59,7 @@ class Auditor:
 
     Attributes:
         checking: whether the loss function is being called for an audit.
-        num_checks, seconds: how many comparisons it has made, and how long they took.
+        num_checks, seconds: how many audits and checks of modules in them have run, and how long they took.
     """
 
     def __init__(self, workspace: Workspace, device: Device) -> None:
@@ -71,21 +84,27 @@ class Auditor:
             self._records[kind] = AuditRecord()
         return self._records[kind]
 
-    def comparison_for(self, context: BatchContext) -> BatchComparison:
+    def comparison_for(
+        self, context: BatchContext, request: GradientRequest, max_samples: int | None
+    ) -> BatchComparison:
         """Return what compares the ways through a batch."""
-        return BatchComparison(self._workspace, self._device, context, is_first=not self.num_checks)
+        record, is_first = self.record_for(context.kind), not self.num_checks
+        return BatchComparison(self._workspace, self._device, context, record, request, max_samples, is_first=is_first)
 
     @contextmanager
-    def timing(self, *, is_comparison: bool = False) -> Iterator[None]:
-        """Surround all calls of the loss function for an audit."""
+    def timing(self, candidate: Attempt | None = None) -> Iterator[None]:
+        """Surround all calls of the loss function for an audit, which are the plain loop's without a ``candidate``."""
         started = time.perf_counter()
         self.checking = True
-        self.num_checks += is_comparison
         try:
             yield
         finally:
             self.checking = False
             self.seconds += time.perf_counter() - started
+            if candidate is not None:
+                inside = candidate.choice.inside
+                is_audit = self._workspace.options.tuning.audit is not None  # or else it belongs to a check
+                self.num_checks += is_audit + (0 if inside is None else inside.num_checks)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the records as plain values."""
@@ -99,13 +118,16 @@ class Auditor:
 class BatchAudit:
     """The audit of one batch, over all of its attempts."""
 
-    def __init__(self, auditor: Auditor, context: BatchContext) -> None:
+    def __init__(self, auditor: Auditor, context: BatchContext, request: GradientRequest) -> None:
         self._auditor = auditor
         self._context = context
+        self._request = request
+        self._is_off = context.tuning.audit is None
+        self._is_routine = False  # whether nothing but the first update has made the audit due
         self._record: AuditRecord | None = None  # once a choice has had a feature
         self._comparison: BatchComparison | None = None
         self._suspect: Refusal | None = None  # the feature that was given up last after a mismatch
-        self._waiting: list[Refusal] = []  # the kernels that were given up for want of an audit
+        self._waiting: list[Refusal] = []  # the features that were given up for want of an audit
         self._passed: Audit | None = None
         self._tried: set[Feature] = set()  # the features of all of its attempts
         self._has_new_program = False
@@ -119,17 +141,22 @@ class BatchAudit:
         """
         if not self._is_audited(choice):
             return None
+        choice = self._as_compared(choice)
         self._record = record = self._auditor.record_for(self._context.kind)
         self._tried.update(self._features_of(choice))
         if not self._is_due(record, choice):
             return None
         if not self._obstacle:
-            self._comparison = self._comparison or self._auditor.comparison_for(self._context)
+            if self._comparison is None:
+                max_samples = self._max_samples(record, choice)
+                self._comparison = self._auditor.comparison_for(self._context, self._request, max_samples)
             try:
                 with self._auditor.timing():
-                    return self._comparison.candidate(choice._replace(program=record.program))
+                    return self._comparison.candidate(choice._replace(program=self._audited_program(record)))
             except Inconclusive as error:
                 self._obstacle = str(error)
+            except AuditAgain:
+                raise
             except Exception:  # the recovery reports it, and the next attempt must not meet it again
                 self._obstacle = "Wavelet's own code has raised"
                 raise
@@ -144,27 +171,35 @@ class BatchAudit:
             Exception: whatever it raises.
         """
         assert self._comparison is not None
+        choice = self._as_compared(choice)
         try:
-            with self._auditor.timing(is_comparison=True):
+            with self._auditor.timing(candidate):
                 error, name, is_rounding = self._comparison.compare(candidate)
         except Inconclusive as inconclusive:
             self._obstacle = str(inconclusive)
+            if isinstance(inconclusive, Unrepeatable):  # the chooser warns, and calls the loss once if it can
+                self._context.model.note_unrepeatable_loss()
+                raise AuditAgain from None
             self._do_without_audit(choice)
             return
         assert self._record is not None
         self._has_new_program |= self._suspect is None and self._record.program.has_grown
         if not is_rounding:
             text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size"
-            self._fail(Refusal(Code.DIFFERENT_RESULT, text, self._suspect_in(choice, candidate), Scope.FOREVER))
+            suspect = self._suspect_in(choice, candidate)
+            if suspect is Feature.TOKENS:
+                text = f"the {LOSS if name == GRADIENT else name} depends on the padding: {text}"
+            self._fail(Refusal(Code.DIFFERENT_RESULT, text, suspect, Scope.FOREVER))
         self._passed = Audit(self._context.number, error, self._comparison.share)
+        if choice.fast is not None and choice.skips and self._suspect is None:  # or features are yet to come back
+            choice.fast.verdict.note_compared()
         self._settle(choice)
 
     def watching(self, choice: BatchChoice) -> BatchChoice:
         """Return the choice for the real attempt, whose forwards are compared with the audited program."""
-        if self._record is None or not self._is_audited(choice):
+        if self._record is None or self._is_off or not self._is_audited(choice):
             return choice
-        is_settled = self._passed is not None or bool(self._obstacle)
-        return choice._replace(program=self._record.program, refuses_new_program=not is_settled)
+        return choice._replace(program=self._record.program, refuses_new_program=not self._is_program_settled())
 
     def end(self, choice: BatchChoice, schedule: Schedule, standing: list[Refusal]) -> Schedule:
         """Count a batch that has run, and return its schedule with what the audits say."""
@@ -174,45 +209,79 @@ class BatchAudit:
         if record is None:
             return schedule
         earlier = record.last
-        self._note_outcome(record, choice)
+        self._note_outcome(record, self._as_compared(choice))
         # If this is the first batch of its program, all is well, and the schedule has the reason.
         if self._suspect is not None and earlier is not None and not self._has_new_program:
             _warn_of_failure(self._suspect, self._context.number, earlier)
 
-        unexplained = (refusal for refusal in record.refusals if refusal.feature not in _EXPLAINED_BY_CHOOSER)
+        explained = [refusal for refusal in record.refusals if refusal.feature in _EXPLAINED_BY_CHOOSER]
+        unexplained = (refusal for refusal in record.refusals if not any(map(refusal.repeats, explained)))
         notes = [f"{refusal.feature} is off because {refusal.text}" for refusal in unexplained]
-        return replace(schedule, reason="; ".join([schedule.reason, *notes]), audit=record.last)
+        audit = None if self._is_off else record.last
+        return replace(schedule, reason="; ".join([schedule.reason, *notes]), audit=audit)
 
     def _is_audited(self, choice: BatchChoice) -> bool:
         tuning = self._context.tuning
-        if choice.is_shortcut or tuning.audit is None:
+        if choice.is_shortcut or choice.split.is_forced:  # with the latter, the user has accepted another gradient
             return False
-        if choice.split.is_forced:  # the user has accepted another gradient
-            return False
+        if self._is_off:
+            return choice.fast is not None and choice.skips and not choice.fast.verdict.is_compared
         features = self._features_of(choice)
         if features == [Feature.SECOND_WAVE] and tuning.microbatches == 1:  # which promises one call of the loss
             return tuning.audit != "auto"
         return bool(features)
 
+    def _as_compared(self, choice: BatchChoice) -> BatchChoice:
+        """Under ``audit=None`` only the fast path is compared, unless a budget needs the microbatches."""
+        if not self._is_off or choice.room is not None:
+            return choice
+        return BatchChoice.plain(self._context.batch, NOT_FASTER)._replace(fast=choice.fast)
+
+    def _is_program_settled(self) -> bool:
+        """Whether another audit could show no more of this batch's program."""
+        return bool(self._obstacle) or (self._passed is not None and not self._is_routine)
+
+    def _audited_program(self, record: AuditRecord) -> Program:
+        """A routine audit may take few samples, so it vouches for no new line. That gets an audit of its own."""
+        return Program() if self._is_routine else record.program
+
     def _is_due(self, record: AuditRecord, choice: BatchChoice) -> bool:
-        context = self._context
         if record.program.has_grown:
             self._has_new_program |= self._suspect is None  # a plainer way has lines of its own
             record.note_new_program()
+            record.note_size(parts.MeasuredSize())
+            if self._is_routine:
+                self._is_routine = False
+                self._passed = None
         if record.awaits_update:
-            record.note_weights(novelty.fingerprint_of_weights(context.model))
-        if not self._traits_of(choice) <= record.traits:
+            was_due = record.timing.is_due or self._is_new(record, choice)
+            record.note_weights(novelty.fingerprint_of_weights(self._context.model))
+            self._is_routine = record.timing.is_due and not was_due
+        if self._is_off or not self._traits_of(choice) <= record.traits:
             return True
         if self._suspect is not None and self._passed is None:
             return True
         if self._passed is not None or self._obstacle:
             return False
-        if record.timing.is_due:
+        return record.timing.is_due or self._is_new(record, choice)
+
+    def _is_new(self, record: AuditRecord, choice: BatchChoice) -> bool:
+        """Whether a choice or its batch differs from those of the earlier audits."""
+        context = self._context
+        if self._is_off or not self._traits_of(choice) <= record.traits:
             return True
         is_evaluated_again = record.last is not None and record.last.batch == context.number  # as by L-BFGS
         if choice.was_checked_at(context.number) and not is_evaluated_again:
             return True
         return novelty.is_wider(novelty.widths_of(context), record.widths, choice)
+
+    def _max_samples(self, record: AuditRecord, choice: BatchChoice) -> int | None:
+        """Return how many samples the audit has time for, or None for all."""
+        if self._is_off:
+            return _FEW_SAMPLES
+        is_start_under_budget = choice.room is not None and record.timing.num_batches < _START
+        is_brief = self._is_routine or (is_start_under_budget and self._context.tuning.audit == "auto")
+        return parts.samples_in_time(self._context, choice) if is_brief else None
 
     def _traits_of(self, choice: BatchChoice) -> set[str]:
         return {feature.value for feature in self._features_of(choice)} | novelty.traits_of(self._context, choice)
@@ -231,14 +300,14 @@ class BatchAudit:
         raise AuditFailed(*refusal)
 
     def _do_without_audit(self, choice: BatchChoice) -> None:
-        """Go on with the features that have been checked in another way, unless one of them has just failed."""
+        """Go on with the features that were compared in another way or before, unless one of them has just failed."""
         assert self._record is not None
         features = self._features_of(choice)
         if self._suspect is not None and self._passed is None:
             self._fail(self._suspect.of(features[0]))
         is_asked_for = {Feature.CHANNELS_LAST} if self._context.tuning.asks_for_channels_last else set()
-        unchecked = {kernel.feature for kernel in KERNELS} - is_asked_for
-        if self._record.last is None and (waiting := sorted(unchecked.intersection(features))):
+        waiting = sorted((_ONLY_AUDITED - is_asked_for).intersection(features))
+        if waiting and (self._record.last is None or self._is_new(self._record, choice)):
             text = f"the batch could not be audited, as {self._obstacle}"
             self._waiting.append(Refusal(Code.NOT_AUDITED, text, waiting[0], Scope.UNTIL_RETRY))
             raise AuditFailed(*self._waiting[-1])
@@ -248,14 +317,15 @@ class BatchAudit:
         setting = self._context.tuning.audit
         period = setting if isinstance(setting, int) else None
         if self._passed is not None:
-            if record.timing.num_batches == 0 and period is None:
+            if record.timing.num_batches == 0 and setting == "auto":
                 record.note_first_weights(novelty.fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
-            record.note_left_out(self._tried.difference(self._features_of(choice)))
         elif self._obstacle:
             logger.info("Batch %d is not audited, because %s.", self._context.number, self._obstacle)
             record.note_inconclusive(period)
         if self._passed is not None or self._obstacle:
+            record.note_left_out(self._tried.difference(self._features_of(choice)))
+        if self._is_program_settled():
             record.program.note_audited()  # what only the real forward calls, no audit can see
         elif record.program.has_grown:
             record.note_new_program()
@@ -265,7 +335,8 @@ class BatchAudit:
             record.note_refusal(refusal)
         if self._suspect is not None:
             record.note_refusal(self._suspect)
-        if self._passed is not None and self._passed.share == 1 and choice.split.verdict is not None:
+        has_seen_all = self._passed is not None and self._passed.share == 1 and not self._is_off
+        if has_seen_all and choice.split.verdict is not None:
             choice.split.verdict.note_audited(record.timing.due_at - record.timing.num_batches)
 
     def _features_of(self, choice: BatchChoice) -> list[Feature]:

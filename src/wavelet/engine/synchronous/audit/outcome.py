@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,16 +14,20 @@ from torch import Tensor, nn
 from wavelet.devices import tensors_in
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of
-from wavelet.waves.outputs import without_caches
+from wavelet.waves.outputs import leaves_of, needs_padding, without_caches
 
 GRADIENT = "gradient"
 LOSS = "loss"
 """Two of the names under which `differences` returns errors."""
+STATE = "value of "
+"""Begins those of the user's variables."""
 
 _SMALL = 1e-2
 """A loss or a statistic may be what is left of larger terms, so below this size differences count absolutely."""
 _NOT_AVERAGED = 2
 """An output may differ by so many times the tolerance, since it is not averaged as a loss is."""
+_TIES = 0.01
+"""The share of an output's integers that rounding is taken to change, where two scores are nearly equal."""
 _PIECES = 16
 """A large tensor is compared in so many pieces, so that the temporaries stay small beside it."""
 _MIN_PIECE = 2**12
@@ -39,12 +44,16 @@ class BatchOutcome(NamedTuple):
         loss, outputs: of the whole batch.
         gradient: of the parameters, and of any other tensor that the loss trains, such as an input.
         buffers: the model's, after the forward.
+        state: the numbers that the forward has left in the user's variables and objects, by their names.
+        has_outliers: whether any skipped token has held them.
     """
 
     loss: float
     outputs: Mapping[str, Sequence[Kept]]
     gradient: Projection
     buffers: Sequence[Kept]
+    state: Mapping[str, Sequence[Kept]]
+    has_outliers: bool = False
 
     @property
     def is_finite(self) -> bool:
@@ -71,10 +80,16 @@ def differences(
     errors = {
         GRADIENT: _gradient_error(model, found, wanted),
         LOSS: abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),
-        "buffers": _largest_error(found.buffers, wanted.buffers, ()),
+        "buffers": _largest_error(found.buffers, wanted.buffers, (), has_outliers=False),
     }
+    if found.has_outliers and needs_padding(wanted.outputs):
+        paddings = ()
     for name, output in wanted.outputs.items():
-        errors[f"output {name!r}"] = _largest_error(found.outputs.get(name, ()), output, paddings) / _NOT_AVERAGED
+        error = _largest_error(found.outputs.get(name, ()), output, paddings, has_outliers=found.has_outliers)
+        errors[f"output {name!r}"] = error / _NOT_AVERAGED
+    for name in found.state.keys() & wanted.state.keys():
+        error = _largest_error(found.state[name], wanted.state[name], paddings, has_outliers=found.has_outliers)
+        errors[f"{STATE}{name!r}"] = error / _NOT_AVERAGED
     # NaN is the worst error of all, but compares as false with any.
     return {name: math.inf if math.isnan(error) else error for name, error in errors.items()}
 
@@ -88,32 +103,43 @@ def _gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome)
 
 
 def _numbers_in(output: Any) -> list[Tensor]:
-    if isinstance(output, float):
-        return [torch.tensor(output, device="cpu")]
-    return list(tensors_in(output))
+    """Return its tensors, and one more for its Python numbers and the checksums of its strings."""
+    leaves = leaves_of(output, 0)
+    floats = [leaf for leaf in leaves if isinstance(leaf, float)]
+    integers = [leaf % 2**63 for leaf in leaves if isinstance(leaf, int)]
+    integers += [zlib.crc32(leaf.encode(errors="replace")) for leaf in leaves if isinstance(leaf, str)]
+    return [*tensors_in(output), *(torch.tensor(values, device="cpu") for values in (floats, integers) if values)]
 
 
-def _largest_error(found: Sequence[Kept], wanted: Sequence[Kept], paddings: Sequence[Tensor]) -> float:
+def _largest_error(
+    found: Sequence[Kept], wanted: Sequence[Kept], paddings: Sequence[Tensor], *, has_outliers: bool
+) -> float:
     if len(found) != len(wanted):
         return math.inf
-    return max((_error(ours(), plain(), paddings) for ours, plain in zip(found, wanted, strict=True)), default=0.0)
+    pairs = zip(found, wanted, strict=True)
+    return max((_error(ours(), plain(), paddings, has_outliers=has_outliers) for ours, plain in pairs), default=0.0)
 
 
-def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor]) -> float:
+def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor], *, has_outliers: bool) -> float:
+    """Rounding may change an integer, such as an argmax, altogether. So those count only if outliers may reach them."""
+    is_float = plain.is_floating_point()
     if plain.is_nested or plain.layout != torch.strided:
         return 0.0
     if ours.shape != plain.shape:
         return math.inf
-    if not plain.is_floating_point():  # rounding may change an argmax altogether
+    if not is_float and (plain.is_complex() or not has_outliers):
         return 0.0
-    ours, plain = torch.atleast_1d(ours, plain)
+    ours, plain = torch.atleast_1d(ours, plain) if is_float else torch.atleast_1d(ours.double(), plain.double())
     padding = _padding_of(ours, paddings)
-    # In other shapes, such as shifted ones, trimming has left zeros.
-    ignores_zeros = padding is None and bool(paddings) and ours.dim() > 1
+    # Skipping may change only the padding of features, such as logits. A caller may well add up any other values.
+    if has_outliers and not (is_float and ours.dim() == 3):
+        padding = None
+    ignores_zeros = padding is None and bool(paddings) and ours.dim() > 1  # which trimming has left
 
     num_pieces = max(1, min(_PIECES, len(plain), plain.numel() // _MIN_PIECE))
     distance = 0.0
     size = 0.0
+    num_different = 0
     for index in range(num_pieces):
         our_piece, plain_piece = ours[index::num_pieces], plain[index::num_pieces]
         is_ignored = (our_piece == plain_piece) | (our_piece.isnan() & plain_piece.isnan())
@@ -123,7 +149,9 @@ def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor]) -> float:
             is_ignored |= our_piece == 0
         distance = math.hypot(distance, _norm((our_piece - plain_piece).masked_fill_(is_ignored, 0)))
         size = math.hypot(size, _norm(plain_piece.nan_to_num(0, 0, 0)))
-    return math.inf if math.isnan(distance) else distance / max(size, _SMALL)
+        num_different += 0 if is_float else int((~is_ignored).sum())
+    error = math.inf if math.isnan(distance) else distance / max(size, _SMALL)
+    return error if is_float else min(error, max(0.0, num_different / max(1, plain.numel()) - _TIES))
 
 
 def _norm(tensor: Tensor) -> float:

@@ -1,13 +1,12 @@
-"""The part of a batch that is audited when the plain loop on all of it does not fit, and the way in which that runs.
+"""The part of a batch that is audited when there is no room or no time for all of it, and the way in which that runs.
 
-A part keeps the features of its batch, and its microbatches are the batch's first ones or pieces of them. So whatever
+A part keeps the features of its batch, and its microbatches are some of the batch's or pieces of them. So whatever
 bounds the memory of the batch bounds that of the part. For example, of microbatches with 4, 4, 6 and 10 samples, a part
 of at most 15 has the first three, and one of at most 6 has three samples from each of the first two.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -16,29 +15,73 @@ import torch
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves import schedules
+from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.batch.padding import find_sides, sample_lengths
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.microbatches.microbatch import Microbatch
 from wavelet.waves.microbatches.splitter import weighted_split
 
-_GROWTH = 4
-"""How many times as many samples each further measurement has. Larger steps need fewer, but extrapolate further."""
-_SAFETY = 1.2
-"""Memory may grow somewhat faster than the samples, as the scores of a contrastive loss do."""
+_BRIEF_SHARE, _BRIEF_WORK = 0.25, 8e9
+"""A brief audit takes a quarter of the samples, or more while their forward takes two cores a tenth of a second."""
+_GROUP_SIZES = 1, 2, 3, 4, 6, 8, 12
+"""A loss that needs whole batches may take their samples in groups, so a part keeps a divisor that its batch has."""
 
 
 class AuditedPart(NamedTuple):
-    """Some samples of a batch, as a batch of their own, and the positions in that of each microbatch's samples."""
+    """Some samples of a batch, as a batch of their own, and the positions in that of each microbatch's samples.
+
+    They ``may_overlap`` unless they come in another order than a budget has planned for.
+    """
 
     rows: Rows
     groups: list[list[int]]
+    may_overlap: bool
 
 
-def part_of(rows: Rows, choice: BatchChoice, size: int) -> AuditedPart:
+class MeasuredSize(NamedTuple):
+    """How many samples the plain loop had room for, the fewest that will do, and whether those were all that it wanted.
+
+    They had ``width`` elements each, and ``room`` bytes together.
+    """
+
+    fitting: int = 0
+    fewest: int = 1
+    were_all: bool = True
+    width: float = 1.0
+    room: float = 1.0
+
+    def num_fitting(self, wanted: int, width: float, room: float) -> int:
+        """Return how many samples of another batch fit, if memory grows as the width squared; 0 to measure again."""
+        size = int(self.fitting * min(1, self.width / width) ** 2 * min(1, room / self.room))
+        is_limited_by_measurement = self.were_all and wanted > self.fitting
+        return 0 if size < self.fewest or is_limited_by_measurement else min(wanted, size)
+
+
+def samples_in_time(context: BatchContext, choice: BatchChoice) -> int | None:
+    """Return how many samples a brief audit takes, or None for all."""
+    measured = choice.verdict and choice.verdict.evidence.cost
+    if not measured or not isinstance(context.rows, Rows):
+        return None
+    share = max(_BRIEF_SHARE, _BRIEF_WORK / (measured.per_element * max(1, context.elements)))
+    return max(2, int(share * context.rows.size)) if share < 1 else None
+
+
+def part_of(context: BatchContext, choice: BatchChoice, size: int) -> AuditedPart:
     """Return a part with at most ``size`` samples, in the order that they have in the batch."""
-    groups = _first_groups(choice, rows.size, size)
+    rows = context.rows
+    assert isinstance(rows, Rows)
+    if choice.split.is_whole:
+        groups = [list(range(rows.size))]
+        size -= size % max(group for group in _GROUP_SIZES if group <= size and rows.size % group == 0)
+    else:
+        groups = [microbatch.rows for microbatch in choice.split.microbatches]
+    ordered = _showing_skipped_tokens(context, rows, groups) if choice.skips else groups
+    has_moved = set(ordered[0]) != set(groups[0])
+    groups = _first_groups(ordered, size, fewest_samples(choice))
     samples = sorted(sample for group in groups for sample in group)
     position_of = {sample: position for position, sample in enumerate(samples)}
-    return AuditedPart(rows.subset(samples), [[position_of[sample] for sample in group] for group in groups])
+    positions = [[position_of[sample] for sample in group] for group in groups]
+    return AuditedPart(rows.subset(samples), positions, may_overlap=not has_moved)
 
 
 def fewest_samples(choice: BatchChoice) -> int:
@@ -61,43 +104,27 @@ def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) ->
     threads = torch.get_num_threads()
     if choice.schedule.name == "layer by layer":
         schedule = schedules.layer_by_layer(count, count, threads, choice.schedule.waves)
-    elif choice.schedule.waves > 1 and count > 1:
+    elif choice.schedule.waves > 1 and count > 1 and part.may_overlap:
         schedule = schedules.tick_tock(count, threads, choice.schedule.waves, "unchanged")
     else:
         schedule = schedules.serial(count, threads)
     return choice._replace(split=of_part, schedule=schedule)
 
 
-def most_samples(total: int, fewest: int, room: float, peak_of: Callable[[int], float]) -> int:
-    """Return how many samples fit in ``room``, by measuring ever more of them; 0 if not even the ``fewest`` do."""
-    earlier_size = 0
-    earlier_peak = 0.0
-    fitting = 0
-    for size in _sizes(fewest, total):
-        peak = peak_of(size)
-        if peak > room:
-            return earlier_size
-        per_sample = max(1.0, _SAFETY * (peak - earlier_peak) / (size - earlier_size))
-        fitting = size + int((room - peak) / per_sample)
-        is_roomy = _GROWTH * peak * total / size <= room
-        if is_roomy or fitting < _GROWTH * size:
-            break
-        earlier_size, earlier_peak = size, peak
-    return min(total, fitting)
+def _showing_skipped_tokens(context: BatchContext, rows: Rows, groups: list[list[int]]) -> list[list[int]]:
+    """Order groups and their samples so that even the first two have padding, or else a common prefix."""
+    lengths = sample_lengths(rows, find_sides(rows.batch, context.padding_ids)).sum(1).tolist()
+    sharing = Padding(rows.batch, context.padding_ids).sharing_rows()
+    ordered = []
+    for group in groups:
+        first = [sample for sample in sharing if sample in group] or group[:1]
+        of_other_length = [sample for sample in group if lengths[sample] != lengths[first[0]]]
+        ordered.append(list(dict.fromkeys([*first, *of_other_length[:1], *group])))
+    return sorted(ordered, key=lambda group: len({lengths[sample] for sample in group}) == 1)
 
 
-def _sizes(fewest: int, total: int) -> Iterator[int]:
-    size = fewest
-    while size < total:
-        yield size
-        size *= _GROWTH
-
-
-def _first_groups(choice: BatchChoice, total: int, size: int) -> list[list[int]]:
-    if choice.split.is_whole:
-        return [list(range(min(size, total)))]
-    groups = [microbatch.rows for microbatch in choice.split.microbatches]
-    if len(groups) == 1 or size < 2 * fewest_samples(choice):
+def _first_groups(groups: list[list[int]], size: int, fewest: int) -> list[list[int]]:
+    if len(groups) == 1 or size < 2 * fewest:
         return [groups[0][:size]]
     num_whole = sum(end <= size for end in accumulate(map(len, groups)))
     if num_whole >= 2:

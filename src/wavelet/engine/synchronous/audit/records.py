@@ -5,14 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from wavelet.waves.checks.history import GROWTH, CheckSchedule
+from wavelet.engine.synchronous.audit.parts import MeasuredSize
+from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, GROWTH, CheckSchedule
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit
-
-_FIRST_REGULAR = 64
-"""The batch of the first audit that no change has caused. An audit takes up to six steps, so with those of the first
-batch and of the first update, that is all that a run of a few hundred steps can afford."""
 
 
 @dataclass
@@ -27,6 +24,8 @@ class AuditRecord:
         traits: of the data and the ways that were audited since the program last grew.
         widths: for each field, the most elements per sample in an audited batch.
         first_weights: their fingerprint at the first audit, until they have moved.
+        size: of the plain loop under a budget. It only saves time, as does the next, so neither is stored.
+        fills_in_range: whether the loss cannot take outliers at the padding.
     """
 
     timing: CheckSchedule = field(default_factory=CheckSchedule)
@@ -36,11 +35,13 @@ class AuditRecord:
     traits: set[str] = field(default_factory=set)
     widths: dict[str, float] = field(default_factory=dict)
     first_weights: float | None = None
+    size: MeasuredSize = field(default_factory=MeasuredSize)
+    fills_in_range: bool = False
 
     @property
     def awaits_update(self) -> bool:
         """Whether to look for the first change of the weights. Later, the first regular audit stands in for that."""
-        return self.first_weights is not None and self.timing.num_batches < _FIRST_REGULAR
+        return self.first_weights is not None and self.timing.num_batches < FIRST_REGULAR_AUDIT
 
     def standing_refusals(self) -> list[Refusal]:
         """Return the refusals that hold for the next batch."""
@@ -62,6 +63,14 @@ class AuditRecord:
         for name, width in widths.items():
             self.widths[name] = max(width, self.widths.get(name, 0))
 
+    def note_size(self, size: MeasuredSize) -> None:
+        """Remember how many samples the budget has had room for."""
+        self.size = size
+
+    def note_range(self, fills_in_range: bool) -> None:
+        """Remember the values at the padding with which an audit has passed."""
+        self.fills_in_range = fills_in_range
+
     def note_new_program(self) -> None:
         """Have each way and each trait audited again."""
         self.traits.clear()
@@ -73,7 +82,7 @@ class AuditRecord:
         self.refusals = [refusal for refusal in self.refusals if refusal.scope is Scope.FOREVER]
         self.timing.note_decided()
         num_batches = self.timing.num_batches
-        self.timing.wait(period or max(_FIRST_REGULAR, GROWTH * num_batches) - num_batches)
+        self.timing.wait(period or max(FIRST_REGULAR_AUDIT, GROWTH * num_batches) - num_batches)
 
     def note_left_out(self, features: set[Feature]) -> None:
         """Have features audited when they come back, since the batch gave them up before its audit passed."""

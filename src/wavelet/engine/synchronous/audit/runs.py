@@ -28,7 +28,6 @@ from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
-from wavelet.waves.checks.device_asserts import asserting_on_host
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.probe import reaches_back
@@ -36,8 +35,9 @@ from wavelet.waves.checks.projection import Projection, projected, projector
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
+from wavelet.waves.microbatches.weighting import weighted
 from wavelet.waves.operator_observer import allows_function_mode
-from wavelet.waves.refusal import Code, Refused
+from wavelet.waves.refusal import Code, Feature, Refused
 
 
 class Reference(NamedTuple):
@@ -58,7 +58,9 @@ class Reference(NamedTuple):
     is_loss_rounded: bool
 
 
-def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: bool = False) -> Reference:
+def run_plainly(
+    workspace: Workspace, device: Device, batch: Any, request: GradientRequest, *, traces: bool = False
+) -> Reference:
     """Run a batch as the plain loop does, in little memory. If it ``traces``, it finds all modules that it uses.
 
     Raises:
@@ -72,20 +74,22 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
     with ExitStack() as stack:
         stack.callback(activations.close)
         stack.enter_context(model.without_ddp())
-        sandbox, state = stack.enter_context(_traceless(workspace, device, model.others.values()))
+        sandbox, state, loss_state = stack.enter_context(_traceless(workspace, device, model.others.values()))
         state.add_named_by(workspace.options.loss)
         num_named = len(state.called)
         first_node = next_node_number()
         with activations.of_activations(), _without_masks(model), state.tracing_once() if traces else nullcontext():
             loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
         sandbox.end_forward()
+        scaled = weighted(weighted(loss, request.estimate), 1 if request.multiplier is None else request.multiplier)
         for module in state.called[num_named:]:
             model.note_outside(module)
         outputs = kept_outputs(outputs, results)
         buffers = kept(_buffers_of(model), results)
+        kept_state = kept_outputs(loss_state.new_values(), results)
         results.require_complete()
 
-        graph = Graph(loss)
+        graph = Graph(scaled)
         if reaches_back(graph, first_node):  # the backward would free it
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
         is_loss_rounded = sandbox.rounds(loss, graph.leaves.values())
@@ -94,20 +98,27 @@ def run_plainly(workspace: Workspace, device: Device, batch: Any, *, traces: boo
         with without_autocast(model.device), reusing_gradients(graph):
             if model.sharded_modules():  # FSDP moves each gradient to its shard
                 stack.enter_context(_without_gradients(trained))
-                delegate(loss.backward)
+                delegate(scaled.backward)
                 gradient = _projection_of(trained)
             else:
-                gradient = projector(model.module, graph)(loss)
-        outcome = BatchOutcome(loss.item(), outputs, gradient, buffers)
+                gradient = projector(model.module, graph)(scaled)
+        outcome = BatchOutcome(loss.item(), outputs, gradient, buffers, kept_state)
     return Reference(outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded)
 
 
-def candidate_for(workspace: Workspace, choice: BatchChoice) -> Attempt:
+class NotFinite(Refused):
+    """An attempt with outliers has a loss or a gradient that is not finite, although the plain loop's is."""
+
+
+def candidate_for(
+    workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, fills_in_range: bool
+) -> Attempt:
     """Return an attempt in the chosen way, of which neither the other ranks nor the earlier gradients get anything."""
-    fast = choice.fast and replace(choice.fast, has_dropout=False)
+    fast = choice.fast and replace(
+        choice.fast, has_dropout=False, has_outliers=True, is_trial=is_trial, fills_in_range=fills_in_range
+    )
     inside = choice.inside and replace(choice.inside)
-    same_way = choice._replace(fast=fast, inside=inside)
-    return Attempt(workspace, same_way, GradientRequest.constant(1.0), LocalPeers(), is_repeated=True)
+    return Attempt(workspace, choice._replace(fast=fast, inside=inside), request, LocalPeers(), is_repeated=True)
 
 
 def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> BatchOutcome:
@@ -115,38 +126,47 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
     model = attempt.workspace.model
     with ExitStack() as stack:
         # The attempt watches the calls of modules itself, and only one can.
-        sandbox, _ = stack.enter_context(_traceless(attempt.workspace, device, reference.others, watches=False))
+        isolation = _traceless(attempt.workspace, device, reference.others, watches=False)
+        sandbox, _, loss_state = stack.enter_context(isolation)
         sandbox.end_forward()  # the attempt has backwards of its own
         sandbox.ignore_gradients_of(reference.trained)
         stack.enter_context(_without_gradients(reference.trained))
         stack.enter_context(attempt)
         attempt.run()
-        attempt.verify()
         attempt.gradient.complete()
         shares = attempt.gradient.shares
         outputs = kept_outputs(shares.outputs, None)
         buffers = kept(_buffers_of(model), None)
-        return BatchOutcome(shares.loss().item(), outputs, _projection_of(reference.trained), buffers)
+        has_outliers = attempt.choice.fast is not None and attempt.choice.fast.ledger.has_padding
+        is_one_call = attempt.choice.split.is_whole and attempt.choice.inside is None
+        skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
+        state = kept_outputs(loss_state.new_values(), None) if skips_in_one_call else {}
+        gradient = _projection_of(reference.trained)
+        outcome = BatchOutcome(shares.loss().item(), outputs, gradient, buffers, state, has_outliers)
+        if has_outliers and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
+            text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
+            raise NotFinite(Code.DIFFERENT_RESULT, text, Feature.TOKENS)
+        attempt.verify()
+        return outcome
 
 
 @contextmanager
 def _traceless(
     workspace: Workspace, device: Device, others: Iterable[nn.Module], *, watches: bool = True
-) -> Iterator[tuple[Sandbox, ModuleChanges]]:
+) -> Iterator[tuple[Sandbox, ModuleChanges, LossState]]:
     model = workspace.model
     is_gathering = bool(model.sharded_modules())
     sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True)
     with ExitStack() as stack:
         stack.enter_context(eager())
-        stack.enter_context(LossState(workspace.options.loss, model.module))
+        loss_state = stack.enter_context(LossState(workspace.options.loss, model.module))
         state = stack.enter_context(rehearsal(model.module, device, list(others), watches=watches))
         if is_gathering:
             stack.callback(abandon_forward, model.module)
-        stack.enter_context(asserting_on_host(model.device))
         stack.enter_context(sandbox)
         if has_other_ranks():
             stack.enter_context(LocalCollectives())
-        yield sandbox, state
+        yield sandbox, state, loss_state
 
 
 def _without_masks(model: Model) -> AbstractContextManager[Any]:

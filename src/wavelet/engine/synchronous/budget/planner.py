@@ -174,7 +174,7 @@ class BudgetPlanner:
             split, verdict = self._split(context, request, retry, memory.room)
             fast = None
             if self._given_plan is None:  # which was measured as the model is written
-                split, fast, _ = self._chooser.fast_path(context, split, verdict, retry, self.saving)
+                split, fast, _ = self._chooser.fast_path(context, split, verdict, retry)
 
         fit = self._fit(context, split, request, retry, memory.room, fast)
         profile = profile_of(

@@ -20,7 +20,6 @@ from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.buffers_and_attributes import Slot
-from wavelet.waves.checks.device_asserts import asserting_on_host
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
@@ -39,7 +38,7 @@ def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
     last_four = list(range(1, rows.size))[::-1][:4]
 
     def forward(samples: list[int]) -> None:
-        with eager(), model.without_ddp(), asserting_on_host(model.device), Sandbox(module), DroppedActivations(module):
+        with eager(), model.without_ddp(), Sandbox(module), DroppedActivations(module):
             run_loss(model, options, move(rows.select(samples), None, copy=True))
 
     def setup_by(samples: list[int], then: list[int]) -> dict[Slot, Any] | None:

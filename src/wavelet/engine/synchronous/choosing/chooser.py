@@ -1,15 +1,13 @@
 """Choosing the microbatches, the fast path and the schedule of each batch.
 
 The decisions come in that order, and each may run a check. None reads a clock: they follow from the model, the batch
-and the number of threads. For example, MiniLM with two threads and a batch of shape (32, 48) may get four trimmed
-microbatches, skipping with the fast dropout, and tick-tock.
+and the number of threads. For example, MiniLM with two threads keeps a batch of shape (32, 48) whole, and skips its
+padding. A batch of shape (8, 512) also gets four trimmed microbatches in tick-tock, which halve its activations.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -78,7 +76,7 @@ class Chooser:
         self._waves = waves
         self._is_cpu = isinstance(device, Cpu)
         self._shortcuts = Shortcuts()
-        self._has_warned_of_iterator = False
+        self._has_warned_of_calls = False
         self.verdicts = {} if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others)
         self.fast_paths = FastPaths(model, device, options)
@@ -102,9 +100,6 @@ class Chooser:
         """Choose for a batch without a budget, given what its earlier attempts have given up."""
         request = self.split_request(context)
         split, verdict = self.split(context, request, retry)
-        if self._has_guessed_skipping(context, split, retry):
-            self.fast_paths.check(context, split, retry)
-            split, verdict = self.split(context, request, retry)
         split, fast, unskipped = self.fast_path(context, split, verdict, retry)
 
         split = split._replace(overlapped_bytes=context.overlapped_bytes)
@@ -134,6 +129,8 @@ class Chooser:
             can_repeat=context.can_repeat,
             is_on_gpu=not self._is_cpu,
             batch_number=context.number,
+            resting_bytes=self._model.training_bytes(),
+            needs_weighting=context.weighs_ranks,
         )
 
     def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
@@ -180,6 +177,9 @@ class Chooser:
     def checked_split(self, context: BatchContext, verdict: Verdict, request: SplitRequest, retry: Retry) -> Split:
         """Split a batch against which nothing speaks but, perhaps, the gradient check."""
         assert isinstance(context.rows, Rows)
+        # The cost model must know what skipping saves before it chooses.
+        if (measured := self.fast_paths.check_if_due(context, retry)) and verdict.evidence.cost is None:
+            verdict.note_cost(measured)
         request = replace(
             request,
             skipping=self.fast_paths.time_per_token(context, retry),
@@ -193,18 +193,13 @@ class Chooser:
         return split
 
     def fast_path(
-        self,
-        context: BatchContext,
-        split: Split,
-        verdict: Verdict | None,
-        retry: Retry,
-        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
+        self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
     ) -> tuple[Split, FastPath | None, Refusal | None]:
         """Return ``split`` with any reason against skipping added to its own, the fast path, and that refusal."""
         if verdict is None:
             fast, unskipped = None, retry.refusals.get(Feature.TOKENS)
         else:
-            fast, unskipped = self.fast_paths.choose(context, split, retry, saving)
+            fast, unskipped = self.fast_paths.choose(context, split, retry)
         if unskipped is not None and not unskipped.repeats(split.refusal):
             consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
             split = split.with_note(f"{consequence} because {unskipped.text}")
@@ -269,19 +264,23 @@ class Chooser:
         return self._against_repeated_calls(request)
 
     def _against_repeated_calls(self, request: SplitRequest) -> Refusal | None:
-        """Return a refusal if the loss uses an iterator, unless the options need several calls. Warn once."""
-        name = iterator_reached_by(self._options.loss, self._model.module)
-        if not name:
+        """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
+        if name := iterator_reached_by(self._options.loss, self._model.module):
+            text = f"the loss uses the iterator {name!r}, which cannot be rewound"
+            remedy = "Take its items outside the loss, and add them to the batch"
+        elif self._model.has_unrepeatable_loss:
+            text = "the loss gives another result each time that it is called on the same batch"
+            remedy = "Move what changes from call to call out of the loss, and add it to the batch"
+        else:
             return None
-        text = f"the loss uses the iterator {name!r}, which cannot be rewound"
         needs_calls = self._options.request is not None or (request.count or 1) > 1
         if needs_calls:
-            consequence = "A budget or microbatches= needs several calls for a batch, and each may take items from it"
+            consequence = "A budget or microbatches= needs several calls for a batch, and none of them can be undone"
         else:
             consequence = "Wavelet therefore calls the loss once for each batch, as the plain loop does"
-        if not self._has_warned_of_iterator:
-            self._has_warned_of_iterator = True
-            warn(f"{text}. {consequence}. Take its items outside the loss, and add them to the batch.", ScheduleWarning)
+        if not self._has_warned_of_calls:
+            self._has_warned_of_calls = True
+            warn(f"{text}. {consequence}. {remedy}.", ScheduleWarning)
         return None if needs_calls else Refusal(Code.CHANGES_STATE, text)
 
     def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
@@ -297,11 +296,6 @@ class Chooser:
         if request.is_on_gpu:
             return _ON_GPU
         return _CASTS if self._model.wrappers and self._casts_weights(verdict) else None
-
-    def _has_guessed_skipping(self, context: BatchContext, split: Split, retry: Retry) -> bool:
-        """Whether the cost model has chosen the microbatches before any check has shown what skipping saves."""
-        has_asked_cost_model = split.verdict is not None or split.is_whole_because(Code.NOT_FASTER)
-        return has_asked_cost_model and self.fast_paths.time_per_token(context, retry) == 0
 
     def _forced(self, rows: Rows, count: int, whole: Split) -> Split:
         """Split a batch that would stay whole, because the user has asked for ``count`` microbatches."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from wavelet._utils._torch import self_tests
@@ -74,13 +72,11 @@ class FastPaths:
         return self._against_fast_path(context) or retry.refusals.get(TOKENS)
 
     def time_per_token(self, context: BatchContext, retry: Retry) -> float | None:
-        """Return the relative time of a real token under skipping; 0 before its first check, and None without it."""
+        """Return the relative time of a real token under skipping; None unless a check has allowed that."""
         verdict = self.verdicts.get(context.kind)
-        if verdict is not None and verdict.refusal:
+        if verdict is None or verdict.refusal or not self.wants_skipping() or self.obstacle(context, retry):
             return None
-        if not self.wants_skipping() or self.obstacle(context, retry):
-            return None
-        return 0.0 if verdict is None else verdict.per_token
+        return verdict.per_token
 
     def time_per_skipped_token(self, context: BatchContext) -> float:
         """Return it relative to that of a real token. It is lower if a check has seen the fast attention at work."""
@@ -95,32 +91,31 @@ class FastPaths:
             return None
         return Padding(context.batch, context.padding_ids).prefixes()
 
-    def check(self, context: BatchContext, split: Split, retry: Retry) -> None:
-        """Run the check for skipping now."""
+    def check_if_due(self, context: BatchContext, retry: Retry) -> cost.Cost | None:
+        """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
+        if not self.wants_skipping() or self.obstacle(context, retry):
+            return None
+        request = self.request(context, retry)
+        if not self.skipper.is_due(request):
+            return None
         with self._model.without_ddp():
-            self.skipper.check(self.request(context, split, retry))
+            return self.skipper.check(request)
 
-    def choose(
-        self,
-        context: BatchContext,
-        split: Split,
-        retry: Retry,
-        saving: Callable[[], AbstractContextManager[Any]] = nullcontext,
-    ) -> tuple[FastPath | None, Refusal | None]:
+    def choose(self, context: BatchContext, split: Split, retry: Retry) -> tuple[FastPath | None, Refusal | None]:
         """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
         if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
             return None, None
         if not self.wants_skipping():
             return self._without_skipping(context, split, retry), None
-        outcome = self.obstacle(context, retry) or self._skipping(context, split, retry, saving)
+        outcome = self.obstacle(context, retry) or self._skipping(context, split, retry)
         if isinstance(outcome, FastPath):
             return outcome, None
         if is_lasting(outcome):  # the same causes speak against the other parts
             return None, outcome
         return self._without_skipping(context, split, retry), outcome
 
-    def request(self, context: BatchContext, split: Split | None, retry: Retry) -> SkipRequest:
-        """Describe a batch that would skip; ``split`` is None if it will stay whole."""
+    def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
+        """Describe a batch that would skip."""
         tuning = self._options.tuning
         sharded = self._model.sharded_modules()
         parts = {TOKENS, SELECTION, *self._kernels(beside_skipping=True)}
@@ -144,8 +139,7 @@ class FastPaths:
             is_on_gpu=not self._is_cpu,
             masked=modules_with_masks(self._model.all_modules()) if may_hook else (),
         )
-        sides = split.verdict.evidence.sides if split is not None and split.verdict is not None else None
-        return SkipRequest(context.batch, context.rows, path, sides, context.number)
+        return SkipRequest(context.batch, context.rows, path, context.number)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the verdicts as plain values."""
@@ -155,19 +149,14 @@ class FastPaths:
         """Restore what `state_dict` returned."""
         self.verdicts = {kind: SkipVerdict.from_state(stored) for kind, stored in state.items()}
 
-    def _skipping(
-        self, context: BatchContext, split: Split, retry: Retry, saving: Callable[[], AbstractContextManager[Any]]
-    ) -> FastPath | Refusal:
+    def _skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | Refusal:
         """Return how the batch skips or why it does not, after a check if one is due."""
         if not split.needs_skipping:
             return _AS_FAST
-        request = self.request(context, split, retry)._replace(saving=saving)
-        verdict = request.path.verdict
-        may_gain = self._never_gains_on_gpu(context, split, verdict) is None
-        if may_gain and self.skipper.is_due(request):
-            with self._model.without_ddp():
-                self.skipper.check(request)
-        outcome = self.skipper.plan(request)
+        verdict = self._verdict_on(context)
+        if self._never_gains_on_gpu(context, split, verdict) is None:
+            self.check_if_due(context, retry)
+        outcome = self.skipper.plan(self.request(context, retry))
         if isinstance(outcome, Refusal):
             return outcome
         return (

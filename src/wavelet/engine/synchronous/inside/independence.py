@@ -261,7 +261,7 @@ def _at_real_tokens(output: Tensor, placement: Placement | None, call: ModuleCal
 def _is_padding_unread(whole: ModuleCall, cut: ModuleCall, finding: Finding, fast: FastPath | None) -> bool:
     """Whether the loss is known not to read what trimming would take from the outputs.
 
-    That is so where skipping changes all of it, since the loss has passed that check. It does not change a returned
+    That is so where skipping changes all of it, since an audit puts outliers there. It does not change a returned
     mask, or features that the module has set to zero, on which the loss may rely.
     """
     trimmed = {index: placement for index, placement in finding.placements.items() if placement.axis}
@@ -270,7 +270,7 @@ def _is_padding_unread(whole: ModuleCall, cut: ModuleCall, finding: Finding, fas
     if fast is None:
         return False
     all_rows = whole.piece(list(range(whole.size)))
-    trial = replace(fast, is_trial=True)
+    trial = replace(fast, is_trial=True, has_outliers=True, has_dropout=False)
     with Sandbox(whole.module), DroppedActivations(whole.module):
         plain = leaves_of(whole.run(all_rows, {}).result)
         with trial.microbatch(whole.tensors, (), measuring=False):

@@ -13,7 +13,7 @@ In the first two ways the ranks also vote after each attempt, and all repeat the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
@@ -21,13 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.wrappers import (
-    abandon_forward,
-    can_gather,
-    kept_gathered,
-    reduce_gathered,
-    reduces_each_backward,
-)
+from wavelet._utils._torch.wrappers import can_gather, kept_gathered, reduce_gathered, reduces_each_backward
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS
@@ -43,7 +37,7 @@ from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.memory.plan import BudgetError
 from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
+from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.fast_path import FastPath
 
 _SKIPS = Refusal(Code.COMMUNICATES, "under FSDP a batch that skips tokens stays whole")
@@ -219,21 +213,17 @@ class ShardedPeers(Peers):
         return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping()
 
     def _vote_on_skipping(self, retry: Retry) -> None:
-        """Find how the batch skips, if all ranks' do. Their checks gather weights, so they run together."""
+        """Find how the batch skips, if all ranks' do."""
         fast_paths = self._runner.chooser.fast_paths
         if self._sharding.on_any_rank(self._objects_to_skipping(retry)):
             return
-        request = fast_paths.request(self._context, None, retry)
-        if self._sharding.on_any_rank(fast_paths.skipper.is_due(request)):
-            planner = self._runner.planner
-            saving = nullcontext if planner is None else planner.saving
-            try:
-                fast_paths.skipper.check(request._replace(together=self._together, saving=saving))
-            except Exception as error:
-                if not is_own_fault(error):
-                    raise
-                retry.note_fault(error)  # the verdict now refuses, which the other ranks learn below
-        outcome = fast_paths.skipper.plan(request)
+        try:
+            fast_paths.check_if_due(self._context, retry)
+        except Exception as error:
+            if not is_own_fault(error):
+                raise
+            retry.note_fault(error)  # the verdict now refuses, which the other ranks learn below
+        outcome = fast_paths.skipper.plan(fast_paths.request(self._context, retry))
         has_any_refused = self._sharding.on_any_rank(isinstance(outcome, Refusal))
         if isinstance(outcome, Refusal):
             self._unskipped = outcome
@@ -251,19 +241,6 @@ class ShardedPeers(Peers):
         if cost.is_tiny(model.size, context.elements) or not reduces_each_backward(model.module):
             return True
         return bool(fast_paths.obstacle(context, retry) or model.needs_own_backward())
-
-    @contextmanager
-    def _together(self) -> Iterator[None]:
-        """Surround a phase of a check, so that no rank goes on to gather weights if another has raised."""
-        try:
-            yield
-        except Exception:
-            abandon_forward(self._model.module)
-            self._sharding.on_any_rank(True)
-            raise
-        if self._sharding.on_any_rank(False):
-            abandon_forward(self._model.module)
-            raise Refused(*_FAILED_ELSEWHERE)
 
     def _whole_with_fast_path(self, refusal: Refusal, retry: Retry) -> BatchChoice:
         """Return the whole batch and what is left of its fast path. A planner must take both as they are."""
