@@ -163,4 +163,11 @@ MUTANTS = [
         "if False else {}",
         "tests/waves/checks/test_loss_state.py::test_state_that_reads_the_padding_keeps_all_tokens[in a dict]",
     ),
+    Mutant(
+        "state-verified",
+        "engine/synchronous/attempts/attempt_verifier.py",
+        "self._verification.require_known_side_effects()",
+        "pass",
+        "tests/waves/checks/test_loss_state.py::test_logging_that_begins_later_happens_once_for_each_batch",
+    ),
 ]

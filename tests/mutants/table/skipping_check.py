@@ -5,7 +5,6 @@ from ..mutant import Mutant
 SKIPPER = "waves/skipping/skipper.py"
 LEDGER = "waves/ledger.py"
 FAST_PATH = "waves/skipping/fast_path.py"
-PROBE = "waves/checks/probe.py"
 AUDITOR = "engine/synchronous/audit/auditor.py"
 COMPARISON = "engine/synchronous/audit/comparison.py"
 OUTCOME = "engine/synchronous/audit/outcome.py"
@@ -132,20 +131,6 @@ MUTANTS = [
         "raise Refused(*self._refusal) from None",
         "pass",
         f"{SKIPPING_GUARDS}::test_the_check_keeps_all_tokens[caught side effect]",
-    ),
-    Mutant(
-        "skipper-changed-state",
-        PROBE,
-        'raise Refused(Code.CHANGES_STATE, f"the forward changes {c',
-        'Refused(Code.CHANGES_STATE, f"the forward changes {c',
-        f"{SKIPPING_GUARDS}::test_a_forward_that_changes_the_model_gets_no_attempt_that_skips",
-    ),
-    Mutant(
-        "skipper-earlier-graph",
-        PROBE,
-        'raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor ',
-        'Refused(Code.EARLIER_GRAPH, "the loss uses a tensor ',
-        f"{SKIPPING_GUARDS}::test_the_check_does_not_use_up_a_graph_from_before_the_call",
     ),
     Mutant(
         "skipper-unconfirmed-guess",

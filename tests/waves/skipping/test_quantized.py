@@ -7,6 +7,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
+from tests.support.logs import Log
 from tests.support.texts import WORDS, assert_plain, classify, texts
 from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.skipping import quantized
@@ -69,7 +70,7 @@ def run(model, **options):
 @pytest.mark.parametrize("options", [{}, {"budget": "8MiB"}])
 @pytest.mark.parametrize("reentrant", [None, False, True])
 def test_a_custom_function_gets_only_the_real_tokens(reentrant, options):
-    rows = []
+    rows = Log()
     schedule = run(Adapted(lambda: InEightBits(rows.append), reentrant), **options)
     assert MASK.sum() in rows
     assert schedule.computed == pytest.approx(REAL)

@@ -118,9 +118,6 @@ class ForwardVerification:
                 changes.add(differs, partial(_stay_whole, name))
             changes.read()
 
-        variable = self._loss_state.changed()
-        if self._verdict.is_new_side_effect(bool(variable)):
-            raise Refused(Code.LOSS_CHANGED, f"the loss has begun to change {variable!r}")
         require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
         with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
             terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
@@ -133,6 +130,14 @@ class ForwardVerification:
         """Add what the forwards so far have called to a program, and return what `Program.add` does."""
         writes = {"a write to a parameter"} if self._observer.written else set()
         return program.add(self._observer.calls, self._state.calls, self._model, more | writes)
+
+    def require_known_side_effects(self) -> None:
+        """Verify rule 5. Only a forward that counts shows that, since a loss may leave them out in an audit."""
+        if self._verdict is None:
+            return
+        variable = self._loss_state.changed()
+        if self._verdict.is_new_side_effect(bool(variable)):
+            raise Refused(Code.LOSS_CHANGED, f"the loss has begun to change {variable!r}")
 
     def require_same_parameters(self) -> None:
         """Verify that no forward has written to one. Another microbatch or a deferred layer would read it too late."""

@@ -157,8 +157,10 @@ def test_a_module_that_is_called_for_the_first_time_is_audited_but_another_exper
     assert found == [0, 0, 2]
 
 
-@pytest.mark.parametrize(("read", "audited_batch"), [(torch.Tensor.item, 0), (torch.Tensor.exp, 1)])
-def test_what_only_the_real_forward_logs_is_audited_at_most_once(read, audited_batch):
+@pytest.mark.parametrize("read", [torch.Tensor.item, torch.Tensor.exp])
+def test_what_only_the_real_forward_logs_is_audited_at_most_once(read):
+    """Only a check can tell it from logging that must happen once for the batch, and an audit follows that check."""
+
     def loss(model, batch):
         result = classify(model, batch)
         if not engine.checking and step % 2:
@@ -169,7 +171,8 @@ def test_what_only_the_real_forward_logs_is_audited_at_most_once(read, audited_b
     with wavelet.Wavelet(model, None, loss) as engine:
         for step in range(6):  # noqa: B007
             engine.backward(texts())
-    assert engine.schedule.audit.batch == audited_batch
+    assert engine.schedule.audit.batch == 1
+    assert engine.schedule.microbatches > 1
     assert len(logged) == 3 * engine.schedule.microbatches  # the attempt that was abandoned has left no entry
 
 

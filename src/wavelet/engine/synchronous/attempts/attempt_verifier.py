@@ -78,8 +78,9 @@ class AttemptVerifier:
         rewritten = set() if fast is None else fast.added_operators
         return self._verification.after_forward(result, loss, graph, is_last=is_last, added=rewritten)
 
-    def follow_experts(self, graph: Graph, *, is_last: bool) -> None:
-        """Verify after the last forward that leaving out the padding has left no expert without a gradient."""
+    def after_real_forward(self, graph: Graph, *, is_last: bool) -> None:
+        """Verify what an audit cannot show: that no side effect is new, and no expert gets None in place of zeros."""
+        self._verification.require_known_side_effects()
         split, fast = self._choice.split, self._choice.fast
         self._leaf_ids.update(map(id, graph.leaves.values()))
         is_cut = any(any(cut) for microbatch in split.microbatches for cut in microbatch.cuts)

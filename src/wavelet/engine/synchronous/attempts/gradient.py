@@ -117,8 +117,8 @@ class BatchGradient:
             assert graph is not None
             assert self._verifier is not None
             result = self._verifier.after_forward(result, loss, graph, is_last=is_last)
-            if not self._peers.is_local:  # an audit cannot tell None from zeros, and must see the padding left out
-                self._verifier.follow_experts(graph, is_last=is_last)
+            if not self._peers.is_local:  # an audit's attempt is
+                self._verifier.after_real_forward(graph, is_last=is_last)
             self._earlier.set_aside(graph.leaves.values())  # the loss may train tensors outside the model
         if self._verifier is not None:
             self._verifier.compare_program()
