@@ -417,3 +417,27 @@ def test_logging_that_begins_later_happens_once_for_each_batch():
         return loss, lambda: losses
 
     assert "the loss changes 'losses'" in train_beside_plain_loop(make_loss).reason
+
+
+class MovingItsScale(torch.nn.Module):
+    """Its first forward moves the scale from its weight into its state, as bitsandbytes does."""
+
+    def __init__(self):
+        super().__init__()
+        self.text, self.state = Text(depth=1), types.SimpleNamespace(scale=1.0)
+        self.weight = torch.nn.Parameter(torch.ones(WORDS))
+        self.weight.scale = 3.0
+
+    def forward(self, ids, mask):
+        if self.weight.scale is not None:
+            self.state.scale, self.weight.scale = self.weight.scale, None
+        return self.text(ids, mask) * self.weight * self.state.scale
+
+
+def test_state_that_a_layer_moves_off_its_parameter_is_not_lost():
+    model, plain = MovingItsScale(), MovingItsScale()
+    with wavelet.Wavelet(model, None, classify) as engine:
+        engine.backward(texts())
+    classify(plain, texts()).backward()
+    assert_close(gradients(model), gradients(plain))
+    assert path_of(engine.schedule).endswith("skipping")

@@ -41,7 +41,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.modules import child_table
+from wavelet._utils._torch.modules import child_table, parameter_table
 from wavelet.devices.batches import attributes_held_by, holds_values
 
 CONTAINERS = (dict, list, set, deque)
@@ -166,8 +166,11 @@ class Reach:
 
     def _follow_attribute(self, owner: Named, attribute: str) -> None:
         value = own_attribute(owner.value, attribute)
-        if value is UNSET and issubclass(type(owner.value), nn.Module):
-            value = child_table(owner.value).get(attribute, UNSET)
+        if issubclass(type(owner.value), nn.Module):
+            if value is UNSET:
+                value = child_table(owner.value).get(attribute, UNSET)
+            elif type(value) not in _SCALARS:  # a layer may move state there from its parameters, as quantized ones do
+                self._pending.extend(_attributes_of_parameters(owner))
         if value is not UNSET:
             self._pending.append(Named(f"{owner.name}.{attribute}", value))
 
@@ -189,6 +192,12 @@ def own_attribute(owner: Any, name: str) -> Any:
         return base.__getattribute__(owner, "__dict__").get(name, UNSET)
     except AttributeError:
         return UNSET
+
+
+def _attributes_of_parameters(module: Named) -> Iterator[Named]:
+    for name, parameter in parameter_table(module.value).items():
+        if parameter is not None and vars(parameter):
+            yield Named(f"{module.name}.{name}", vars(parameter))
 
 
 def _items_of(container: Named) -> Iterator[Named]:
