@@ -16,12 +16,15 @@ from wavelet.devices.attention.dropout import Dropout
 from wavelet.devices.attention.function import RangedAttention, Settings
 from wavelet.devices.attention.native import NativeAttention
 from wavelet.devices.attention.portable import PortableAttention
+from wavelet.devices.attention.problem import PackedRows
 from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.building import find_compiler
 
 EPSILON = torch.finfo(torch.float32).eps
 LEAST = torch.finfo(torch.float32).min
 NO_DROPOUT = Dropout()
+ONE_HOT = 300.0
+"""A scale that makes the softmax so."""
 
 
 @functools.cache
@@ -31,10 +34,16 @@ def implementation_named(name):
         return PortableAttention()
     if find_compiler() is None:
         pytest.skip("needs a C++ compiler")
+    if name == "in-parts":  # as long texts are
+        return NativeAttention(max_keys_per_part=24)
     return NativeAttention([] if name == "native" else [f"-DWAVELET_LANES={name.removesuffix('-lanes')}"])
 
 
-@pytest.fixture(params=["native", "portable"])
+def is_in_parts(implementation):
+    return isinstance(implementation, NativeAttention) and implementation is implementation_named("in-parts")
+
+
+@pytest.fixture(params=["native", "in-parts", "portable"])
 def implementation(request):
     return implementation_named(request.param)
 
@@ -102,7 +111,7 @@ def random_visibility(draw, samples, heads, queries, keys):
     return visible[(None,) * (4 - visible.dim())]
 
 
-def random_case(seed):
+def random_case(seed, implementation=None):
     draw = random.Random(seed)
     torch.manual_seed(seed)
     samples, groups = draw.randint(1, 3), draw.randint(1, 2)
@@ -113,7 +122,8 @@ def random_case(seed):
     value_size = draw.choice([key_size, draw.randint(1, 70)])
     shapes = (heads, queries, key_size), (groups, keys, key_size), (groups, keys, value_size)
     tensors = [random_strides(draw, samples, *shape).requires_grad_() for shape in shapes]
-    options = {"scale": draw.choice([None, None, None, 1.0, -0.3, 300.0])}  # the last makes the softmax one-hot
+    largest = 3.0 if is_in_parts(implementation) else ONE_HOT  # that has a test of its own
+    options = {"scale": draw.choice([None, None, None, 1.0, -0.3, largest])}
 
     kind = draw.choice(["none", "causal", "boolean", "boolean", "additive", "bias"])
     visible = random_visibility(draw, samples, heads, queries, keys)
@@ -129,13 +139,13 @@ def random_case(seed):
     return Case(tensors, random_strides(draw, samples, heads, queries, value_size), options)
 
 
-@pytest.mark.ci_cases("native", "portable")
-@pytest.mark.parametrize("name", ["native", "portable", "4-lanes", "16-lanes"])
+@pytest.mark.ci_cases("native", "in-parts", "portable")
+@pytest.mark.parametrize("name", ["native", "in-parts", "portable", "4-lanes", "16-lanes"])
 def test_the_error_is_at_most_twice_that_of_torch(name, every_nth):
     ours = functools.partial(attend, implementation_named(name))
     ratios = []
     for seed in every_nth(8, range(800)):
-        case = random_case(seed)
+        case = random_case(seed, implementation_named(name))
         results = case.results(ours), case.results(written_out), case.results(written_out, torch.float64)
         for found, of_torch, exact in zip(*results, strict=True):
             error, error_of_torch = float((found - exact).norm()), float((of_torch - exact).norm())
@@ -145,8 +155,21 @@ def test_the_error_is_at_most_twice_that_of_torch(name, every_nth):
             if is_mean_of_many:
                 assert error <= 2 * max(error_of_torch, EPSILON * exact.norm()), seed
             else:
-                assert error <= 2 * error_of_torch + rounding_of_one_score(case) * (1 + exact.norm()), seed
+                cancelled_terms = case.tensors[2].size(3) if name == "in-parts" else 1  # as in the next test
+                rounding = rounding_of_one_score(case) * cancelled_terms**0.5
+                assert error <= 2 * error_of_torch + rounding * (1 + exact.norm()), seed
     assert torch.tensor(ratios).median() < 1.2
+
+
+def test_in_parts_a_one_hot_softmax_is_as_accurate_as_in_torchs_own_kernel():
+    """Both subtract the output's product with its gradient, which cancels only up to rounding."""
+    torch.manual_seed(0)
+    *tensors, gradient = (torch.randn(2, 2, 200, 32) for _ in range(4))
+    case = Case([tensor.requires_grad_() for tensor in tensors], gradient, {"scale": ONE_HOT})
+    ours = functools.partial(attend, implementation_named("in-parts"))
+    results = case.results(ours), case.results(F.scaled_dot_product_attention), case.results(written_out, torch.float64)
+    for found, of_torch, exact in zip(*results, strict=True):
+        assert (found - exact).norm() <= 2 * (of_torch - exact).norm()
 
 
 def rounding_of_one_score(case):
@@ -161,7 +184,7 @@ def test_what_is_not_finite_reaches_all_that_depends_on_it(implementation, poiso
     """Torch also lets it spread from hidden keys, as zero times NaN. Whatever stays finite there must be right."""
     ours = functools.partial(attend, implementation)
     for seed in every_nth(5, range(100)):
-        case = random_case(seed)
+        case = random_case(seed, implementation)
         poisoned = random.Random(seed).choice([*case.tensors[:3], case.output_gradient])
         clean = case.results(written_out, torch.float64)
         with torch.no_grad():
@@ -187,8 +210,9 @@ def test_an_overflow_is_not_lost(implementation, which, poison):
     assert not any(result[0, 0, 7].isfinite().all() for result in (output, query_gradient, key_gradient))
 
 
-def test_the_result_does_not_depend_on_the_threads():
-    ours = functools.partial(attend, implementation_named("native"), dropout=Dropout(0.2, 1))
+@pytest.mark.parametrize("name", ["native", "in-parts"])
+def test_the_result_does_not_depend_on_the_threads(name):
+    ours = functools.partial(attend, implementation_named(name), dropout=Dropout(0.2, 1))
     for seed in range(8):
         results = []
         for threads in (1, 2, 5):
@@ -228,7 +252,7 @@ def kept_by(implementation, dropout, shape=(4, 4, 128, 128)):
 @pytest.mark.parametrize("rate", [0.001, 0.1, 0.5, 0.95])
 def test_dropout_has_its_rate_and_keeps_the_mean(implementation, rate):
     weights = kept_by(implementation, Dropout(rate, 3))
-    torch.testing.assert_close(weights.unique(), torch.tensor([0, 1 / (1 - rate)]))
+    torch.testing.assert_close(weights, (weights != 0) / (1 - rate))
     assert abs((weights == 0).float().mean() - rate) < 4 * math.sqrt(rate * (1 - rate) / weights.numel())
 
 
@@ -320,7 +344,32 @@ def test_the_saved_memory_grows_linearly(implementation):
         assert vars(output.grad_fn).keys() == {"settings"}
         return sum(tensor.nbytes for tensor in saved) + output.grad_fn.settings.ranges.bounds.nbytes
 
-    assert saved_bytes(5120) == 10 * saved_bytes(512) == 5120 * (3 * 4 * 4 + 8)
+    inputs_and_ranges, output_and_statistics = 3 * 4 * 4 + 8, 4 * 4 + 8
+    assert saved_bytes(16) == 16 * inputs_and_ranges
+    assert saved_bytes(5120) == 5 * saved_bytes(1024) <= 5120 * (inputs_and_ranges + output_and_statistics)
+
+
+@pytest.mark.parametrize("left", [False, True])
+@pytest.mark.parametrize("rate", [0, 0.3])
+def test_packed_rows_get_the_results_of_the_padded_tensors(implementation, left, rate):
+    torch.manual_seed(0)
+    real = torch.arange(70) < torch.tensor([70, 1, 33, 50])[:, None]
+    real = real.flip(1) if left else real
+    mask = real[:, None, None] & torch.ones(70, 70, dtype=torch.bool).tril()
+    query, key, value, gradient = (torch.randn(4, heads, 70, 8) for heads in (4, 2, 2, 4))
+    gradient *= real[:, None, :, None]
+
+    def rows_of(tensor):
+        return tensor.detach().transpose(1, 2)[real]
+
+    row_of_token = (real.flatten().cumsum(0) - 1).view_as(real).masked_fill(~real, -1)
+    ranges = Ranges.of_mask(mask).only_for(real.numpy())
+    settings = Settings(implementation, ranges, 8**-0.5, Dropout(rate, 5), PackedRows(row_of_token, row_of_token))
+    packed = Case([rows_of(tensor).requires_grad_() for tensor in (query, key, value)], rows_of(gradient), {})
+    padded = Case([query.requires_grad_(), key.requires_grad_(), value.requires_grad_(), mask], gradient, {})
+    reference = functools.partial(attend, implementation, dropout=settings.dropout) if rate else written_out
+    found = packed.results(lambda *tensors: RangedAttention.apply(*tensors, None, settings))
+    torch.testing.assert_close(found, list(map(rows_of, padded.results(reference))))
 
 
 def ones(*shape, **options):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -26,12 +27,17 @@ class Arguments(NamedTuple):
     enable_gqa: bool = False
 
     @classmethod
-    def if_supported(cls, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
-        """Return them; None for a call that torch must compute, or reject in its own words."""
+    def if_supported(
+        cls, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_packed: bool = False
+    ) -> Arguments | None:
+        """Return them; None for a call that torch must compute, or reject in its own words.
+
+        If the call ``is_packed``, its first three tensors only show the shapes. Ask `are_readable` about their rows.
+        """
         if not kwargs.keys() <= {*cls._fields}:  # a later torch may have further options
             return None
         arguments = cls(*args, **kwargs)
-        if not all(map(_is_supported_tensor, arguments.tensors)):
+        if not are_readable(arguments.tensors[3:] if is_packed else arguments.tensors):
             return None
         is_supported = arguments._has_usual_shapes() and arguments._has_usual_mask() and arguments._has_usual_options()
         return arguments if is_supported else None
@@ -47,12 +53,12 @@ class Arguments(NamedTuple):
         return _dtype_after_autocast(self.query)
 
     def _has_usual_shapes(self) -> bool:
-        query, key, value = self.query, self.key, self.value
-        if not query.dim() == key.dim() == value.dim() == 4:
+        query, key, value = self.query.shape, self.key.shape, self.value.shape
+        if not len(query) == len(key) == len(value) == 4:
             return False
-        has_keys_for_each_sample = len(key) == len(query) and key.size(3) == query.size(3)
-        has_value_for_each_key = value.shape[:3] == key.shape[:3]
-        heads_fit = query.size(1) % key.size(1) == 0 if self.enable_gqa else query.size(1) == key.size(1)
+        has_keys_for_each_sample = key[0] == query[0] and key[3] == query[3]
+        has_value_for_each_key = value[:3] == key[:3]
+        heads_fit = query[1] % key[1] == 0 if self.enable_gqa else query[1] == key[1]
         return has_keys_for_each_sample and has_value_for_each_key and heads_fit
 
     def _has_usual_mask(self) -> bool:
@@ -72,9 +78,14 @@ class Arguments(NamedTuple):
         return has_one_dtype and self.dtype in _DTYPES and has_usual_rate and has_usual_scale
 
 
+def are_readable(tensors: Iterable[Tensor]) -> bool:
+    """Whether the kernel can read these tensors, and differentiate by them."""
+    return all(map(_is_supported_tensor, tensors))
+
+
 def after_autocast(tensor: Tensor) -> Tensor:
     """Return an argument as autocast hands it to torch's attention."""
-    return tensor.to(_dtype_after_autocast(tensor))
+    return tensor.to(_dtype_after_autocast(tensor)) if torch.is_autocast_enabled("cpu") else tensor
 
 
 def _dtype_after_autocast(tensor: Tensor) -> torch.dtype:

@@ -1,17 +1,21 @@
 // Attention in which each query reads one range of keys, forward and backward.
 //
-// 1. A task is one head of one sample. One thread computes all of it in a fixed order, so the result does not depend
-//    on the number of threads.
+// 1. A task is one part of the keys of one head of one sample. A part is so small that it stays in the second cache.
+//    Tasks add to a query's result in the order of their keys, so that does not depend on the number of threads.
 // 2. A task takes its queries in blocks, and scores a block only against the keys that some query in it reads.
 // 3. A block's matrices have a row for each key or feature, and a column for each query. So each lane of a vector is
 //    one query: the softmax never sums across lanes, and neither lengths nor head sizes need be multiples of anything.
-// 4. The backward computes the softmax and the dropout mask again, so nothing of size queries x keys is kept.
+// 4. The backward computes the softmax and the dropout mask again, so nothing of size queries x keys is kept. If
+//    the keys have several parts, it needs the forward's output, and each query's largest score and sum of weights.
 //
 // The interface is plain C, so this needs no header of torch's and runs without the GIL. It allocates nothing.
 // native.py is its only caller. It needs the vector extensions of GCC or Clang.
 
+#include <sched.h>
+
 #include <algorithm>
 #include <atomic>
+#include <cmath>
 #include <cstdint>
 #include <cstring>
 #include <limits>
@@ -23,8 +27,16 @@ template <class Element>
 struct View {
   Element* data;  // null if the call has no such tensor
   int64_t sample_stride, head_stride, token_stride;
+  // Null, or for a packed tensor the row of each token, which is negative if it has none. `sample_stride` is then that
+  // of this table, and `token_stride` that of the rows.
+  const int64_t* packed_rows;
+
+  bool has_row(int64_t sample, int64_t token) const {
+    return !packed_rows || packed_rows[sample * sample_stride + token] >= 0;
+  }
 
   Element* row(int64_t sample, int64_t head, int64_t token) const {
+    if (packed_rows) return data + head * head_stride + packed_rows[sample * sample_stride + token] * token_stride;
     return data + sample * sample_stride + head * head_stride + token * token_stride;
   }
 };
@@ -37,12 +49,15 @@ struct Call {
   View<const int32_t> ranges;   // two columns: a query's first key, and the one after its last
   View<const uint8_t> allowed;  // zero for the keys inside a range that are hidden all the same
   View<const float> bias;       // added to the scores
-  View<float> output;           // a forward has this, and a backward has the gradients instead
+  View<float> output;           // a backward has it only together with the statistics
+  View<float> statistics;       // only with several parts; two columns: a query's largest score and sum of weights
   View<const float> output_gradient;
   View<float> query_gradient;
   View<float> key_gradient, value_gradient;  // for each head of the queries; the caller sums those of a group
   View<float> bias_gradient;                 // optional, and filled with zeros by the caller
   int64_t num_samples, num_heads, heads_per_group, num_queries, num_keys, key_size, value_size;
+  int64_t keys_per_part;
+  int32_t* turns;  // only with several parts; zeros, for each query of each head of each sample
   float scale;
   float gain;           // the factor of the weights that dropout keeps
   uint32_t drop_below;  // a weight is dropped if its random number is below this
@@ -82,6 +97,16 @@ inline Vector load(const Element* source) {
 inline void store(float* target, Floats vector) { std::memcpy(target, &vector, sizeof vector); }
 
 inline Floats splat(float value) { return value - Floats{}; }
+
+inline float dot(const float* first, const float* second, int64_t size) {
+  Floats sums = {};
+  int64_t index = 0;
+  for (; index + kLanes <= size; index += kLanes) sums += load(first + index) * load(second + index);
+  float sum = 0;
+  for (int lane = 0; lane < kLanes; lane++) sum += sums[lane];
+  for (; index < size; index++) sum += first[index] * second[index];
+  return sum;
+}
 
 // e^x for x <= 0, as 2^n e^r with a whole n and |r| <= ln(2) / 2. NaN stays NaN.
 inline Floats exponential(Floats x) {
@@ -240,24 +265,25 @@ struct Workspace {
       num_floats += rows * matrix.width;
       return matrix;
     };
-    keys = take(call.num_keys, call.key_size);
-    values = take(call.num_keys, call.value_size);
-    key_tags = take(1, call.num_keys);
+    const int64_t num_keys = call.keys_per_part;
+    keys = take(num_keys, call.key_size);
+    values = take(num_keys, call.value_size);
+    key_tags = take(1, num_keys);
     queries = take(call.key_size, kBlock);
-    weights = take(call.num_keys, kBlock);
+    weights = take(num_keys, kBlock);
     result = take(std::max(call.key_size, call.value_size), kBlock);
     if (call.output_gradient.data) {
       output_gradients = take(call.value_size, kBlock);
       query_rows = take(kBlock, call.key_size);
       output_gradient_rows = take(kBlock, call.value_size);
-      weight_gradients = take(call.num_keys, kBlock);
-      key_gradients = take(call.num_keys, call.key_size);
-      value_gradients = take(call.num_keys, call.value_size);
+      weight_gradients = take(num_keys, kBlock);
+      key_gradients = take(num_keys, call.key_size);
+      value_gradients = take(num_keys, call.value_size);
     }
   }
 };
 
-// ---- One head of one sample ----
+// ---- One part of the keys of one head of one sample ----
 
 // The keys from `begin` up to the one before `end`.
 struct Range {
@@ -271,13 +297,16 @@ struct Range {
     if (other.is_empty()) return;
     *this = is_empty() ? other : Range{std::min(begin, other.begin), std::max(end, other.end)};
   }
+
+  Range within(Range other) const { return {std::max(begin, other.begin), std::min(end, other.end)}; }
 };
 
 struct Block {
   int64_t first_query = 0;
   int num_queries = 0;
   int num_columns = 0;  // up to the last query that reads a key, and then on to the end of its tile
-  Range keys;           // that any of its queries reads. Row 0 of the weights belongs to the first.
+  Range keys;           // of the part that any of its queries reads. Row 0 of the weights belongs to the first.
+  int32_t turn = -1;    // how many tasks write its results before this one; negative if this one writes none
   int32_t begins[kBlock] = {}, ends[kBlock] = {};
   uint32_t tags[kBlock] = {};
 
@@ -286,43 +315,53 @@ struct Block {
 
 class Task {
  public:
+  // The index runs through all heads before it reaches their next parts, so that tasks seldom wait for their turns.
   Task(const Call& call, const Workspace& space, int64_t index)
       : call_(call),
         space_(space),
-        sample_(index / call.num_heads),
-        head_(index % call.num_heads),
-        first_tag_(index * (call.num_queries + call.num_keys)) {
-    for (int64_t query = 0; query < call_.num_queries; query++) read_keys_.cover(range_of(query));
+        head_index_(index % (call.num_samples * call.num_heads)),
+        part_index_(index / (call.num_samples * call.num_heads)),
+        sample_(head_index_ / call.num_heads),
+        head_(head_index_ % call.num_heads),
+        first_tag_(head_index_ * (call.num_queries + call.num_keys)) {
+    part_.begin = part_index_ * call.keys_per_part;
+    part_.end = std::min(part_.begin + call.keys_per_part, call.num_keys);
+    for (int64_t query = 0; query < call_.num_queries; query++) read_keys_.cover(range_of(query).within(part_));
     copy_keys_and_values();
   }
 
   void forward() const {
-    for (int64_t first = 0; first < call_.num_queries; first += kBlock) {
-      const Block block = block_at(first);
-      float factors[kBlock] = {};
+    for_each_block([&](const Block& block) {
+      float largest[kBlock] = {}, totals[kBlock] = {};
       if (!block.keys.is_empty()) {
         score(block);
         for (int column = 0; column < block.num_columns; column += kLanes) {
-          store(factors + column, weigh(block, column));
+          store(largest + column, hide_and_find_largest(block, column));
+          store(totals + column, weigh(block, column, load(largest + column)));
         }
-        const Left values = space_.values.from(block.keys.begin).transposed();
+        const Left values = from_key(space_.values, block.keys.begin).transposed();
         multiply(values, space_.weights, space_.result, {call_.value_size, block.num_columns, block.keys.size()});
       }
-      write_result(block, call_.output, call_.value_size, factors);
-    }
+      in_turn(block, [&] {
+        for (int column = 0; column < block.num_queries; column++) {
+          write_output(block, column, largest[column], totals[column]);
+        }
+      });
+    });
   }
 
   void backward() const {
     for (const Matrix& sums : {space_.key_gradients, space_.value_gradients}) {
-      std::fill(sums.row(read_keys_.begin), sums.row(read_keys_.end), 0.f);
+      if (!read_keys_.is_empty()) std::fill_n(from_key(sums, read_keys_.begin).data, read_keys_.size() * sums.width, 0.f);
     }
-    float factors[kBlock];
-    std::fill_n(factors, kBlock, call_.scale);
-    for (int64_t first = 0; first < call_.num_queries; first += kBlock) {
-      const Block block = block_at(first);
+    for_each_block([&](const Block& block) {
       if (!block.keys.is_empty()) differentiate(block);
-      write_result(block, call_.query_gradient, call_.key_size, factors);
-    }
+      in_turn(block, [&] {
+        for (int column = 0; column < block.num_queries; column++) {
+          write_result(block, column, call_.query_gradient, call_.key_size, call_.scale, 1);
+        }
+      });
+    });
     write_sums(space_.key_gradients, call_.key_gradient, call_.key_size);
     write_sums(space_.value_gradients, call_.value_gradient, call_.value_size);
   }
@@ -333,13 +372,34 @@ class Task {
     return {range[0], range[1]};
   }
 
+  // Returns a matrix that has a row for each key of the part, from one key on.
+  Matrix from_key(Matrix matrix, int64_t key) const { return matrix.from(key - part_.begin); }
+
   void copy_keys_and_values() const {
     const int64_t group = head_ / call_.heads_per_group;
     for (int64_t key = read_keys_.begin; key < read_keys_.end; key++) {
-      std::copy_n(call_.key.row(sample_, group, key), call_.key_size, space_.keys.row(key));
-      std::copy_n(call_.value.row(sample_, group, key), call_.value_size, space_.values.row(key));
+      float* key_copy = from_key(space_.keys, key).data;
+      float* value_copy = from_key(space_.values, key).data;
+      if (call_.key.has_row(sample_, key)) {
+        std::copy_n(call_.key.row(sample_, group, key), call_.key_size, key_copy);
+        std::copy_n(call_.value.row(sample_, group, key), call_.value_size, value_copy);
+      } else {  // it lies between the ranges of two queries
+        std::fill_n(key_copy, call_.key_size, 0.f);
+        std::fill_n(value_copy, call_.value_size, 0.f);
+      }
       const uint32_t tag = random_tag(call_.seed, first_tag_ + call_.num_queries + key);
-      std::memcpy(space_.key_tags.data + key, &tag, sizeof tag);
+      std::memcpy(space_.key_tags.data + (key - part_.begin), &tag, sizeof tag);
+    }
+  }
+
+  // Visits the blocks to whose results this task contributes. With several parts the last comes first, since under a
+  // causal mask all parts have that one.
+  template <class Visit>
+  void for_each_block(Visit visit) const {
+    const int64_t last = (call_.num_queries - 1) / kBlock * kBlock;
+    for (int64_t offset = 0; offset <= last; offset += kBlock) {
+      const Block block = block_at(call_.turns ? last - offset : offset);
+      if (block.turn >= 0) visit(block);
     }
   }
 
@@ -347,8 +407,10 @@ class Task {
     Block block;
     block.first_query = first_query;
     block.num_queries = std::min<int64_t>(kBlock, call_.num_queries - first_query);
+    Range in_all_parts;
     for (int column = 0; column < block.num_queries; column++) {
-      const Range range = range_of(first_query + column);
+      const Range whole = range_of(first_query + column), range = whole.within(part_);
+      in_all_parts.cover(whole);
       if (range.is_empty()) continue;
       block.keys.cover(range);
       block.begins[column] = range.begin;
@@ -356,7 +418,19 @@ class Task {
       block.tags[column] = random_tag(call_.seed, first_tag_ + first_query + column);
       block.num_columns = round_up(column + 1, kTileColumns);
     }
+    if (in_all_parts.is_empty()) in_all_parts = {0, 1};  // the first part writes its zeros
+    if (!in_all_parts.within(part_).is_empty()) block.turn = part_index_ - in_all_parts.begin / call_.keys_per_part;
     return block;
+  }
+
+  // Writes a block's results after the earlier parts have. Their tasks were started before this one, so they will.
+  template <class WriteResults>
+  void in_turn(const Block& block, WriteResults write) const {
+    if (!call_.turns) return write();
+    int32_t* turn = call_.turns + head_index_ * call_.num_queries + block.first_query;
+    while (__atomic_load_n(turn, __ATOMIC_ACQUIRE) != block.turn) sched_yield();
+    write();
+    __atomic_store_n(turn, block.turn + 1, __ATOMIC_RELEASE);
   }
 
   // Copies a block's rows of a tensor into the columns of a matrix. A query that reads no key gets zeros.
@@ -379,25 +453,51 @@ class Task {
     }
   }
 
-  // Copies each column of the result, times its factor, to its query's row of a tensor.
-  void write_result(const Block& block, View<float> target, int64_t size, const float* factors) const {
-    for (int column = 0; column < block.num_queries; column++) {
-      float* row = target.row(sample_, head_, block.first_query + column);
-      if (!block.reads_keys(column)) {
-        std::fill_n(row, size, 0.f);
-        continue;
+  // Writes one column of the result, times a factor, to its query's row of a tensor. What earlier parts have left there
+  // is added, with a factor of its own.
+  void write_result(const Block& block, int column, View<float> target, int64_t size, float factor,
+                    float of_earlier) const {
+    if (!target.has_row(sample_, block.first_query + column)) return;
+    float* row = target.row(sample_, head_, block.first_query + column);
+    const float* result = space_.result.data + column;
+    if (!block.reads_keys(column)) {
+      if (!block.turn) std::fill_n(row, size, 0.f);
+    } else if (!block.turn) {
+      for (int64_t feature = 0; feature < size; feature++) row[feature] = factor * result[feature * kBlock];
+    } else {
+      for (int64_t feature = 0; feature < size; feature++) {
+        row[feature] = of_earlier * row[feature] + factor * result[feature * kBlock];
       }
-      const float factor = factors[column];
-      for (int64_t feature = 0; feature < size; feature++) row[feature] = factor * space_.result.row(feature)[column];
     }
+  }
+
+  // Writes a query's output, given the largest score and the sum of the weights in this part.
+  void write_output(const Block& block, int column, float largest, float total) const {
+    float earlier_total = 0, rescaled = 1;
+    if (call_.statistics.data) {
+      float* statistics = call_.statistics.row(sample_, head_, block.first_query + column);
+      if (block.turn && statistics[1] != 0) {  // the weights of both must be relative to the same score
+        if (total == 0) return;
+        const float of_both = std::max(largest, statistics[0]);
+        earlier_total = statistics[1] * std::exp(statistics[0] - of_both);
+        rescaled = std::exp(largest - of_both);
+        total = earlier_total + rescaled * total;
+        largest = of_both;
+      }
+      statistics[0] = largest;
+      statistics[1] = total;
+    }
+    const float inverse = total == 0 ? 0 : 1 / total;
+    write_result(block, column, call_.output, call_.value_size, call_.gain * inverse * rescaled, earlier_total * inverse);
   }
 
   // Copies the gradients of the keys or values to a tensor. Those that no query reads are zero.
   void write_sums(Matrix sums, View<float> target, int64_t size) const {
-    for (int64_t key = 0; key < call_.num_keys; key++) {
+    for (int64_t key = part_.begin; key < part_.end; key++) {
+      if (!target.has_row(sample_, key)) continue;
       float* row = target.row(sample_, head_, key);
       if (read_keys_.begin <= key && key < read_keys_.end) {
-        std::copy_n(sums.row(key), size, row);
+        std::copy_n(from_key(sums, key).data, size, row);
       } else {
         std::fill_n(row, size, 0.f);
       }
@@ -419,7 +519,7 @@ class Task {
   // Fills the weights with the scores. Those outside a query's range are still to be hidden.
   void score(const Block& block) const {
     read_columns(block, call_.query, call_.key_size, call_.scale, space_.queries);
-    const Left keys = space_.keys.from(block.keys.begin).as_left();
+    const Left keys = from_key(space_.keys, block.keys.begin).as_left();
     multiply(keys, space_.queries, space_.weights, {block.keys.size(), block.num_columns, call_.key_size});
     for_each_pair(block, call_.bias, space_.weights, [](float bias, float& score) { score += bias; });
     for_each_pair(block, call_.allowed, space_.weights, [](uint8_t is_allowed, float& score) {
@@ -441,16 +541,15 @@ class Task {
     return largest == -kInfinity ? Floats{} : largest;  // a query that sees nothing gets zeros from torch, and no NaN
   }
 
-  // Takes the softmax of one vector of queries, short of the division, and returns the inverse of its divisor.
+  // Takes the softmax of one vector of queries, short of the division, and returns its divisor.
   // For each key it calls use(offset in the block's matrices, weights, which of them dropout keeps). What that returns
   // is summed in `used`.
   template <class Use>
-  Floats softmax(const Block& block, int column, Floats& used, Use use) const {
-    const Floats largest = hide_and_find_largest(block, column);
+  Floats softmax(const Block& block, int column, Floats largest, Floats& used, Use use) const {
     const Bits query_tags = load<Bits>(block.tags + column);
     const uint32_t drop_below = call_.drop_below;
     const float* scores = space_.weights.data;
-    const float* key_tags = space_.key_tags.data + block.keys.begin;
+    const float* key_tags = space_.key_tags.data + (block.keys.begin - part_.begin);
     Floats total = {};
     for (int64_t start = 0; start < block.keys.size(); start += kRun) {
       Floats total_of_run = {}, used_of_run = {};
@@ -465,17 +564,37 @@ class Task {
       total += total_of_run;
       used += used_of_run;
     }
-    return total == 0 ? Floats{} : 1 / total;
+    return total;
   }
 
-  // Turns the scores of one vector of queries into weights, and returns the factor that these still lack.
-  Floats weigh(const Block& block, int column) const {
+  // Turns the scores of one vector of queries into weights, short of the division, and returns its divisor.
+  Floats weigh(const Block& block, int column, Floats largest) const {
     float* entries = space_.weights.data;
     Floats unused = {};
-    return call_.gain * softmax(block, column, unused, [=](int64_t offset, Floats weights, Integers is_kept) {
+    return softmax(block, column, largest, unused, [=](int64_t offset, Floats weights, Integers is_kept) {
       store(entries + offset, is_kept ? weights : Floats{});
       return Floats{};
     });
+  }
+
+  // What the backward of a softmax must know of all keys, for one vector of queries.
+  struct Sums {
+    Floats largest = {}, total = {}, mean_gradient = {};
+  };
+
+  // Returns those from what the forward has left. The mean gradient of the weights is the output times its gradient.
+  Sums sums_of_all_parts(const Block& block, int column) const {
+    Sums sums;
+    for (int lane = 0; lane < kLanes; lane++) {
+      if (!block.reads_keys(column + lane)) continue;
+      const int64_t query = block.first_query + column + lane;
+      const float* statistics = call_.statistics.row(sample_, head_, query);
+      const float* gradient = call_.output_gradient.row(sample_, head_, query);
+      sums.largest[lane] = statistics[0];
+      sums.total[lane] = statistics[1];
+      sums.mean_gradient[lane] = dot(call_.output.row(sample_, head_, query), gradient, call_.value_size) / call_.gain;
+    }
+    return sums;
   }
 
   // Turns the scores of one vector of queries into weights, and the gradients of those into the gradients of the
@@ -483,14 +602,20 @@ class Task {
   void differentiate_softmax(const Block& block, int column) const {
     float* entries = space_.weights.data;
     float* gradients = space_.weight_gradients.data;
-    Floats weighted_sum = {};
-    const Floats inverse = softmax(block, column, weighted_sum, [=](int64_t offset, Floats weights, Integers is_kept) {
+    const bool has_parts = call_.statistics.data;
+    Sums sums = {hide_and_find_largest(block, column)};
+    if (has_parts) sums = sums_of_all_parts(block, column);
+    const auto keep = [=](int64_t offset, Floats weights, Integers is_kept) {
       const Floats gradient = is_kept ? load(gradients + offset) : Floats{};
       store(gradients + offset, gradient);
       store(entries + offset, is_kept ? weights : -weights);  // the sign saves drawing the mask again below
       return weights * gradient;
-    });
-    const Floats mean = weighted_sum * inverse;
+    };
+    Floats weighted_sum = {};
+    const Floats total_of_part = softmax(block, column, sums.largest, weighted_sum, keep);
+    const Floats total = has_parts ? sums.total : total_of_part;
+    const Floats inverse = total == 0 ? Floats{} : 1 / total;
+    const Floats mean = has_parts ? sums.mean_gradient : weighted_sum * inverse;
     const Floats factor = call_.gain * inverse;
     for (int64_t offset = column, end = block.keys.size() * kBlock; offset < end; offset += kBlock) {
       const Floats signed_weights = factor * load(entries + offset);
@@ -508,28 +633,31 @@ class Task {
 
     score(block);
     read_columns(block, call_.output_gradient, value_size, 1, space_.output_gradients);
-    const Left values = space_.values.from(first_key).as_left();
+    const Left values = from_key(space_.values, first_key).as_left();
     multiply(values, space_.output_gradients, gradients, {num_keys, num_columns, value_size});
     for (int column = 0; column < num_columns; column += kLanes) differentiate_softmax(block, column);
     for_each_pair(block, call_.bias_gradient, gradients, [](float& of_bias, float of_score) { of_bias = of_score; });
 
-    multiply(space_.keys.from(first_key).transposed(), gradients, space_.result, {key_size, num_columns, num_keys});
+    const Left keys = from_key(space_.keys, first_key).transposed();
+    multiply(keys, gradients, space_.result, {key_size, num_columns, num_keys});
 
     read_rows(block, call_.query, key_size, call_.scale, space_.query_rows);
-    const Matrix key_sums = space_.key_gradients.from(first_key);
+    const Matrix key_sums = from_key(space_.key_gradients, first_key);
     multiply(gradients.as_left(), space_.query_rows, key_sums, {num_keys, key_size, num_columns}, Write::kAdd);
 
     read_rows(block, call_.output_gradient, value_size, 1, space_.output_gradient_rows);
-    const Matrix value_sums = space_.value_gradients.from(first_key);
+    const Matrix value_sums = from_key(space_.value_gradients, first_key);
     const Left weights = space_.weights.as_left();
     multiply(weights, space_.output_gradient_rows, value_sums, {num_keys, value_size, num_columns}, Write::kAdd);
   }
 
   const Call& call_;
   const Workspace& space_;
-  const int64_t sample_, head_;
+  const int64_t head_index_;  // among the heads of all samples
+  const int64_t part_index_, sample_, head_;
   const uint64_t first_tag_;  // the index of its first query's tag. Those of its keys follow those of its queries.
-  Range read_keys_;           // that any of its queries reads
+  Range part_;
+  Range read_keys_;  // those of the part that any query reads
 };
 
 // ---- Threads ----
@@ -544,7 +672,8 @@ void work(void* argument) {
   Queue& queue = *static_cast<Queue*>(argument);
   const Call& call = queue.call;
   const Workspace space(call, call.workspace + queue.num_started_threads++ * Workspace(call, nullptr).num_floats);
-  for (int64_t index; (index = queue.num_started_tasks++) < call.num_samples * call.num_heads;) {
+  const int64_t num_parts = (call.num_keys + call.keys_per_part - 1) / call.keys_per_part;
+  for (int64_t index; (index = queue.num_started_tasks++) < call.num_samples * call.num_heads * num_parts;) {
     const Task task(call, space, index);
     if (call.output_gradient.data) {
       task.backward();

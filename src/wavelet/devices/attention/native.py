@@ -5,31 +5,40 @@ from __future__ import annotations
 import ctypes
 import functools
 import logging
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from wavelet.devices.attention.problem import Gradients, Problem
+from wavelet.devices.attention.problem import Gradients, Output, PackedRows, Problem
 from wavelet.devices.building import BuildFailed, load_kernel
 
 _SOURCE = Path(__file__).with_name("attention.cpp")
 _VIEWS = (
-    *("query", "key", "value", "ranges", "allowed", "bias", "output", "output_gradient"),
+    *("query", "key", "value", "ranges", "allowed", "bias", "output", "statistics", "output_gradient"),
     *("query_gradient", "key_gradient", "value_gradient", "bias_gradient"),
 )
 _SIZES = ("num_samples", "num_heads", "heads_per_group", "num_queries", "num_keys", "key_size", "value_size")
+_OF_QUERIES = frozenset({"query", "output", "output_gradient", "query_gradient"})
+_OF_KEYS = frozenset({"key", "value", "key_gradient", "value_gradient"})
+_MAX_PART = 2**15
+"""The most numbers in the keys of one task. With the values and the gradients of both, they take 512 KiB of a cache."""
+_MAX_KEYS_PER_PART = 512
+"""The same for small heads, whose weights take more room than their keys. Long texts then have tasks for 64 threads."""
 
 
 class _View(ctypes.Structure):
-    _fields_ = (("data", ctypes.c_void_p), ("strides", ctypes.c_int64 * 3))
+    _fields_ = (("data", ctypes.c_void_p), ("strides", ctypes.c_int64 * 3), ("packed_rows", ctypes.c_void_p))
 
 
 class _Call(ctypes.Structure):
     _fields_ = (
         *((name, _View) for name in _VIEWS),
         *((name, ctypes.c_int64) for name in _SIZES),
+        ("keys_per_part", ctypes.c_int64),
+        ("turns", ctypes.c_void_p),
         ("scale", ctypes.c_float),
         ("gain", ctypes.c_float),
         ("drop_below", ctypes.c_uint32),
@@ -45,27 +54,36 @@ class NativeAttention:
 
     Args:
         flags: for the compiler, after the usual ones.
+        max_keys_per_part: the most keys of one task.
 
     Raises:
         BuildFailed: it cannot be had on this machine.
     """
 
-    def __init__(self, flags: Sequence[str] = ()) -> None:
+    def __init__(self, flags: Sequence[str] = (), *, max_keys_per_part: int = _MAX_KEYS_PER_PART) -> None:
         self._kernel = load_kernel(_SOURCE, "wavelet_attention", flags)
+        self._max_keys_per_part = max_keys_per_part
 
-    def forward(self, problem: Problem) -> Tensor:
-        """Return the output."""
+    def forward(self, problem: Problem) -> Output:
+        """Return the output. The backward needs it too, if no task sees all keys."""
         output = problem.empty_for_heads(problem.query, problem.value.size(3))
-        self._run(problem, output=output)
-        return output
+        *for_each_query, num_keys = problem.scores_shape
+        statistics = output.new_empty(*for_each_query, 2) if self._keys_per_part(problem) < num_keys else None
+        self._run(problem, output=output, statistics=statistics)
+        return Output(output, () if statistics is None else (output, statistics))
 
-    def backward(self, problem: Problem, output_gradient: Tensor, *, of_mask: bool) -> Gradients:
+    def backward(
+        self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, of_mask: bool
+    ) -> Gradients:
         """Return the gradients, with that of an additive mask only if ``of_mask``."""
+        output, statistics = kept or (None, None)
         inputs = problem.query, problem.key, problem.value
         query, key, value = (problem.empty_for_heads(tensor, tensor.size(3)) for tensor in inputs)
         mask = query.new_zeros(problem.scores_shape) if of_mask else None
         self._run(
             problem,
+            output=output,
+            statistics=statistics,
             output_gradient=output_gradient,
             query_gradient=query,
             key_gradient=key,
@@ -74,15 +92,22 @@ class NativeAttention:
         )
         return Gradients(query, key, value, mask)
 
+    def _keys_per_part(self, problem: Problem) -> int:
+        size = max(problem.key.size(3), problem.value.size(3))
+        return max(1, min(problem.scores_shape[3], self._max_keys_per_part, _MAX_PART // size))
+
     def _run(self, problem: Problem, **tensors: Tensor | None) -> None:
-        query, key, value, mask, ranges, scale, dropout = problem
+        query, key, value, mask, ranges, scale, dropout, rows = problem
         tensors |= {"query": query, "key": key, "value": value, "ranges": torch.from_numpy(ranges.bounds)}
         tensors["allowed" if mask is not None and mask.dtype == torch.bool else "bias"] = mask
         # This also keeps the copies alive during the call.
         readable = {name: _with_adjacent_columns(tensor) for name, tensor in tensors.items() if tensor is not None}
         num_samples, num_heads, num_queries, num_keys = problem.scores_shape
+        keys_per_part = self._keys_per_part(problem)
+        num_parts = math.ceil(num_keys / keys_per_part)
+        turns = query.new_zeros(num_samples, num_heads, num_queries, dtype=torch.int32) if num_parts > 1 else None
         call = _Call(
-            **{name: _view_of(tensor) for name, tensor in readable.items()},
+            **{name: _view_of(tensor, _rows_of(name, rows)) for name, tensor in readable.items()},
             num_samples=num_samples,
             num_heads=num_heads,
             heads_per_group=num_heads // key.size(1),
@@ -90,11 +115,13 @@ class NativeAttention:
             num_keys=num_keys,
             key_size=key.size(3),
             value_size=value.size(3),
+            keys_per_part=keys_per_part,
+            turns=None if turns is None else turns.data_ptr(),
             scale=scale,
             gain=dropout.gain,
             drop_below=dropout.drop_below,
             seed=dropout.seed,
-            num_threads=min(torch.get_num_threads(), num_samples * num_heads),
+            num_threads=min(torch.get_num_threads(), num_samples * num_heads * num_parts),
             run_on_threads=self._kernel.run_on_threads,
         )
         # Torch allocates the workspace, so that budgets count it.
@@ -117,7 +144,17 @@ def _with_adjacent_columns(tensor: Tensor) -> Tensor:
     return tensor if tensor.stride(3) == 1 else tensor.contiguous()
 
 
-def _view_of(tensor: Tensor) -> _View:
+def _rows_of(name: str, rows: PackedRows | None) -> Tensor | None:
+    if rows is None:
+        return None
+    return rows.queries if name in _OF_QUERIES else rows.keys if name in _OF_KEYS else None
+
+
+def _view_of(tensor: Tensor, rows: Tensor | None) -> _View:
     """A dimension of size 1 is broadcast."""
-    strides = (stride if size > 1 else 0 for size, stride in zip(tensor.shape[:3], tensor.stride(), strict=False))
-    return _View(tensor.data_ptr(), tuple(strides))
+    num_samples, num_heads, num_tokens, _ = tensor.shape
+    of_sample, of_head, of_token, _ = tensor.stride()
+    inner_strides = of_head if num_heads > 1 else 0, of_token if num_tokens > 1 else 0
+    if rows is None:
+        return _View(tensor.data_ptr(), (of_sample if num_samples > 1 else 0, *inner_strides), None)
+    return _View(tensor.data_ptr(), (rows.stride(0), *inner_strides), rows.data_ptr())

@@ -7,7 +7,7 @@ query in it reads. Its backward consists of differentiable operators.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.tensors import safe_softmax
-from wavelet.devices.attention.problem import Gradients, Problem
+from wavelet.devices.attention.problem import Gradients, Output, Problem
 
 BLOCK = 128
 """The queries of a block. With fewer, calling its twenty operators would take as long as computing them."""
@@ -47,15 +47,23 @@ class _Block(NamedTuple):
 class PortableAttention:
     """Has the methods of `NativeAttention`."""
 
-    def forward(self, problem: Problem) -> Tensor:
+    def forward(self, problem: Problem) -> Output:
         """Return the output."""
+        if problem.rows is not None:
+            return Output(_packed(self.forward(_unpacked_problem(problem)).values, problem.rows.queries))
         output = problem.empty_for_heads(problem.query, problem.value.size(3)).zero_()
         for block in _blocks(problem):
             output[block.queries] = block.dropped(block.weights) @ block.value * problem.dropout.gain
-        return output
+        return Output(output)
 
-    def backward(self, problem: Problem, output_gradient: Tensor, *, of_mask: bool) -> Gradients:
+    def backward(
+        self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, of_mask: bool
+    ) -> Gradients:
         """Return the gradients, with that of an additive mask only if ``of_mask``."""
+        if (rows := problem.rows) is not None:
+            unpacked = _unpacked_problem(problem), kept, _unpacked(output_gradient, rows.queries)
+            query, key, value, mask = self.backward(*unpacked, of_mask=of_mask)
+            return Gradients(_packed(query, rows.queries), _packed(key, rows.keys), _packed(value, rows.keys), mask)
         samples_and_heads = problem.query.shape[:2]
         inputs = problem.query, problem.key, problem.value
         # These are made from the gradient, since ``vmap`` may have given that a further, hidden dimension.
@@ -72,6 +80,22 @@ class PortableAttention:
             if mask is not None:
                 mask[block.queries][..., block.keys[-1]] = of_scores
         return Gradients(query, key, value, mask)
+
+
+def _unpacked_problem(problem: Problem) -> Problem:
+    rows = problem.rows
+    assert rows is not None
+    key, value = _unpacked(problem.key, rows.keys), _unpacked(problem.value, rows.keys)
+    return problem._replace(query=_unpacked(problem.query, rows.queries), key=key, value=value, rows=None)
+
+
+def _unpacked(packed: Tensor, rows: Tensor) -> Tensor:
+    """Tokens without a row get the last one, which no range lets count."""
+    return packed[0][:, rows].transpose(0, 1)
+
+
+def _packed(unpacked: Tensor, rows: Tensor) -> Tensor:
+    return unpacked.transpose(0, 1)[:, rows >= 0][None]
 
 
 def _blocks(problem: Problem) -> Iterator[_Block]:

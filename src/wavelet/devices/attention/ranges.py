@@ -65,6 +65,12 @@ class Ranges(NamedTuple):
         """Return them with no keys for the queries that are not ``wanted``, which has the shape (samples, queries)."""
         return self._replace(bounds=self.bounds * wanted[:, None, :, None])
 
+    def are_within(self, allowed: NDArray[numpy.bool_]) -> bool:
+        """Whether they hold only ``allowed`` keys, which has the shape (samples, keys)."""
+        num_others_before = numpy.pad((~allowed).cumsum(1), ((0, 0), (1, 0)))
+        at_bounds = num_others_before[numpy.arange(len(allowed))[:, None, None, None], self.bounds]
+        return bool((at_bounds[..., 0] == at_bounds[..., 1]).all())
+
     def mean_size(self) -> float:
         """Return how many keys a query reads on average."""
         return float((self.bounds[..., 1] - self.bounds[..., 0]).mean())
