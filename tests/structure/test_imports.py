@@ -168,7 +168,7 @@ def test_no_object_of_the_default_path_sets_an_attribute_of_another(trees):
         if name.startswith(DEFAULT_PATH) and isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr not in ("grad", "data", "cell_contents")  # the user's tensors and variables
     }
-    owned, just_made = {"self.counts", "self.products", "self.setbacks", "setbacks"}, {"deferred", "lazy"}
+    owned, just_made = {"self.counts", "self.products", "self.setbacks", "setbacks"}, {"arranged", "deferred", "lazy"}
     assert owners == {"self", "ctx", *owned, *just_made}  # autograd's functions keep their state in ctx
 
 

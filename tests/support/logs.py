@@ -1,4 +1,4 @@
-"""A list in which a loss function can note all of its calls."""
+"""A list and an attribute in which a loss function can note all of its calls."""
 
 from collections import UserList
 
@@ -16,3 +16,16 @@ class Log(UserList):
     @data.setter
     def data(self, items):
         vars(self)["logged items"] = items
+
+
+class Unseen:
+    """An attribute of a test's instrument, which Wavelet does not restore for the same reason."""
+
+    def __set_name__(self, owner, name):
+        self.key = f"unseen {name}"
+
+    def __get__(self, instance, owner=None):
+        return self if instance is None else vars(instance)[self.key]
+
+    def __set__(self, instance, value):
+        vars(instance)[self.key] = value

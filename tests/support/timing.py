@@ -7,9 +7,13 @@ import time
 
 import torch
 
+from tests.support.logs import Unseen
+
 
 class Delays:
     """Random pauses for whoever calls it; none with seed 0, the run that the others are compared with."""
+
+    _random = Unseen()
 
     def __init__(self, seed):
         self._random = random.Random(seed) if seed else None

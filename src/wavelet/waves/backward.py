@@ -106,6 +106,7 @@ class Backward:
         ordered: whether other backwards may run at the same time.
         direct: whether to compute weight gradients apart from autograd.
         microbatches: how many the loss is a sum of. No other thread may `help` with several.
+        is_alone: whether its batch has one microbatch and one wave.
         on_complete: called with each parameter that this backward has finished, in a fixed order.
     """
 
@@ -122,11 +123,12 @@ class Backward:
         ordered: bool,
         direct: bool,
         microbatches: int = 1,
+        is_alone: bool = False,
         on_complete: Callable[[Tensor], None] | None = None,
     ) -> None:
         self._losses, self._accumulation, self._on_complete = [loss], accumulation, on_complete
         self._earlier = [each.pending for each in accumulation.backwards if not each.is_done]
-        self.weights = find_weight_gradients(graph, microbatches) if direct else []
+        self.weights = find_weight_gradients(graph, microbatches, is_alone=is_alone) if direct else []
         taken = {leaf for each in self.weights for leaf in each.leaves}
         self._leaves = [tensor for leaf, tensor in graph.leaves.items() if leaf not in taken and tensor.requires_grad]
         dense = {each.leaves[0] for each in self.weights if not isinstance(each, Lookup)}

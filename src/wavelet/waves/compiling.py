@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from types import CodeType
 from typing import Any
 
 import torch
 from torch import nn
 
-from wavelet._utils._torch.compiler import compile_as, is_compiled, refuse_graphs
+from wavelet._utils._torch.compiler import compile_as, is_compiled, is_itself_compiled, refuse_graphs
 
-__all__ = ["compile_as", "compiled_forward", "has_compiled_parts", "is_compiled", "refuse_graphs"]
+__all__ = ["are_any_compiled", "compile_as", "compiled_forward", "has_compiled_parts", "is_compiled", "refuse_graphs"]
 
 _numbers: dict[Any, int] = {}
 _codes: dict[int, CodeType] = {}
@@ -19,7 +20,12 @@ _codes: dict[int, CodeType] = {}
 
 def has_compiled_parts(model: nn.Module) -> bool:
     """Like `is_compiled`, but without importing the compiler if nobody has."""
-    return "torch._dynamo" in sys.modules and is_compiled(model)
+    return are_any_compiled(model.modules())
+
+
+def are_any_compiled(modules: Iterable[nn.Module]) -> bool:
+    """The same, given all of a model's modules."""
+    return "torch._dynamo" in sys.modules and any(map(is_itself_compiled, modules))
 
 
 def compiled_forward(model: nn.Module, *, release_lock: bool) -> Any:

@@ -133,6 +133,7 @@ class Executor:
                         accumulation,
                         overlaps=schedule.waves > 1 and not obstacle,
                         is_last=index == last,
+                        is_only=last == 0 and not self._bounded,  # a budget has measured no temporaries
                     )
             elif action.wave is not None and not obstacle:
                 started.append((action, self._start(action, tasks.pop((action.kind, index)), turns)))
@@ -143,7 +144,14 @@ class Executor:
         return obstacle
 
     def _tasks(
-        self, forwarded: list[Forwarded], work: Work, accumulation: Accumulation, *, overlaps: bool, is_last: bool
+        self,
+        forwarded: list[Forwarded],
+        work: Work,
+        accumulation: Accumulation,
+        *,
+        overlaps: bool,
+        is_last: bool,
+        is_only: bool,
     ) -> tuple[Callable[[], None], Callable[[], None]]:
         """Return the work of a ``backward`` action and of its ``weights`` action."""
         loss, graph = _joined(forwarded)
@@ -160,6 +168,7 @@ class Executor:
                 ordered=overlaps,
                 direct=work.direct,
                 microbatches=len(forwarded),
+                is_alone=is_only and not overlaps,
                 on_complete=work.on_complete if is_last else None,
             )
             run, assist = backward.run, backward.help

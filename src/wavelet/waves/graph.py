@@ -28,8 +28,7 @@ class Graph:
     def __init__(self, *roots: Tensor) -> None:
         self.nodes: list[Any] = list(dict.fromkeys(each.grad_fn for each in roots if each.grad_fn is not None))
         self.leaves: dict[Any, Tensor] = {}
-        self.uses: Counter[Any] = Counter()
-        uses = self.uses
+        uses: dict[Any, int] = {}
         for node in self.nodes:  # grows while it is read
             for below, _ in node.next_functions:
                 if below in uses:
@@ -40,6 +39,7 @@ class Graph:
                         self.leaves[below] = below.variable
                     else:
                         self.nodes.append(below)
+        self.uses = Counter(uses)
         self.kinds = set(map(type, self.nodes))
 
     @property

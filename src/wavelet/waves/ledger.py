@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from torch import Tensor, nn
 
@@ -12,12 +12,13 @@ from wavelet.devices.host import Alarms
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 
 TOKENS = Feature.TOKENS
-"""Skipping as such. The next five parts need it."""
+"""Skipping as such. The next six parts need it."""
 PREFIXES = Feature.PREFIXES
 FUSED_HEADS = Feature.FUSED_HEADS
 QUANTIZED = Feature.QUANTIZED
 SELECTION = Feature.SELECTION
 CHUNKS = Feature.CHUNKS
+PACKED_ATTENTION = Feature.PACKED_ATTENTION
 DROPOUT = Feature.DROPOUT
 CHANNELS_LAST = Feature.CHANNELS_LAST
 
@@ -36,6 +37,7 @@ class Products:
         at_prefixes: the part that was saved since samples share a prefix.
         computed: those that were made.
         repeated: the part of ``computed`` that was made for selected tokens, before all were needed after all.
+        waiting: by the id of each weight that a layer has put off, how many of its calls have not computed all tokens.
     """
 
     total: int = 0
@@ -43,6 +45,7 @@ class Products:
     at_prefixes: int = 0
     computed: int = 0
     repeated: int = 0
+    waiting: dict[int, int] = field(default_factory=dict)
 
 
 class Ledger:
@@ -61,6 +64,7 @@ class Ledger:
         used: the parts that have changed an operator.
         products: of all forwards so far.
         has_padding: whether any padding was skipped.
+        has_arranged: whether any tensor has stayed packed on its way to attention, even if it never got there.
         calls_compiled: whether a compiled function was called, which the fast path can only run uncompiled.
         lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
         shared_inputs: the activations with a shared prefix that the forward has made require a gradient.
@@ -90,6 +94,7 @@ class Ledger:
         self.used: set[Feature] = set()
         self.products = Products()
         self.has_padding = False
+        self.has_arranged = False
         self.calls_compiled = False
         self.lazy_root: nn.Module | None = None
         self.shared_inputs: list[Tensor] = []
@@ -116,10 +121,15 @@ class Ledger:
         """Count those that have turned out to be made twice."""
         self.products.repeated += multiplications
 
+    def count_waiting(self, weight_id: int, change: int) -> None:
+        """Count a call of a linear layer that is put off, or with -1 one that has now computed all tokens."""
+        waiting = self.products.waiting
+        waiting[weight_id] = waiting.get(weight_id, 0) + change
+
     @contextmanager
     def not_counting(self) -> Iterator[None]:
         """Surround work that does not belong to the forward, such as its recomputation."""
-        before = replace(self.products)
+        before = replace(self.products, waiting=self.products.waiting.copy())
         try:
             yield
         finally:
@@ -128,6 +138,10 @@ class Ledger:
     def note_padding(self) -> None:
         """Record that padding was skipped."""
         self.has_padding = True
+
+    def note_arranged(self) -> None:
+        """Record that a tensor stays packed beyond the operators that treat each token's row by itself."""
+        self.has_arranged = True
 
     def note_lazy_root(self, module: nn.Module) -> None:
         """Record that FSDP's root has returned a deferred tensor."""

@@ -18,11 +18,13 @@ abandoned, `OperatorObserver.undo` restores them, and the repetition applies the
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from numbers import Integral
+from types import CodeType, FrameType
 from typing import Any
 
 import torch
@@ -36,7 +38,7 @@ from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.sandbox import OWN_BACKWARD
-from wavelet.waves.program import Call, Program, describe_call
+from wavelet.waves.program import Call, Program, describe_call, passes_calls_on
 from wavelet.waves.refusal import Refusal, Refused
 from wavelet.waves.write_log import WriteLog
 
@@ -72,14 +74,10 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
     observer = getattr(_local, "observer", None)
     if observer is None:
         return
-    call = describe_call(func, depth=1)
-    if call not in observer.calls:
-        observer.note_call(call)
-    if call is not None and func is Tensor.__getitem__:
-        observer.note_slice(call, *args)
-    if call in observer.new_calls:
-        with without_modes():
-            observer.prepare_undo(func, args, kwargs)
+    frame = sys._getframe(1).f_back
+    site = frame and (func, id(frame.f_code), frame.f_lasti, torch.is_grad_enabled())
+    if site not in observer.settled_sites:  # each layer repeats the calls of the first
+        observer.note_site(site, frame, func, args, kwargs)
     if func in _LOOKED_INTO or "out" in kwargs:
         with without_modes():
             observer.see(func, args, kwargs)
@@ -107,6 +105,7 @@ class OperatorObserver:
         has_assigned: whether a new line has replaced the ``.data`` of a tensor.
         kinds: of the operators of item 3 that were called.
         calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
+        settled_sites: the places of calls that can show nothing further. Holding their code keeps its id unique.
     """
 
     def __init__(
@@ -131,6 +130,7 @@ class OperatorObserver:
         self.kinds: set[str] = set()
         self.calls: set[Call | None] = set()
         self.new_calls: set[Call | None] = set()
+        self.settled_sites: dict[Any, CodeType] = {}
 
     @contextmanager
     def forward(self, *, has_mode: bool = False) -> Iterator[None]:
@@ -160,9 +160,24 @@ class OperatorObserver:
             self._note_parameter(args[0])
         elif func in _WRITERS:
             self._save(args[0] if args else kwargs.get("tensor"))  # ``nn.init`` passes its tensor by name
-        self._save(kwargs.get("out"))
+        if "out" in kwargs:
+            self._save(kwargs["out"])
 
-    def note_call(self, call: Call | None) -> None:
+    def note_site(self, site: Any, frame: FrameType | None, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Take note of item 4 for a call that ``frame`` makes. Settle its ``site`` if a repeat would add nothing."""
+        call = describe_call(func, frame)
+        if call not in self.calls:
+            self._note_call(call)
+        is_slice = call is not None and func is Tensor.__getitem__
+        if is_slice:
+            self._note_slice(call, *args)
+        if call in self.new_calls:
+            with without_modes():
+                self._prepare_undo(func, args, kwargs)
+        elif frame is not None and not is_slice and not passes_calls_on(frame) and torch.is_grad_enabled():
+            self.settled_sites[site] = frame.f_code
+
+    def _note_call(self, call: Call | None) -> None:
         """Take note of the first call from a line. If it is new, so may be the modules whose methods are running."""
         self.calls.add(call)
         if self._program is not None and call is not None and not self._program.knows(call):
@@ -170,7 +185,7 @@ class OperatorObserver:
             with without_modes():
                 self._state.add_callers()
 
-    def note_slice(self, call: Call, values: Tensor, index: Any) -> None:
+    def _note_slice(self, call: Any, values: Tensor, index: Any) -> None:
         """Count a slice as another call once it leaves anything out, as ``ids[:, -512:]`` does only for long texts."""
         _, mode, file, line = call
         cutting = _CUTTING_SLICE, mode, file, line
@@ -179,7 +194,7 @@ class OperatorObserver:
                 if _cuts(values, index):
                     self.calls.add(cutting)
 
-    def prepare_undo(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+    def _prepare_undo(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
         """Keep whatever a new line is about to change, since no check has shown that it changes nothing."""
         if (generator := kwargs.get("generator")) is not None:
             self._undo.callback(generator.set_state, generator.get_state())

@@ -9,7 +9,6 @@ that centers its features from step 100 on adds "mean with gradients in train.py
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from types import FrameType
@@ -58,14 +57,18 @@ class NewProgram(Refused):
     """A forward has called something that no audit has seen. The batch must be audited, and then repeated."""
 
 
-def describe_call(function: Any, depth: int) -> Call | None:
-    """Describe the call that a function mode is handling ``depth`` frames above; None if it does not count."""
+def passes_calls_on(frame: FrameType) -> bool:
+    """Whether a frame is torch's own, and calls a function mode on behalf of another."""
+    return frame.f_code.co_filename in _PASS_CALLS_ON
+
+
+def describe_call(function: Any, frame: FrameType | None) -> Call | None:
+    """Describe a call, given the frame that has called a function mode with it; None if it does not count."""
     name = getattr(function, "__name__", "an operator")
     reads_size = function in _READ_SIZES
     if name in _IGNORED and not reads_size:
         return None
-    frame: FrameType | None = sys._getframe(depth + 1).f_back
-    while frame is not None and frame.f_code.co_filename in _PASS_CALLS_ON:
+    while frame is not None and passes_calls_on(frame):
         frame = frame.f_back
     if frame is None or (reads_size and frame.f_code.co_filename.startswith(_LIBRARY_FOLDERS)):
         return None
@@ -96,13 +99,15 @@ class Program:
         return call in self._calls or file.startswith(_OWN_FOLDERS) or _name_of_call(call) in self.names
 
     def add(
-        self, calls: set[Call | None], modules: dict[int, nn.Module], model: nn.Module, more: set[str]
+        self, calls: set[Call | None], modules: dict[int, nn.Module], paths: dict[int, str], more: set[str]
     ) -> Refusal | None:
-        """Add what a forward has called and ``more`` names. Returns why the batch needs an audit, if any is new."""
+        """Add what a forward has called and ``more`` names. Returns why the batch needs an audit, if any is new.
+
+        Both the called ``modules`` and the ``paths`` of the model's own are given by their ids.
+        """
         names = more | {_name_of_call(call) for call in filter(None, calls - self._calls) if not self.knows(call)}
         self._calls |= calls
         if new_ids := modules.keys() - self._module_ids:
-            paths = {id(module): path for path, module in model.named_modules()}
             self._module_ids |= new_ids & paths.keys()  # any other may be freed, and its id be used again
             names.update(_name_of_module(modules[key], paths.get(key)) for key in new_ids)
 

@@ -41,7 +41,9 @@ class Feature(_Named):
     DROPOUT = "fast dropout"
     CHANNELS_LAST = "channels-last"
     FAST_ATTENTION = "fast attention"
+    PACKED_ATTENTION = "packed attention"
     FAST_PRODUCTS = "fast products"
+    FUSED_GELU = "fused GELU"
 
     @property
     def is_part_of_fast_path(self) -> bool:

@@ -2,11 +2,9 @@
 
 What is captured:
 
-1. Each attribute of each module, by identity.
-2. The items of attributes that are lists, sets, deques or dicts, and of such containers in a small one. Hooks,
-   children, parameters and buffers are items of such dicts.
-3. The values of all buffers, and of small tensors in plain attributes or in a small container.
-4. Of parameters and large tensors only the memory, the number of writes and ``requires_grad``. Copies would cost too
+1. Each attribute and the items of containers, by identity; see `ModuleContents`.
+2. The values of all buffers, and of small tensors in plain attributes or in a small container.
+3. Of parameters and large tensors only the memory, the number of writes and ``requires_grad``. Copies would cost too
    much, so a write to them is noticed, but cannot be undone.
 
 For example, after ``self.steps += 1; self.queue[0] = keys`` in ``model.head``, `Snapshot.changes` yields ``head.queue``
@@ -15,50 +13,29 @@ and ``head.steps``, and `Snapshot.restore` writes both back.
 
 from __future__ import annotations
 
-import operator
 import sys
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
-from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.modules import buffer_table, hook_tables, parameter_table
+from wavelet._utils._torch.modules import hook_tables
 from wavelet._utils._torch.tensors import storage_id, version_of
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.waves.buffers_and_attributes import ABSENT, OF_EVERY_MODULE, Slot, cloned, is_simple
+from wavelet.waves.module_contents import CONTAINERS, Change, ModuleContents, has_same_items
 
-_CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
 _GROWN_BY_SETUP = (dict, OrderedDict, list, set)
 """The containers whose growth shows that a forward has set something up, such as hooks or a table."""
 _MAX_COPIED_BYTES = 2**20
 """Up to this size a tensor in a plain attribute is copied. Larger ones are usually constant tables."""
-_MAX_OPENED_ITEMS = 64
-"""The containers and tensors in a container of at most so many items are captured too. Larger ones are tables."""
-_MAX_NESTED_ITEMS = 2**16
-"""Copying a larger inner container, such as a vocabulary, would slow every batch."""
 _NEVER_REWOUND = frozenset({"forward", *(name for name in OF_EVERY_MODULE if "hook" in name)})
 """The engine itself replaces these during a forward, and has removed its replacements before a recomputation."""
-
-
-class Change(NamedTuple):
-    """Something that differs from the snapshot."""
-
-    name: str
-    is_buffer: bool
-
-
-class _Container(NamedTuple):
-    """A container, which may be a module's ``__dict__``, and a shallow copy of it."""
-
-    name: str
-    live: Any
-    copy: Any
 
 
 class _CapturedTensor(NamedTuple):
@@ -103,22 +80,24 @@ class Snapshot:
     """Some modules as they are now.
 
     Args:
-        modules: with their paths, as ``named_modules`` gives them.
-        tensors: False leaves out items 3 and 4 above, for a caller that looks only at attributes.
+        modules: with their paths, as ``named_modules`` gives them, or their current contents.
+        tensors: False leaves out items 2 and 3 above, for a caller that looks only at attributes.
     """
 
-    def __init__(self, modules: Iterable[tuple[str, nn.Module]], *, tensors: bool = True) -> None:
-        self._modules = list(modules)
-        self._attributes: list[dict[str, Any]] = []
-        self._filled: list[_Container] = []
-        self._empty: list[Any] = []  # most containers are empty hook tables, which need no copy
-        self._tensors: list[_CapturedTensor] = []
-        for path, module in self._modules:
-            self._capture(path, module, tensors=tensors)
-        # Comparing the values of all dicts in one pass is far quicker than one dict at a time.
-        self._dicts = [container.live for container in self._filled if isinstance(container.live, dict)]
-        self._dict_values = self._current_dict_values()
-        self._sequences = [container for container in self._filled if not isinstance(container.live, dict)]
+    def __init__(self, modules: Iterable[tuple[str, nn.Module]] | ModuleContents, *, tensors: bool = True) -> None:
+        contents = self._contents = modules if isinstance(modules, ModuleContents) else ModuleContents(modules)
+        self._modules = contents.modules
+        self._attributes = contents.attributes
+        self._copied: list[_CapturedTensor] = []
+        self._uncopied: list[_CapturedTensor] = []
+        if not tensors:
+            return
+        for name, buffer in contents.buffers:
+            self._capture(name, buffer, copies=True, is_buffer=True)
+        for name, tensor in contents.other_tensors:
+            self._capture(name, tensor, copies=_is_small(tensor))
+        for name, parameter in contents.parameters:
+            self._capture(name, parameter, copies=False)
 
     def changes(self, *, by_value: bool, waits: bool = True) -> Iterator[Change]:
         """Yield what has changed.
@@ -127,41 +106,25 @@ class Snapshot:
             by_value: also look at the parameters, and compare the values of the tensors that were copied.
             waits: False leaves the values on a GPU to `changes_on_gpu`.
         """
-        for captured in self._tensors:
-            if captured.values is None and not by_value:
-                continue
-            compares_values = by_value and (waits or not captured.alias.is_cuda)
-            if captured.has_changed(by_value=compares_values):
-                yield Change(captured.name, captured.is_buffer)
+        yield from _changed(self._tensors if by_value else self._copied, by_value=by_value, waits=waits)
+        yield from self._contents.changes()
 
-        dicts_are_unchanged = _are_identical(self._current_dict_values(), self._dict_values)
-        for container in self._sequences if dicts_are_unchanged else self._filled:
-            yield from _changes_in(container)
-
-        if any(self._empty):
-            grown = {id(container) for container in self._empty if container}
-            for path, module in self._modules:
-                for name, value in vars(module).items():
-                    if id(value) in grown:
-                        yield Change(f"{path}.{name}", is_buffer=False)
+    def changed_buffers(self, *, waits: bool) -> Iterator[Change]:
+        """Yield the buffers that were written or replaced."""
+        buffers = (captured for captured in self._tensors if captured.is_buffer)
+        yield from _changed(buffers, by_value=True, waits=waits)
+        yield from self._contents.replaced_buffers()
 
     def changes_on_gpu(self) -> Iterator[tuple[Change, Tensor]]:
         """Yield each copied tensor on a GPU, with a flag there that says whether any of its bits has changed."""
-        for captured in self._tensors:
+        for captured in self._copied:
             if captured.values is not None and captured.alias.is_cuda:
                 differs = (_as_bytes(captured.alias) != _as_bytes(captured.values)).any()
                 yield Change(captured.name, captured.is_buffer), differs
 
     def restore(self) -> None:
         """Undo the changes. Containers and tensors keep their identity, since other objects may hold them too."""
-        for container in self._empty:
-            container.clear()
-        for _, live, copy in self._filled:
-            live.clear()
-            if isinstance(live, (dict, set)):
-                live.update(copy)
-            else:
-                live.extend(copy)
+        self._contents.restore()
         for captured in self._tensors:
             captured.restore()
 
@@ -218,7 +181,7 @@ class Snapshot:
         for index, ((_, module), attributes) in enumerate(zip(self._modules, self._attributes, strict=True)):
             tables = set(map(id, hook_tables(module)))
             for name, value in attributes.items():
-                if type(value) not in _CONTAINERS:
+                if type(value) not in CONTAINERS:
                     contents[index, name] = value
                     continue
                 copy = self._copy_of(value)
@@ -236,55 +199,25 @@ class Snapshot:
                 if name not in OF_EVERY_MODULE:
                     yield from _instances_in(f"{path}.{name}" if path else name, value, kind)
 
-    def _capture(self, path: str, module: nn.Module, *, tensors: bool) -> None:
-        attributes = vars(module).copy()
-        self._attributes.append(attributes)
-        self._filled.append(_Container(path, vars(module), attributes))
-        for name, value in attributes.items():
-            if type(value) in _CONTAINERS:
-                if value:
-                    self._filled.append(_Container(f"{path}.{name}", value, value.copy()))
-                    if name not in OF_EVERY_MODULE:
-                        self._capture_items(f"{path}.{name}", value, tensors=tensors)
-                else:
-                    self._empty.append(value)
-            elif tensors and type(value) is Tensor:
-                self._capture_tensor(f"{path}.{name}", value, copies=_is_small(value))
-        if not tensors:
-            return
-        for name, parameter in parameter_table(module).items():
-            self._capture_tensor(f"{path}.{name}", parameter, copies=False)
-        for name, buffer in buffer_table(module).items():
-            self._capture_tensor(f"{path}.{name}", buffer, copies=True, is_buffer=True)
+    @property
+    def _tensors(self) -> list[_CapturedTensor]:
+        return self._copied + self._uncopied
 
-    def _capture_items(self, name: str, container: Any, *, tensors: bool) -> None:
-        if len(container) > _MAX_OPENED_ITEMS:
-            return
-        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
-            if type(item) in _CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
-                self._filled.append(_Container(f"{name}.{key}", item, item.copy()))
-            elif tensors and type(item) is Tensor:
-                self._capture_tensor(f"{name}.{key}", item, copies=_is_small(item))
-
-    def _capture_tensor(self, name: str, tensor: Tensor | None, *, copies: bool, is_buffer: bool = False) -> None:
-        if tensor is None or tensor.layout != torch.strided or tensor.is_nested:
+    def _capture(self, name: str, tensor: Tensor, *, copies: bool, is_buffer: bool = False) -> None:
+        if tensor.layout != torch.strided or tensor.is_nested:
             return
         alias = tensor.data
         values = alias.clone() if copies and not tensor.is_meta else None
         storage = storage_id(tensor)  # the alias of a quantized weight may have another
         version = version_of(tensor)
-        self._tensors.append(
-            _CapturedTensor(name, tensor, alias, storage, version, tensor.requires_grad, values, is_buffer)
-        )
-
-    def _current_dict_values(self) -> list[Any]:
-        return list(chain.from_iterable(map(dict.values, self._dicts)))
+        captured = _CapturedTensor(name, tensor, alias, storage, version, tensor.requires_grad, values, is_buffer)
+        (self._uncopied if values is None else self._copied).append(captured)
 
     @cached_property
     def _copies(self) -> dict[int, Any]:
         """The copy of each container and tensor that has one, by the id of the original."""
-        tensors = {id(captured.tensor): captured.values for captured in self._tensors if captured.values is not None}
-        return tensors | {id(container.live): container.copy for container in self._filled}
+        tensors = {id(captured.tensor): captured.values for captured in self._copied}
+        return tensors | {id(container.live): container.copy for container in self._contents.filled}
 
     def _copy_of(self, container: Any) -> Any:
         """Return what a container held when it was captured."""
@@ -309,14 +242,14 @@ class Snapshot:
             current = vars(module).get(name)
             if type(value) is Tensor and not value.requires_grad and _is_small(value):
                 earlier[name] = self._earlier_tensor(value)
-            elif type(value) not in _CONTAINERS:
+            elif type(value) not in CONTAINERS:
                 if value is not current:
                     earlier[name] = value
             elif name == "_buffers":
                 buffers = {key: self._earlier_tensor(buffer) for key, buffer in self._copy_of(value).items()}
-                if not _has_same_items(current, buffers):
+                if not has_same_items(current, buffers):
                     earlier[name] = buffers
-            elif not _has_same_items(current, copy := self._copy_of(value)):
+            elif not has_same_items(current, copy := self._copy_of(value)):
                 is_sharded = name == "_parameters" and any(hasattr(item, "device_mesh") for item in copy.values())
                 if not is_sharded:  # otherwise FSDP has put the gathered weights there
                     earlier[name] = copy.copy()
@@ -331,40 +264,10 @@ class Snapshot:
         return before != after
 
 
-def _changes_in(container: _Container) -> Iterator[Change]:
-    name, live, copy = container
-    if isinstance(live, dict):
-        if _are_identical(live.values(), copy.values()):
-            return
-        for key in {**copy, **live}:
-            if not is_same(live.get(key), copy.get(key)):
-                yield Change(f"{name}.{key}".replace("_buffers.", ""), is_buffer=name.endswith("_buffers"))
-    elif isinstance(live, set):
-        if live != copy:
-            yield Change(name, is_buffer=False)
-    elif len(live) != len(copy) or not all(map(is_same, live, copy)):
-        yield Change(name, is_buffer=False)
-
-
-def is_same(now: Any, before: Any) -> bool:
-    """Whether a value is the same object, or an equal number, string or shape that a forward has assigned again."""
-    if now is before:
-        return True
-    return type(now) is type(before) and isinstance(now, (int, float, str, torch.Size)) and now == before
-
-
-def _are_identical(first: Any, second: Any) -> bool:
-    return len(first) == len(second) and all(map(operator.is_, first, second))
-
-
-def _has_same_items(current: Any, copy: Any) -> bool:
-    if type(current) is not type(copy):
-        return False
-    if isinstance(copy, set):
-        return bool(current == copy)
-    if isinstance(copy, dict):
-        return _are_identical(current, copy) and _are_identical(current.values(), copy.values())
-    return _are_identical(current, copy)
+def _changed(tensors: Iterable[_CapturedTensor], *, by_value: bool, waits: bool) -> Iterator[Change]:
+    for captured in tensors:
+        if captured.has_changed(by_value=by_value and (waits or not captured.alias.is_cuda)):
+            yield Change(captured.name, captured.is_buffer)
 
 
 def _has_counted(earlier: Any, value: Any) -> bool:

@@ -23,6 +23,8 @@ from wavelet.devices.products.function import add_sum_over_tokens, sum_over_toke
 from wavelet.waves.graph import Graph
 
 _CONTINUES = "wavelet: continues a product"
+_MIN_SIZE_IF_ALONE = 2**16
+"""With nothing to order or to share, only a temporary is saved. A smaller one takes less time than our Python code."""
 
 
 class WeightGradient(ABC):
@@ -126,12 +128,15 @@ class Lookup(WeightGradient):
         total.index_add_(0, indices, rows)
 
 
-def find_weight_gradients(graph: Graph, microbatches: int = 1) -> list[WeightGradient]:
+def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool = False) -> list[WeightGradient]:
     """Find those that can be taken from autograd, which must then have no other use for their parameters.
 
     A weight that has several products for each of the graph's ``microbatches`` stays with autograd: the next backward
-    would have to wait for the last of them.
+    would have to wait for the last of them. So do small weights, if the backward ``is_alone`` in its batch.
     """
+    min_size = _MIN_SIZE_IF_ALONE if is_alone else 0
+    if is_alone and all(leaf.numel() < min_size for leaf in graph.leaves.values()):
+        return []
     if graph.python_function:  # it may run a backward of its own, and needs autograd to accumulate everything
         return []
     found = [
@@ -139,6 +144,7 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1) -> list[WeightGra
         for node in graph.nodes
         if (reader := _READERS.get(type(node).__name__))
         and (each := reader(node, graph))
+        and each.parameters[0].numel() >= min_size
         and all(map(_is_plain, each.parameters))
         and not has_hooks(node)
     ]

@@ -8,11 +8,15 @@ import weakref
 import torch
 from torch import nn
 
+from tests.support.logs import Unseen
+
 CPU = torch.device("cpu")
 
 
 class Ledger:
     """Bytes that saved tensors hold, over all threads, with the most so far."""
+
+    held, peak = Unseen(), Unseen()
 
     def __init__(self):
         self._lock = threading.Lock()

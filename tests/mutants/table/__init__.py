@@ -7,6 +7,7 @@ from . import (
     engine,
     inside,
     observing,
+    packing,
     products,
     side_effects,
     skipping_check,
@@ -31,6 +32,7 @@ MUTANTS = [
     *audit.MUTANTS,
     *assignments.MUTANTS,
     *attention.MUTANTS,
+    *packing.MUTANTS,
     *products.MUTANTS,
     *side_effects.MUTANTS,
 ]

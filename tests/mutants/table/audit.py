@@ -75,7 +75,7 @@ MUTANTS = [
     Mutant(
         "audit-new-traits",
         "engine/synchronous/audit/auditor.py",
-        " | novelty.traits_of(self._context, choice)",
+        " | self._traits[1]",
         "",
         f"{TIMING}::test_it_runs_once_for_each_new_kind_of_data",
     ),
@@ -208,7 +208,7 @@ MUTANTS = [
     Mutant(
         "audit-undo-new-lines",
         "waves/operator_observer.py",
-        "if call in observer.new_calls:",
+        "if call in self.new_calls:",
         "if False:",
         f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",
     ),
@@ -228,7 +228,7 @@ MUTANTS = [
     ),
     Mutant(
         "audit-nested-containers",
-        "waves/snapshot.py",
+        "waves/module_contents.py",
         "if len(container) > _MAX_OPENED_ITEMS:",
         "if True:",
         f"{LATE_STATE}::test_it_is_changed_once_for_each_batch",

@@ -153,7 +153,7 @@ MUTANTS = [
     Mutant(
         "reads-deferred-selection",
         "waves/skipping/operators.py",
-        "values.shape[:-1] == layout.grid",
+        "layout.num_skipped and values.tokens == layout.grid",
         "False",
         f"{READS_TESTS}::test_selecting_a_padded_position_computes_all_tokens[deferred]",
     ),
@@ -229,8 +229,8 @@ MUTANTS = [
     ),
     Mutant(
         "deferred-inference-mode",
-        "waves/skipping/deferred.py",
-        "torch.inference_mode(modes.is_inference),",
+        "waves/skipping/postponed.py",
+        "torch.inference_mode(is_inference),",
         "",
         f"{NO_TRACE}::test_a_layer_whose_result_is_first_read_in_inference_mode_has_a_gradient",
     ),

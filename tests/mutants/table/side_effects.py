@@ -152,7 +152,7 @@ MUTANTS = [
     Mutant(
         "state-hook-with-attribute",
         "waves/checks/module_changes.py",
-        "remove_users_hooks(self._model.parameters(), self._first_hook)",
+        "remove_users_hooks(self._tree.parameters, self._first_hook)",
         "pass",
         "tests/waves/checks/test_loss_state.py::test_a_hook_behind_a_flag_is_registered_once[0-module]",
     ),

@@ -114,7 +114,7 @@ MUTANTS = [
     Mutant(
         "experts-verified",
         "engine/synchronous/attempts/attempt_verifier.py",
-        "require_reached_experts(self._model.module,",
+        "require_reached_experts(self._model.tree,",
         "(self._model.module,",
         f"{UNREACHED}[False-split]",
     ),
@@ -177,8 +177,8 @@ MUTANTS = [
     Mutant(
         "fast-path-aliased-function",
         FAST_PATH,
-        'self.ledger.stop(Code.HIDDEN_CODE, "a custom autograd function is cal',
-        '(Code.HIDDEN_CODE, "a custom autograd function is cal',
+        "self.ledger.stop(Code.HIDDEN_CODE, text,",
+        "(Code.HIDDEN_CODE, text,",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[aliased function]",
     ),
     Mutant(

@@ -257,7 +257,7 @@ MUTANTS = [
     ),
     Mutant(
         "module-state-filled-container",
-        SNAPSHOT,
+        "waves/module_contents.py",
         "if any(self._empty):",
         "if False:",
         f"{SPLITTING_GUARDS}::test_the_check_leaves_the_modules_as_they_were",

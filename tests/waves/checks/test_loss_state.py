@@ -162,6 +162,14 @@ def cache_with_a_flag():
     return effect, lambda: cache
 
 
+def attribute_of_a_function():
+    def effect(features):
+        effect.calls = getattr(effect, "calls", 0) + 1
+        return 1 / effect.calls
+
+    return effect, lambda: effect.calls
+
+
 def own_iterator():
     class Factors:
         last = 0
@@ -179,7 +187,7 @@ def own_iterator():
 
 EFFECTS = [
     *(closure_variable, global_variable, appended_list, nested_containers),
-    *(own_object, object_with_slots, namespace, attribute_of_a_class, own_iterator),
+    *(own_object, object_with_slots, namespace, attribute_of_a_class, attribute_of_a_function, own_iterator),
     *(array, generators, running_center, assigned_data, cache_with_a_flag),
 ]
 
@@ -441,3 +449,36 @@ def test_state_that_a_layer_moves_off_its_parameter_is_not_lost():
     classify(plain, texts()).backward()
     assert_close(gradients(model), gradients(plain))
     assert path_of(engine.schedule).endswith("skipping")
+
+
+class Counting(torch.nn.Module):
+    def __init__(self, state, count):
+        super().__init__()
+        self.state, self.count = state, count
+
+    def forward(self, tokens, allowed):
+        self.count(self.state)
+        return tokens
+
+
+def count_in_namespace(state):
+    state.calls += 1
+
+
+@pytest.mark.parametrize(
+    ("make_state", "count"),
+    [
+        (lambda: types.SimpleNamespace(calls=0), count_in_namespace),
+        (lambda: numpy.zeros(1), lambda state: numpy.add(state, 1, out=state)),
+        (lambda: ([], "name"), lambda state: state[0].append(1)),
+    ],
+    ids=["namespace", "array", "list in a tuple"],
+)
+def test_what_a_layer_in_a_list_holds_is_changed_once_for_each_batch(make_state, count):
+    model, wanted = Text(), make_state()
+    model.layers.append(Counting(make_state(), count))
+    with wavelet.Wavelet(model, None, classify) as engine:
+        for seed in range(3):
+            engine.backward(texts(seed))
+            count(wanted)
+            assert repr(model.layers[-1].state) == repr(wanted)

@@ -38,6 +38,7 @@ from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
 FAST = "fast attention"
+PACKED = "packed attention"
 WHOLE = {"microbatches": 1, "skip": True}
 ALONE = {"microbatches": 1, "fast_attention": True}
 WIDTH, HEAD_SIZE = 16, 4
@@ -117,7 +118,7 @@ def test_it_runs_beside_the_other_features(make_mask, options, path):
     model = Transformer(make_mask)
     with wavelet.Wavelet(model, None, next_token, **options) as engine:
         assert_plain(engine, model, next_token, long_texts(), path=path)
-    assert engine.schedule.rewritten == (FAST,)
+    assert engine.schedule.rewritten == ((FAST, PACKED) if "skipping" in path else (FAST,))
     assert engine.schedule.name == (TICK_TOCK if "split" in path else "serial")
 
 
@@ -230,7 +231,7 @@ def test_a_recomputation_replays_the_dropout(reentrant):
     checkpointed = Transformer(dropout=0.3, call=partial(checkpoint, use_reentrant=reentrant))
     found, schedule = gradients_with_dropout(checkpointed, 1, **WHOLE)
     assert_close(found, gradients_with_dropout(Transformer(dropout=0.3), 1, **WHOLE)[0])
-    assert {*schedule.rewritten} == {FAST, "fast dropout"}
+    assert {*schedule.rewritten} == {FAST, PACKED, "fast dropout"}
 
 
 def test_dropout_differs_between_calls_and_seeds_and_goes_on_after_resuming():
@@ -388,7 +389,7 @@ def test_the_saved_memory_grows_linearly():
 
     model = Transformer(dropout=0.1)
     del model.layers[1]
-    assert saved_bytes(5120) == 10 * saved_bytes(512) > 0
+    assert saved_bytes(5120) == 5 * saved_bytes(1024) > 0
 
 
 def train(rank, size, how):

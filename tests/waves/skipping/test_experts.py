@@ -148,3 +148,10 @@ def test_an_expert_that_only_padding_reaches_gets_the_plain_loops_zeros(padding_
         for _ in range(2):
             assert_plain(engine, model, classify, batch, path={path, "split trimmed"} if padding_shares else path)
     assert padding_shares or "no real token reaches 'experts.0'" in engine.schedule.reason
+
+
+def test_an_unused_table_in_a_list_is_no_expert():
+    model = ExpertsAsModules(padding_shares=True)
+    model.tables = nn.ModuleList([model.words, nn.Embedding(WORDS, WIDTH)])
+    with wavelet.Wavelet(model, None, classify, microbatches=1, skip=True) as engine:
+        assert_plain(engine, model, classify, texts(), path="whole skipping")

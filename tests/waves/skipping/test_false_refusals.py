@@ -7,7 +7,7 @@ from torch.nn import functional as F
 
 import wavelet
 from tests.support.texts import WORDS, Text, assert_plain, logits, texts
-from wavelet.waves.skipping import deferred
+from wavelet.waves.skipping import rows
 
 
 def run(loss, path, model=None, tolerance=1e-5):
@@ -35,6 +35,17 @@ def test_a_loss_that_cannot_take_outliers_skips(loss):
     run(loss, "whole skipping")
 
 
+def test_microbatches_of_such_a_loss_skip_too():
+    def loss(model, batch):
+        mask = batch["attention_mask"][..., None]
+        roots = logits(model, batch).tanh().flip(2).add(1.5).sqrt()  # for outliers, its gradient of zero is NaN
+        return torch.where(mask == 1, roots, 0).sum() / mask.sum()
+
+    model = Text()
+    with wavelet.Wavelet(model, None, loss, microbatches=4, waves=1, skip=True) as engine:
+        assert_plain(engine, model, loss, texts(size=32), path="split skipping")
+
+
 def test_a_maximum_over_the_padding_still_shows_beside_such_a_loss():
     def loss(model, batch):
         largest = F.linear(table(batch["ids"]), torch.eye(WORDS)).amax(1)
@@ -52,8 +63,8 @@ def test_a_small_difference_passes_only_if_rounding_moves_the_plain_gradient_as_
         offset = torch.full((WORDS,), 3000.0 * cancels)  # adding and subtracting it loses the last bits
         return masked_mean((F.linear(logits(model, batch), torch.eye(WORDS), offset) - offset).square(), batch)
 
-    unpacked = deferred.TokenRows.unpacked
-    monkeypatch.setattr(deferred.TokenRows, "unpacked", lambda rows: unpacked(rows) * (1 + 1e-4))
+    unpacked = rows.TokenRows.unpacked
+    monkeypatch.setattr(rows.TokenRows, "unpacked", lambda packed: unpacked(packed) * (1 + 1e-4))
     run(loss, path, tolerance=1e-3)
 
 

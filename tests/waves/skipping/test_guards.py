@@ -309,7 +309,7 @@ def test_a_write_to_unpadded_tokens_does_not_reach_an_operator_from_before_it():
 
 def test_a_deferred_tensor_has_no_address():
     """An extension would otherwise read a null pointer."""
-    deferred = wrapper_of(Deferred, (2, 3), torch.empty(0))
+    deferred = wrapper_of(Deferred, (2, 3), torch.float32, torch.device("cpu"))
     with torch._C.DisableTorchFunction(), pytest.raises(RuntimeError):
         deferred.data_ptr()
 

@@ -91,6 +91,7 @@ OPERATORS = {
     "deferred bias": multiplied_with_a_deferred_bias,
     "write between two layers": written_between_two_layers,
     "exponent for each token": lambda scores: scores.sigmoid().pow(ramp(*scores.shape)),
+    "deferred exponent": lambda scores: scores.sigmoid().pow(scores.tanh()),
     "named operand": multiplied_by_a_named_operand,
     "broadcast residual": lambda scores: scores + scores[:, :1],
     "softmax over a text": lambda scores: scores.softmax(1),

@@ -75,12 +75,15 @@ def num_compiled_graphs() -> int:
 
 def is_compiled(model: nn.Module) -> bool:
     """Whether the model or a part of it was compiled, by us or by the user."""
-    return any(
-        isinstance(module, torch._dynamo.OptimizedModule)
-        or module._compiled_call_impl is not None
-        or hasattr(module.forward, "_torchdynamo_orig_callable")
-        for module in model.modules()
-    )
+    return any(map(is_itself_compiled, model.modules()))
+
+
+def is_itself_compiled(module: nn.Module) -> bool:
+    """The same without its parts."""
+    if module._compiled_call_impl is not None or isinstance(module, torch._dynamo.OptimizedModule):
+        return True
+    forward = module.forward
+    return hasattr(getattr(forward, "__func__", forward), "_torchdynamo_orig_callable")  # a method's lookup is slower
 
 
 def refuse_graphs(model: nn.Module) -> None:

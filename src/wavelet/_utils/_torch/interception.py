@@ -16,6 +16,8 @@ from wavelet._utils._torch.patches import Patch, wrap_attribute
 from wavelet._utils.blame import delegate
 
 without_modes = torch._C.DisableTorchFunction
+saved_tensor_hooks: Callable[[], Any] = partial(torch._C._autograd._top_saved_tensors_default_hooks, True)
+"""Returns the innermost hooks of this thread, or None."""
 
 _GENERATOR = "_checkpoint_without_reentrant_generator"
 _NEWER_GENERATOR = "_checkpoint_without_reentrant_generator_impl"
@@ -68,11 +70,6 @@ def _set_modes(modes: list[Any]) -> None:
         torch._C._pop_torch_function_stack()
     for each in modes:
         torch._C._push_on_torch_function_stack(each)
-
-
-def saved_tensor_hooks() -> Any:
-    """Return the innermost hooks of this thread, or None."""
-    return torch._C._autograd._top_saved_tensors_default_hooks(True)
 
 
 def is_in_checkpoint() -> bool:

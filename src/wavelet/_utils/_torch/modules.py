@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -15,6 +16,8 @@ from wavelet._utils.blame import delegate
 
 BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
+member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
+"""Returns the dicts that hold a module's children, parameters and buffers."""
 _HOOK_KEY = -1
 """Registering a hook would give it a new key each time, under which compiled code would be compiled again."""
 _local = threading.local()
@@ -60,7 +63,7 @@ def watching_modules(notice: Callable[[nn.Module], None]) -> Iterator[None]:
 
 
 def _before_call(module: nn.Module, _: Any) -> None:
-    if not torch.compiler.is_compiling() and (notice := getattr(_local, "notice", None)) is not None:
+    if not torch.compiler.is_dynamo_compiling() and (notice := getattr(_local, "notice", None)) is not None:
         notice(module)
 
 

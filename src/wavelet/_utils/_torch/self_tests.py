@@ -139,7 +139,7 @@ class _WithoutMemory(Tensor):
 
 
 def _guards_deferred_memory() -> bool:
-    deferred = wrapper_of(_WithoutMemory, (2, 2), _three())
+    deferred = wrapper_of(_WithoutMemory, (2, 2), torch.float32, torch.device("cpu"), requires_grad=True)
     try:
         with without_modes():
             deferred.data_ptr()

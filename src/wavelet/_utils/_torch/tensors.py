@@ -97,10 +97,13 @@ def is_python_integer(scalar: Tensor) -> bool:
     return scalar.dtype == torch.int64 and torch.result_type(scalar, _BYTE) == torch.int8
 
 
-def wrapper_of(kind: type[Tensor], shape: tuple[int, ...], like: Tensor) -> Any:
+def wrapper_of(
+    kind: type[Tensor], shape: tuple[int, ...], dtype: torch.dtype, device: torch.device, *, requires_grad: bool = False
+) -> Any:
     """Return a tensor of a subclass that has no memory. Asking for its address raises, also in C++."""
+    # By position the call takes a quarter less time. It has no strides, offset or memory format, and is not pinned.
     wrapper = Tensor._make_wrapper_subclass(
-        kind, shape, dtype=like.dtype, device=like.device, requires_grad=like.requires_grad
+        kind, shape, None, None, None, dtype, torch.strided, device, False, requires_grad
     )
     torch._C._set_throw_on_mutable_data_ptr(wrapper)  # or an extension would get a null pointer
     if _GUARDS_CONSTANT_POINTERS:

@@ -3,6 +3,7 @@
 Version 3 gave whole batches to the waves, and version 4 divides them. Version 5 adds the optional key "in_place".
 Version 6 adds the terms of the loss to each verdict of the gradient check; a verdict without them is checked again.
 Version 7 stores each refusal with its code, where earlier ones have only a text.
+Version 8 adds the features "packed attention" and "fused GELU", and the optional key "early" to skipping's verdicts.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any
 from wavelet._utils.formats.verdicts import with_coded_refusals
 from wavelet._utils.formats.versions import refuse_newer
 
-VERSION = 7
+VERSION = 8
 
 
 def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -28,7 +29,7 @@ def upgrade_engine_state(state: dict[str, Any]) -> dict[str, Any]:
         state = _from_version_3(state)
     if version in (5, 6):
         state = with_coded_refusals(state)
-    return {**state, "version": VERSION} if version in (3, 4, 5, 6) else state
+    return {**state, "version": VERSION} if version in (3, 4, 5, 6, 7) else state
 
 
 def _from_version_3(old: dict[str, Any]) -> dict[str, Any]:

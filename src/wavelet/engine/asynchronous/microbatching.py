@@ -90,7 +90,7 @@ class Microbatching:
                 break
             others, is_compiled, covers = list(model.others.values()), model.is_compiled(), not model.communicates
             verification = ForwardVerification(
-                model.module, others, split.verdict, is_compiled=is_compiled, covers_model=covers
+                model.tree, others, split.verdict, is_compiled=is_compiled, covers_model=covers
             )
             try:
                 evaluated = self._evaluate(model, split, verification)

@@ -60,7 +60,7 @@ def take_over(cache: Any, written: Any, *, kept: Sequence[Tensor] = ()) -> None:
     def drop(entry: Tensor) -> Tensor:
         if id(entry) not in dropped_ids:
             return entry
-        dropped: Dropped = wrapper_of(Dropped, tuple(entry.shape), entry.detach())
+        dropped: Dropped = wrapper_of(Dropped, tuple(entry.shape), entry.dtype, entry.device)
         return dropped
 
     vars(cache).update(vars(_copied(written, drop)))  # in place, since the caller holds this very object

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils.blame import delegate
+from wavelet._utils.stack import call_with_room
 from wavelet.devices import move
 from wavelet.devices.device import autocasting
 from wavelet.engine.common.options import Options
@@ -19,7 +20,7 @@ from wavelet.waves.loss import split_result
 def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float | None, Mapping[str, Any]]:
     """Call the loss function on the model's device, compiled and under autocast if the options say so."""
     with model.compiled(), autocasting(model.device, options.autocast):
-        return split_result(delegate(options.loss, model.module, move(batch, model.device)))
+        return split_result(call_with_room(delegate, options.loss, model.module, move(batch, model.device)))
 
 
 def is_autocast(model: Model, options: Options) -> bool:

@@ -6,6 +6,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
+from itertools import filterfalse
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -21,8 +22,8 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
-from wavelet.waves.buffers_and_attributes import BufferSlots
-from wavelet.waves.compiling import compiled_forward, has_compiled_parts
+from wavelet.waves.compiling import are_any_compiled, compiled_forward
+from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, Refusal
 
 _MOSTLY_FROZEN = 0.25
@@ -35,6 +36,7 @@ class Model:
     """Lists that are slow to make for every batch of a tiny model. `refresh` makes them again.
 
     Attributes:
+        tree: its modules and tensors.
         parameters: the model's, followed by those that only the optimizer has.
         ever_trained: the ids of those that have required a gradient at some time.
         wrappers: the DDP modules in it.
@@ -56,6 +58,7 @@ class Model:
         self.has_unrepeatable_loss = False
         self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
+        self.tree = ModuleTree(module)
         self.refresh()
         if not any(parameter.requires_grad for parameter in self.parameters):
             raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
@@ -79,21 +82,23 @@ class Model:
         """Follow what the user has added or replaced."""
         if self._is_gathering:
             reshard(self.module)  # after an evaluation it still shows the gathered parameters
-        self.modules = list(self.module.modules())
+        self.tree.update()
+        self.modules = self.tree.modules
         self._optimized = self._optimized_ids()
         self._has_compiled_parts: bool | None = None
 
         optimized = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
         if self._is_gathered:  # the optimizer still has the shards
             optimized = [parameter for parameter in optimized if not hasattr(parameter, "device_mesh")]
-        by_id = {id(parameter): parameter for parameter in (*self.module.parameters(), *optimized)}
+        by_id = {id(parameter): parameter for parameter in (*self.tree.parameters, *optimized)}
         self.parameters: list[nn.Parameter] = list(by_id.values())
         self.ever_trained.update(id(parameter) for parameter in self.parameters if parameter.requires_grad)
 
-        self.buffers = BufferSlots(self.module)
-        self.has_tokens = any(isinstance(module, nn.Embedding) for module in self.modules)
+        self.buffers = self.tree.buffers
+        self.has_tokens = bool(self.tree.of_kind(nn.Embedding))
         self.is_lazy = any(map(is_lazy, self.parameters))
-        self.size = sum(parameter.numel() for parameter in self.parameters if not is_lazy(parameter))
+        self._with_values = list(filterfalse(is_lazy, self.parameters)) if self.is_lazy else self.parameters
+        self.size = sum(parameter.numel() for parameter in self._with_values)
 
     def is_stale(self) -> bool:
         """Whether the optimizer has other parameters than at the last `refresh`."""
@@ -103,6 +108,11 @@ class Model:
         """Return those of the model, and those outside it that the loss is known to call."""
         outside = (module for outermost in self.others.values() for module in outermost.modules())
         return [*self.modules, *outside]
+
+    def above_embeddings(self) -> list[nn.Module]:
+        """Return those of `all_modules` that have an embedding table, at any depth."""
+        outside = (module for other in self.others.values() for module in ModuleTree(other).above_embeddings())
+        return [*self.tree.above_embeddings(), *outside]
 
     def note_outside(self, module: nn.Module) -> None:
         """Remember that the loss calls a module outside the model."""
@@ -129,13 +139,12 @@ class Model:
 
     def training_bytes(self) -> int:
         """Estimate the memory of the weights, their gradients and the optimizer's state."""
-        weights = (parameter for parameter in self.parameters if not is_lazy(parameter))
-        return sum(weight.nbytes * (_COPIES_IF_TRAINED if weight.requires_grad else 1) for weight in weights)
+        return sum(weight.nbytes * (_COPIES_IF_TRAINED if weight.requires_grad else 1) for weight in self._with_values)
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""
         if self._has_compiled_parts is None:
-            self._has_compiled_parts = has_compiled_parts(self.module)
+            self._has_compiled_parts = are_any_compiled(self.modules)
         return self._compiled is not None or self._has_compiled_parts
 
     def has_plain_ddp(self) -> bool:
@@ -171,9 +180,9 @@ class Model:
 
     def batch_norm(self) -> Refusal | None:
         """Return a refusal that names a BatchNorm layer in training mode, if there is one."""
-        for layer in self.modules:
-            if isinstance(layer, BatchNorm) and layer.training:
-                name = next(name for name, module in self.module.named_modules() if module is layer)
+        for layer in self.tree.of_kind(BatchNorm):
+            if layer.training:
+                name = self.tree.paths[id(layer)]
                 return Refusal(Code.BATCH_STATISTICS, f"BatchNorm in {name!r} uses the statistics of the whole batch")
         return None
 

@@ -4,7 +4,9 @@
 2. Samples are sorted by length and cut into consecutive groups. A group costs its padded size: its number of rows
    times its longest sample.
 3. Each microbatch adds a fixed overhead, and two waves lose some time in which only one of them has work.
-4. Among the groupings that are about as fast as the best, the one with most microbatches wins, for its memory.
+4. No thread can share the host's time for calling operators, so that counts once for each thread. A choice therefore
+   depends only on the work for each thread: 16 threads choose as two do for an eighth of the work.
+5. Among the groupings that are about as fast as the best, the one with most microbatches wins, for its memory.
 
 For example, samples of lengths 100, 90, 20 and 10 cost 400 tokens as one batch, 240 in two groups, and 220 in four.
 With an overhead of 30 tokens for each microbatch, one wave takes 430, 300 and 340, so two groups are chosen.
@@ -18,6 +20,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy
+import torch
 from numpy.typing import NDArray
 
 from wavelet.devices import tensors_in
@@ -30,11 +33,11 @@ PER_ELEMENT = 30
 """The work of writing one element of an activation."""
 PER_WEIGHT = 50
 """The work of reading one weight from memory and packing it for a product."""
-PER_OPERATOR = 5e5
-"""The work of calling one operator from Python."""
-PER_REWRITTEN = 3e6
-"""The same in a forward that skips tokens, whose Python code also keeps the other wave from the GIL. The difference
-is not multiplied by the threads, so that skipping begins at the same size on every machine."""
+PER_OPERATOR = 1.3e6
+"""The work that a thread of each wave could do, in a forward and its backward, while the host calls one operator.
+Cores do about 80 GFLOPS, and benchmarks/host_time finds nearly 20 microseconds, to which verifying adds a third."""
+PER_REWRITTEN = 2.9e6
+"""The same in a forward that skips tokens, for which that benchmark finds 30 microseconds more."""
 PER_BYTE = 800
 """The work of one thread while a byte is all-reduced on a slow link, of about 500 Mbit/s."""
 MAX_MICROBATCHES = 16
@@ -42,6 +45,10 @@ MAX_MICROBATCHES = 16
 
 _MIN_BATCH = 4000
 """The least work of a forward, in `MIN_WORK`. Switching from all threads to two waves costs about 10 ms a batch."""
+_REWRITING = (PER_REWRITTEN - PER_OPERATOR) / MIN_WORK
+"""What skipping adds to the call of an operator, in `MIN_WORK`. So lowering that lowers this too."""
+_AROUND_THE_FORWARD = 250
+"""Choosing and verifying a batch that skips takes the host as long as rewriting so many operators."""
 _ONE_WAVE = 0.25
 """How much slower work is with all threads in one wave than in two waves. About one microbatch runs like that."""
 _FOR_MEMORY = 1.01
@@ -56,6 +63,8 @@ DOMINANT_SHARE = 2 / 3
 """If one microbatch has more of a batch's work, the other wave is idle for so long that one wave is faster."""
 AS_FAST = 1.05
 """How much faster an option must be predicted to be for each doubling of its microbatches' size."""
+LEAST_COMPUTED = 0.25
+"""The share of the work that is taken for the best case of skipping, before a batch's padding has been looked at."""
 SKIPPED = 0.25
 """What a skipped token still costs, in attention and in copies, relative to one that is computed."""
 SKIPPED_IN_ATTENTION_TOO = 0.1
@@ -119,11 +128,14 @@ class Cost(NamedTuple):
         """Whether a whole batch's operators are so large that a second wave gains nothing."""
         return elements * self.per_element >= _SATURATING * threads * self.operators
 
+    def pays_to_skip(self, elements: float, computed: float, threads: int) -> bool:
+        """Whether a whole batch that computes only this share of its work saves more than the host's time for that."""
+        host_work = _REWRITING * MIN_WORK * (self.operators + _AROUND_THE_FORWARD) * threads
+        return (1 - computed) * elements * self.per_element >= host_work
+
     def overhead(self, threads: int, *, skips: bool = False) -> float:
         """Return the fixed cost of a microbatch, in elements of the batch."""
-        work_per_call = PER_OPERATOR * threads
-        if skips:
-            work_per_call += PER_REWRITTEN - PER_OPERATOR
+        work_per_call = (PER_REWRITTEN if skips else PER_OPERATOR) * threads
         fixed_work = PER_WEIGHT * self.weights + PER_ELEMENT * self.temporaries + work_per_call * self.operators
         max_fixed_work = _MAX_OVERHEAD * MIN_WORK * threads * self.operators
         return min(fixed_work, max_fixed_work) / self.per_element
@@ -145,14 +157,19 @@ def work_of(counts: OperatorCounts) -> int:
     return PER_ELEMENT * counts.elements + counts.product_flops + counts.other_flops
 
 
+def wave_threads(*, is_on_gpu: bool) -> int:
+    """Return the threads of one of two waves, which all sizes here are multiplied by. They do not concern a GPU."""
+    return 1 if is_on_gpu else max(1, torch.get_num_threads() // 2)
+
+
 def is_large(work: float, threads: int) -> bool:
     """Whether a batch whose forward has this much work can gain from waves of so many threads."""
     return work >= _MIN_BATCH * MIN_WORK * threads
 
 
-def is_tiny(parameters: int, elements: int) -> bool:
+def is_tiny(parameters: int, elements: int, threads: int = 1) -> bool:
     """Whether a batch is too small for waves even if every parameter met every element of it."""
-    return not is_large(_WORK_PER_PRODUCT * parameters * elements, 1)
+    return not is_large(_WORK_PER_PRODUCT * parameters * elements, threads)
 
 
 def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:

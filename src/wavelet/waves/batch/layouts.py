@@ -56,6 +56,7 @@ class Layout:
         live, skipped: the flat positions of the tokens that are packed, and of the padding.
         shared, sources: those of the tokens that repeat a prefix, and of the live ones that stand for them.
         packed_row: for each flat position its row in the packed matrix. A skipped token has that of a neighbour.
+        num_skipped, num_shared: how many there are of those.
         is_full: whether the packed matrix is the dense tensor itself.
         priority: where embeddings are added, the layout with the highest holds: that of the words, not the positions.
         unshared: the same padding without the shared prefixes, if there are any.
@@ -78,6 +79,7 @@ class Layout:
         self.grid = tuple(real.shape)
         self.size = real.numel()
         self.device = torch.device(device)
+        self.device_type = self.device.type
         self.ids = ids
         real = real.flatten()
         self.real = real
@@ -88,6 +90,8 @@ class Layout:
         self.live = positions[is_live]
         self.skipped = positions[~real]
         self.shared = positions[real & ~is_live]
+        self.num_skipped = len(self.skipped)
+        self.num_shared = len(self.shared)
         self.sources = source_positions[self.shared]
         # Counting gives each position the row of the last live token up to it. Padding at the start gets row 0.
         self.packed_row = (is_live.cumsum(0) - 1).clamp(min=0)[source_positions]
@@ -104,6 +108,11 @@ class Layout:
     def on_device(self) -> Indexes:
         """The indexes for packing and unpacking, where the activations are."""
         return Indexes(*(send(index, self.device) for index in (self.live, self.packed_row, self.skipped)))
+
+    @cached_property
+    def row_of_token(self) -> Tensor:
+        """With the shape of the token ids, each token's row in the packed matrix; -1 for a skipped one."""
+        return self.packed_row.masked_fill(~self.real, -1).view(self.grid)
 
     def fits(self, shape: Sequence[int]) -> bool:
         """Whether a tensor of this shape has a row of features for each token."""

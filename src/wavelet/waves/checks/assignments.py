@@ -12,7 +12,7 @@ the second. ``self.mean = x.mean()`` behind a layer is neither, since it include
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, NamedTuple
 
@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from wavelet._utils._torch.modules import noticing_assignments
 from wavelet._utils._torch.tensors import version_of
 from wavelet.waves.buffers_and_attributes import ABSENT
-from wavelet.waves.snapshot import is_same
+from wavelet.waves.module_contents import is_same
 
 
 class _Assignment(NamedTuple):
@@ -58,12 +58,12 @@ class Assignments:
     """Records what a forward assigns to the attributes of modules.
 
     Args:
-        modules: those whose attributes count.
+        module_ids: of the modules whose attributes count.
         has_skipped: tells whether the forward has skipped any token so far.
     """
 
-    def __init__(self, modules: Iterable[nn.Module], has_skipped: Callable[[], bool] = lambda: False) -> None:
-        self._module_ids = set(map(id, modules))
+    def __init__(self, module_ids: Container[int], has_skipped: Callable[[], bool] = lambda: False) -> None:
+        self._module_ids = module_ids
         self._has_skipped = has_skipped
         self._last: dict[tuple[int, str], _Assignment] = {}
 

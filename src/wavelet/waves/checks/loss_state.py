@@ -34,7 +34,8 @@ from wavelet._utils._torch.autograd import next_hook_number, remove_users_hooks
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import has_storage, storage_id
 from wavelet.waves.checks.reach import CONTAINERS, UNSET, Reach, contents_of, is_users, own_attribute
-from wavelet.waves.snapshot import is_same
+from wavelet.waves.module_contents import is_same
+from wavelet.waves.module_tree import ModuleTree
 
 _MAX_COPIED_BYTES = 2**24
 """A larger array is taken for data. Copying it would slow every batch."""
@@ -54,9 +55,9 @@ class _Place(NamedTuple):
 class LossState:
     """The state that a loss function reaches, as it is now. As a context, it restores that at its end."""
 
-    def __init__(self, loss: Any, model: nn.Module) -> None:
-        reach = Reach(loss, model)
-        self._model = model
+    def __init__(self, loss: Any, model: nn.Module | ModuleTree) -> None:
+        self._tree = ModuleTree.of(model)
+        reach = Reach(loss, self._tree)
         self._first_hook = next_hook_number()
         with without_modes():
             self._saved = [(place, place.read()) for place in _places_in(reach)]
@@ -89,15 +90,15 @@ class LossState:
             for place, saved in changes:
                 place.write(saved)
             if changes:
-                remove_users_hooks(self._model.parameters(), self._first_hook)
+                remove_users_hooks(self._tree.parameters, self._first_hook)
 
     def _changes(self) -> Iterator[tuple[_Place, Any]]:
         return ((place, saved) for place, saved in self._saved if not place.are_same(place.read(), saved))
 
 
-def iterator_reached_by(loss: Any, model: nn.Module) -> str:
+def iterator_reached_by(loss: Any, model: nn.Module | ModuleTree) -> str:
     """Return the name of an iterator that cannot be rewound, or an empty string. One of the user's own class can."""
-    for name, value in Reach(loss, model).values:
+    for name, value in Reach(loss, ModuleTree.of(model)).values:
         kind = type(value)
         if issubclass(kind, Iterator) and not issubclass(kind, _NO_SOURCES_OF_DATA) and not is_users(kind):
             return name

@@ -24,6 +24,8 @@ from wavelet.devices.device import Device, RandomState
 from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.checks.outside_ddp import CallsDDP, is_outside_ddp
+from wavelet.waves.module_contents import ModuleContents
+from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.snapshot import Snapshot
 
 
@@ -31,7 +33,7 @@ class ModuleChanges:
     """The snapshots of the model and of the other modules that the loss has used so far.
 
     Args:
-        model: whose modules it starts with.
+        model: whose modules it starts with, or its tree.
         others: modules outside the model that the loss is known to call.
         covers_model: False leaves out the model's own modules.
 
@@ -40,12 +42,14 @@ class ModuleChanges:
         calls: by their ids, all modules that were called while it was `watching`.
     """
 
-    def __init__(self, model: nn.Module, others: Iterable[nn.Module] = (), *, covers_model: bool = True) -> None:
-        self._model = model
-        modules = list(model.named_modules())
-        self._seen = {id(module): module for _, module in modules}  # holding them keeps their ids unique
-        self._model_ids = set(self._seen)
-        self._snapshots = [Snapshot(modules if covers_model else ())]
+    def __init__(
+        self, model: nn.Module | ModuleTree, others: Iterable[nn.Module] = (), *, covers_model: bool = True
+    ) -> None:
+        self._tree = ModuleTree.of(model)
+        if not covers_model:
+            self._tree.update()  # as `contents` does
+        self._snapshots = [Snapshot(self._tree.contents() if covers_model else ())]
+        self._seen = self._tree.by_id.copy()  # holding them keeps their ids unique
         self.called: list[nn.Module] = []
         self.calls: dict[int, nn.Module] = {}
         for module in others:
@@ -61,7 +65,7 @@ class ModuleChanges:
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Yield the parameters of the model and of the modules that have joined it."""
-        yield from self._model.named_parameters()
+        yield from self._tree.named_parameters
         for module in self.called:
             yield from module.named_parameters(prefix=type(module).__name__)
 
@@ -121,9 +125,8 @@ class ModuleChanges:
     def changed_buffer(self, *, waits: bool = True) -> str:
         """Return the name of a buffer that has changed, or an empty string."""
         for snapshot in self._snapshots:
-            for change in snapshot.changes(by_value=True, waits=waits):
-                if change.is_buffer:
-                    return change.name.strip(".")
+            for change in snapshot.changed_buffers(waits=waits):
+                return change.name.strip(".")
         return ""
 
     def changed_on_gpu(self, *, only_buffers: bool) -> Iterator[tuple[str, Tensor]]:
@@ -142,14 +145,16 @@ class ModuleChanges:
         for snapshot in self._snapshots[: self._num_known] if only_known else self._snapshots:
             if any(snapshot.changes(by_value=True)):
                 snapshot.restore()
-                remove_users_hooks(self._model.parameters(), self._first_hook)  # an attribute may have been their flag
+                remove_users_hooks(self._tree.parameters, self._first_hook)  # an attribute may have been their flag
 
     def _before_call(self, module: nn.Module) -> None:
-        if is_outside_ddp(module, self._model_ids):
-            self.called.append(module)
-            raise CallsDDP(module)
-        self.calls[id(module)] = module
-        self._add(module)
+        key = id(module)
+        if key not in self._tree.by_id:
+            if is_outside_ddp(module, self._tree.by_id):
+                self.called.append(module)
+                raise CallsDDP(module)
+            self._add(module)
+        self.calls[key] = module
 
     def _trace(self, frame: FrameType, event: str, _: Any) -> None:
         """Add the module whose method is being called, if there is one."""
@@ -177,9 +182,10 @@ class ModuleChanges:
         # What DDP, FSDP and lazy modules change belongs to state elsewhere, so it cannot be undone here.
         if isinstance(outermost, nn.parallel.DistributedDataParallel) or is_sharded(outermost):
             return
-        if any(map(is_lazy, (*outermost.parameters(), *outermost.buffers()))):
+        contents = ModuleContents(new)
+        if any(is_lazy(tensor) for _, tensor in (*contents.parameters, *contents.buffers)):
             return
-        self._snapshots.append(Snapshot(new))
+        self._snapshots.append(Snapshot(contents))
         self.called.append(outermost)
 
 

@@ -107,7 +107,7 @@ class Probe:
 
     def allow_bookkeeping(self) -> None:
         """Make the exception to rule 2 for the model's own modules."""
-        self._assignments = Assignments(self._model.modules())
+        self._assignments = Assignments(set(map(id, self._model.modules())))
 
     def expect_one_forward(self, loss_state: LossState) -> None:
         """Check a feature under which the loss still runs once for each batch, so each forward starts from this state.

@@ -1,12 +1,15 @@
 """Finding the Python objects that a loss function can reach, by reading its code. Nothing is run.
 
-1. A function of the user's reaches its closure, its default arguments and the globals that its code names.
+1. A function of the user's reaches its closure, its default arguments, its own attributes and the globals that its
+   code names.
 2. A namespace, or an object, class or Python module of the user's, reaches the attributes that any reached code names.
    So a loss that is a method of a training script does not reach that script's data loader.
 3. A container reaches its items, and a library's object that holds only values reaches all of those.
 4. The functions that are running, such as the script's ``train``, are not part of the loss, even if it calls
    ``model.train()``.
-5. Other objects and functions of libraries, Wavelet's included, reach nothing. Restoring a part of a logger or of a
+5. A layer that holds an array, a generator, an iterator or an object of the user's is reached wherever it is, since
+   code names no layer of a list. Following all layers would slow every batch.
+6. Other objects and functions of libraries, Wavelet's included, reach nothing. Restoring a part of a logger or of a
    progress bar would break it.
 
 For example, ``self.meter.add(loss)`` reaches ``self.meter``, the method ``add`` of its class, and the list
@@ -18,6 +21,7 @@ from __future__ import annotations
 import argparse
 import dis
 import os
+import random
 import site
 import sys
 import sysconfig
@@ -38,11 +42,13 @@ from types import (
 )
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.modules import child_table, parameter_table
 from wavelet.devices.batches import attributes_held_by, holds_values
+from wavelet.waves.module_tree import ModuleTree
 
 CONTAINERS = (dict, list, set, deque)
 """The containers that can be written."""
@@ -50,6 +56,11 @@ UNSET: Any = object()
 """Stands for a variable or an attribute that has no value."""
 
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
+_HOLD_STATE = (
+    *(numpy.ndarray, numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator),
+    *(SimpleNamespace, argparse.Namespace, Iterator, tuple),
+)
+"""What a layer's forward may change, and a `Snapshot` does not look into."""
 _MAX_OPENED_ITEMS = 1024
 """The items of a larger container are taken for data. Looking at each of them would slow every batch."""
 _CALLED_WITHOUT_NAME = (
@@ -99,13 +110,16 @@ class Reach:
         attributes: those that may be assigned, each as its expression, its object and its name.
     """
 
-    def __init__(self, loss: Any, model: nn.Module) -> None:
+    def __init__(self, loss: Any, tree: ModuleTree) -> None:
         self.values: list[Named] = []
         self.cells: list[Named] = []
         self.global_names: list[Named] = []
         self.attributes: list[tuple[str, Any, str]] = []
         self._seen: set[int] = set()  # `values` keeps these ids unique
-        self._pending = deque([Named("loss", loss), Named("model", model)])
+        self._pending = deque([Named("loss", loss), Named("model", tree.root)])
+        for kind, layers in tree.holders().items():
+            if issubclass(kind, _HOLD_STATE) or is_users(kind):
+                self._pending.extend(Named(f"model.{path}", layer) for path, layer in layers)
         self._names = set(_CALLED_WITHOUT_NAME)
         self._running = {frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())}
         self._assigned: set[str] = set()
@@ -114,7 +128,7 @@ class Reach:
             while self._pending:
                 self._visit(self._pending.popleft())
             for owner, looked_up in self._owners:  # a function that was found later may name more attributes
-                for attribute in sorted(self._names - looked_up):
+                for attribute in sorted(_among(self._names - looked_up, owner.value)):
                     self._follow_attribute(owner, attribute)
                 looked_up.update(self._names)
         for (name, value), _ in self._owners:
@@ -152,6 +166,7 @@ class Reach:
         code = function.__code__
         if code.co_filename.startswith(_LIBRARY_FILES) or code in self._running:
             return
+        self._pending.append(Named(function.__name__, vars(function)))
         names = _names_in(code)
         self._names |= names.attributes
         self._assigned |= names.assigned_attributes
@@ -192,6 +207,13 @@ def own_attribute(owner: Any, name: str) -> Any:
         return base.__getattribute__(owner, "__dict__").get(name, UNSET)
     except AttributeError:
         return UNSET
+
+
+def _among(names: set[str], owner: Any) -> set[str]:
+    """Leave out the names that a module does not have, which are nearly all."""
+    if not issubclass(type(owner), nn.Module):
+        return names
+    return names.intersection((*vars(owner), *child_table(owner).keys()))
 
 
 def _attributes_of_parameters(module: Named) -> Iterator[Named]:

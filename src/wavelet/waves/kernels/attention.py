@@ -4,6 +4,7 @@
 2. Under a budget only the first of these counts. The second depends on the mask's values, and a batch must take no more
    memory than the one of its shape that was measured.
 3. A skipped query's output is zero. That is made up, like all values at the padding, so no gradient may reach it.
+4. A call on packed rows has neither those queries nor the skipped keys. It is taken only if no range holds such a key.
 
 For example, two texts of 100 and 400 tokens have 320,000 scores for each head, of which 170,000 are computed. If the
 model is causal, about half of those are.
@@ -21,11 +22,12 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.interception import not_intercepting
 from wavelet._utils._torch.tensors import version_of, watch_for_writes, without_dispatch_modes
-from wavelet.devices.attention.arguments import Arguments, after_autocast
+from wavelet.devices.attention.arguments import Arguments, after_autocast, are_readable
 from wavelet.devices.attention.dropout import Dropout
 from wavelet.devices.attention.function import RangedAttention, Settings
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.portable import PortableAttention
+from wavelet.devices.attention.problem import PackedRows
 from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch import cost
@@ -33,7 +35,7 @@ from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.checks.outliers import make_outliers
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.interface import Handler, Kernel
-from wavelet.waves.ledger import DROPOUT, Ledger
+from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, Ledger
 from wavelet.waves.refusal import Code, Feature
 
 _MIN_QUERIES = 8
@@ -43,6 +45,8 @@ _MIN_PORTABLE_WORK = 3
 _MAX_SHARE_IF_SLOWER = 0.35
 """The share of the scores up to which leaving out the others pays, where torch's kernel is about twice as fast for each
 score. It is that beside plain torch, and may be on a processor with products in 16 bits."""
+_MAX_SHARE_WITH_MASK = 0.6
+"""The same where the kernel must read a mask or a bias, which takes it up to 1.6 times torch's time for each score."""
 _WORK_PER_SCORE_AND_FEATURE = 4
 """A forward has two products, each with a multiplication and an addition."""
 
@@ -55,6 +59,18 @@ class _KnownMask(NamedTuple):
     ranges: Ranges
 
 
+class _PackedRanges(NamedTuple):
+    """The ranges of a mask, the layouts of the queries and the keys, and the real queries' ranges if those suit.
+
+    Those have ``mean_size`` keys on average.
+    """
+
+    of_mask: Ranges
+    layouts: tuple[Layout, Layout]
+    of_real_queries: Ranges | None
+    mean_size: float
+
+
 class FastAttention(Kernel):
     """Computes ``scaled_dot_product_attention`` in one forward."""
 
@@ -65,6 +81,8 @@ class FastAttention(Kernel):
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)
         self._known_masks: dict[int, _KnownMask] = {}  # by their ids; most models pass one mask to all layers
+        self._without_mask: dict[tuple[int, int, bool], Ranges] = {}  # by the queries, the keys and causality
+        self._last_packed: _PackedRanges | None = None
         self._saved_masks: list[Callable[[], bool]] = []  # each tells whether its mask was written since
 
     @staticmethod
@@ -88,36 +106,50 @@ class FastAttention(Kernel):
             is_bounded: whether there is a budget.
         """
         call = Arguments.if_supported(args, kwargs)
-        if call is None:
+        if call is None or not self._may_take(call, is_bounded=is_bounded):
             return None
-        if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
-            return None
-        if not is_bounded and not _is_large(call, is_trial=self._ledger.is_trial):
-            return None
-
-        mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
-        ranges = self._ranges(call, mask)
+        mask, ranges = self._mask_and_ranges(call)
         skipping = _layout_to_skip(call, layout)
         if skipping is not None:
             ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
         if not is_bounded and not _is_faster(call, ranges):
             return None
-
-        self._ledger.used.add(self.feature)
         if ranges.is_exact and not is_bounded:  # a budget must count the mask, which a later batch may need to keep
             mask = None
-        if mask is not None:
-            self._saved_masks.append(watch_for_writes(mask))
-        settings = Settings(
-            implementation=native_attention() or PortableAttention(),
-            ranges=ranges,
-            scale=call.query.size(3) ** -0.5 if call.scale is None else call.scale,
-            dropout=Dropout(*draw(call.dropout_p)) if call.dropout_p else Dropout(),
-        )
-        query, key, value = map(after_autocast, (call.query, call.key, call.value))
-        with not_intercepting():  # it is no function of the user's
-            output: Tensor = RangedAttention.apply(query, key, value, mask, settings)  # type: ignore[no-untyped-call]
+        output = self._run(call, (call.query, call.key, call.value), mask, ranges, draw)
         return output if skipping is None else self._guarded(output, skipping)
+
+    def attend_packed(
+        self,
+        args: Any,
+        kwargs: Any,
+        layouts: tuple[Layout, Layout],
+        packed_rows: Callable[[], Sequence[Tensor]],
+        draw: Callable[[float], Mask],
+    ) -> Tensor | None:
+        """Return the output of a call for the real queries, of shape (rows, heads, features); None if it is not taken.
+
+        Args:
+            args, kwargs: of the call. Its query, key and value only show their shapes.
+            layouts: of the queries and of the keys.
+            packed_rows: computes those of the three tensors.
+            draw: as for `attend`.
+        """
+        call = Arguments.if_supported(args, kwargs, is_packed=True)
+        if call is None or not self._may_take(call, is_bounded=False) or native_attention() is None:
+            return None
+        mask, of_mask = self._mask_and_ranges(call)
+        _, _, ranges, mean_size = self._packed_ranges(of_mask, layouts)
+        if ranges is None or not _is_faster(call, ranges, mean_size):
+            return None
+        tensors = packed_rows()
+        if not are_readable(tensors):
+            return None
+        self._ledger.used.add(PACKED_ATTENTION)
+        self._ledger.note_padding()
+        queries, keys = layouts
+        rows = PackedRows(queries.row_of_token, keys.row_of_token)
+        return self._run(call, tensors, None if ranges.is_exact else mask, ranges, draw, rows)
 
     def finish(self) -> None:
         """Torch's own attention mostly saves a copy of the mask, so a forward may write to that after the call."""
@@ -126,11 +158,59 @@ class FastAttention(Kernel):
                 Code.WRITES_IN_PLACE, "the forward writes to a mask that attention has read", self.feature
             )
 
+    def _may_take(self, call: Arguments, *, is_bounded: bool) -> bool:
+        if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
+            return False
+        return is_bounded or _is_large(call, is_trial=self._ledger.is_trial)
+
+    def _run(
+        self,
+        call: Arguments,
+        tensors: Sequence[Tensor],
+        mask: Tensor | None,
+        ranges: Ranges,
+        draw: Callable[[float], Mask],
+        rows: PackedRows | None = None,
+    ) -> Tensor:
+        """Apply the kernel to a query, a key and a value."""
+        self._ledger.used.add(self.feature)
+        if mask is not None:
+            self._saved_masks.append(watch_for_writes(mask))
+        settings = Settings(
+            implementation=native_attention() or PortableAttention(),
+            ranges=ranges,
+            scale=call.query.size(3) ** -0.5 if call.scale is None else call.scale,
+            dropout=Dropout(*draw(call.dropout_p)) if call.dropout_p else Dropout(),
+            rows=rows,
+        )
+        query, key, value = map(after_autocast, tensors)
+        with not_intercepting():  # it is no function of the user's
+            output: Tensor = RangedAttention.apply(query, key, value, mask, settings)  # type: ignore[no-untyped-call]
+        return output
+
+    def _mask_and_ranges(self, call: Arguments) -> tuple[Tensor | None, Ranges]:
+        mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))
+        return mask, self._ranges(call, mask)
+
+    def _packed_ranges(self, of_mask: Ranges, layouts: tuple[Layout, Layout]) -> _PackedRanges:
+        """Return the ranges of the real queries. They do not suit if one of them holds a skipped key."""
+        last = self._last_packed
+        if last is None or last.of_mask is not of_mask or last.layouts != layouts:
+            real_queries, real_keys = (layout.real.view(layout.grid).numpy() for layout in layouts)
+            ranges = of_mask.only_for(real_queries)
+            if_suitable = ranges if ranges.are_within(real_keys) else None
+            last = self._last_packed = _PackedRanges(of_mask, layouts, if_suitable, ranges.mean_size())
+        return last
+
     def _ranges(self, call: Arguments, mask: Tensor | None) -> Ranges:
         """Return those of a call, given its mask as the kernel would get it."""
         given = call.attn_mask
         if mask is None or given is None:
-            return Ranges.without_mask(call.query.size(2), call.key.size(2), is_causal=call.is_causal)
+            num_queries, num_keys = call.query.size(2), call.key.size(2)
+            key = num_queries, num_keys, call.is_causal
+            if key not in self._without_mask:
+                self._without_mask[key] = Ranges.without_mask(num_queries, num_keys, is_causal=call.is_causal)
+            return self._without_mask[key]
         state = version_of(given), mask.dtype
         known = self._known_masks.get(id(given))
         # An inference tensor does not count its writes, and a new object may have the id of a freed one.
@@ -162,7 +242,7 @@ def _verify_padding_is_unread(ledger: Ledger, layout: Layout, gradients: tuple[T
 
 def _layout_to_skip(call: Arguments, layout: Layout | None) -> Layout | None:
     """Return the layout of the queries if some of them may be skipped."""
-    if layout is None or not len(layout.skipped) or layout.grid != (len(call.query), call.query.size(2)):
+    if layout is None or not layout.num_skipped or layout.grid != (len(call.query), call.query.size(2)):
         return None
     # The tokens may have been reordered since they got their layout, which only a gradient would show.
     has_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in call.tensors)
@@ -182,14 +262,16 @@ def _is_large(call: Arguments, *, is_trial: bool) -> bool:
     return native_attention() is not None or work_per_sample >= _MIN_PORTABLE_WORK * cost.MIN_WORK
 
 
-def _is_faster(call: Arguments, ranges: Ranges) -> bool:
-    """Whether torch is expected to take longer."""
+def _is_faster(call: Arguments, ranges: Ranges, mean_size: float | None = None) -> bool:
+    """Whether torch is expected to take longer. A caller that knows the ``mean_size`` of the ranges may give it."""
     has_learned_bias = call.attn_mask is not None and call.attn_mask.requires_grad
     if call.dropout_p or has_learned_bias:  # torch has no kernel for these, and keeps all scores
         return True
-    share = ranges.mean_size() / call.key.size(2)
+    share = (mean_size or ranges.mean_size()) / call.key.size(2)
     may_have_fast_halves = call.dtype != torch.float32 and torch.backends.cpu.get_cpu_capability() != "AVX2"
     if native_attention() is None or may_have_fast_halves:
         return share <= _MAX_SHARE_IF_SLOWER
+    if not ranges.is_exact:
+        return share <= _MAX_SHARE_WITH_MASK
     # Torch keeps a copy of a mask in floats for each call. Without one, its kernel is as good if nothing is left out.
     return call.attn_mask is not None or share < 1

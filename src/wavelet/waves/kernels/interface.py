@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
 from torch import nn
@@ -45,6 +46,10 @@ class Kernel(ABC):
     @abstractmethod
     def handlers(self) -> dict[Any, Handler]:
         """Return the handler of each operator, such as ``torch.conv2d`` or ``F.gelu``."""
+
+    def replacing_modules(self, is_in_reach: Callable[[], bool]) -> AbstractContextManager[Any]:
+        """Surround the forward and each recomputation. A call may be replaced only while it ``is_in_reach()``."""
+        return nullcontext()
 
     def finish(self) -> None:  # noqa: B027
         """End the forward."""

@@ -8,13 +8,14 @@ from torch.autograd.function import BackwardCFunction
 
 from wavelet.devices import tensors_in
 from wavelet.waves.graph import Graph
+from wavelet.waves.kernels.activations import FusedGelu
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.interface import Kernel, give_plain_gradients
 from wavelet.waves.kernels.products import FastProducts
 from wavelet.waves.ledger import Ledger
 
-KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts]
+KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts, FusedGelu]
 """If two handle the same operator, the earlier one is asked first."""
 
 

@@ -35,6 +35,7 @@ from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.terms import read_terms
 from wavelet.waves.microbatches.verdict import Verdict
+from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.operator_observer import OperatorObserver
 from wavelet.waves.outputs import without_caches
 from wavelet.waves.program import Program
@@ -45,7 +46,7 @@ class ForwardVerification:
     """Watches one attempt at a batch. Its methods raise `Refused` if the attempt must be abandoned.
 
     Args:
-        model: the engine's.
+        tree: that of the engine's model.
         others: modules outside it that the loss is known to call.
         verdict: of the check that allows the split; None if there is nothing to verify, and only modules to restore.
         is_compiled: whether the model's forward is.
@@ -58,7 +59,7 @@ class ForwardVerification:
 
     def __init__(
         self,
-        model: nn.Module,
+        tree: ModuleTree,
         others: Sequence[nn.Module],
         verdict: Verdict | None,
         *,
@@ -69,15 +70,15 @@ class ForwardVerification:
         alarms: Alarms | None = None,
         program: Program | None = None,
     ) -> None:
-        self._model = model
+        self._tree = tree
         self._verdict = verdict
         self._alarms = alarms or Alarms()
         self._leaks = Leaks()
         self._has_leak_alarm = False
         self._has_leaked = False
-        self._state = ModuleChanges(model, others, covers_model=covers_model or verdict is not None)
+        self._state = ModuleChanges(tree, others, covers_model=covers_model or verdict is not None)
         self._state.add_named_by(loss)
-        self._loss_state = LossState(loss, model)
+        self._loss_state = LossState(loss, tree)
         self._observer = OperatorObserver(
             self._state, self._loss_state, allows_backward=verdict is None, program=program
         )
@@ -129,7 +130,7 @@ class ForwardVerification:
     def add_to(self, program: Program, more: set[str]) -> Refusal | None:
         """Add what the forwards so far have called to a program, and return what `Program.add` does."""
         writes = {"a write to a parameter"} if self._observer.written else set()
-        return program.add(self._observer.calls, self._state.calls, self._model, more | writes)
+        return program.add(self._observer.calls, self._state.calls, self._tree.paths, more | writes)
 
     def require_known_side_effects(self) -> None:
         """Verify rule 5. Only a forward that counts shows that, since a loss may leave them out in an audit."""

@@ -134,6 +134,7 @@ class SplitRequest:
         is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
         batch_number: for warnings.
         skipped: the time of a skipped token, relative to that of a real one.
+        is_packed: whether skipping keeps the tokens packed through attention, so that trimming saves no time.
         prefixes: the batch's tokens, if its samples have common prefixes that skipping computes once.
         resting_bytes: the memory that training takes beside the activations.
         needs_weighting: whether even a whole batch needs the check, to learn what its loss is a mean over.
@@ -152,6 +153,7 @@ class SplitRequest:
     is_on_gpu: bool = False
     batch_number: int = 0
     skipped: float = cost.SKIPPED
+    is_packed: bool = False
     prefixes: sharing.Prefixes | None = None
     resting_bytes: int = 0
     needs_weighting: bool = False
@@ -162,9 +164,13 @@ class SplitRequest:
         if self.count or self.min_count > 1 or measured is None:
             return None
         elements = elements_of(rows.batch)
-        is_large = cost.is_large(elements * measured.per_element, 1)  # trimming needs no second wave
-        if not is_large or measured.max_microbatches(elements, 1) <= 1:
-            return TOO_SMALL
+        # A budget needs microbatches however many threads would wait for them.
+        threads = 1 if self.is_on_gpu or self.limit is not None else self.threads
+        is_large = cost.is_large(elements * measured.per_element, threads)
+        if not is_large or measured.max_microbatches(elements, threads) <= 1:
+            may_skip = self.skipping is not None and not self.is_on_gpu and self.limit is None
+            skips = may_skip and measured.pays_to_skip(elements, cost.LEAST_COMPUTED, threads)
+            return NOT_FASTER if skips else TOO_SMALL
         is_wanted = self.limit is not None or not cost.MIN_WORK  # by a budget, or by `wavelet.testing.as_large_model`
         if is_wanted or was_split:
             return None
@@ -243,6 +249,8 @@ class SplitRequest:
         sizes = cost.sizes_of(lengths, groups, padding)
         whole_time = cost.time_of(whole, 1, overhead, overlaps=overlaps)
         is_faster = whole_time > cost.AS_FAST * cost.time_of(sum(sizes), len(sizes), overhead, overlaps=overlaps)
+        if self.is_packed and self.skipping is not None:
+            is_faster = False
         bytes_per_token = measured.saved * elements_per_token
         saves_memory = bytes_per_token * (whole - max(sizes)) > _MUCH * (self.resting_bytes + bytes_per_token * whole)
         return _Fastest(groups, skips, pays=bool(is_faster or saves_memory))

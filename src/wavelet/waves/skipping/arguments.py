@@ -19,9 +19,37 @@ def operators_named(*names: str) -> set[Any]:
     return {getattr(owner, name) for owner in owners for name in names if hasattr(owner, name)}
 
 
+TOKEN_WISE = operators_named(
+    *("gelu", "silu", "relu", "leaky_relu", "elu", "mish", "softplus", "tanh", "sigmoid", "erf", "exp", "neg"),
+    *("sqrt", "rsqrt", "square", "pow", "__pow__", "clone", "hardswish", "logsigmoid"),
+)
+"""Operators whose result for a token depends on that token's row of their first argument alone."""
+NORMS = {F.layer_norm, F.rms_norm}
+ADDITIONS = operators_named("add", "sub", "__rsub__")
+ARITHMETIC = ADDITIONS | operators_named("mul", "div", "__truediv__")
 _TRANSPOSES = operators_named("transpose", "swapaxes", "swapdims", "movedim", "moveaxis")
 _PERMUTES = operators_named("permute", "einsum")
 _FULL_SLICES = slice(None), slice(0, None), Ellipsis
+
+
+def treats_rows_alike(func: Any, args: Any, kwargs: Any) -> bool:
+    """Whether a call of one of `TOKEN_WISE` or `NORMS` makes a new tensor, from each row by itself."""
+    options = [*args[1:], *kwargs.values()]
+    for option in options:
+        if option is True:  # the only flag of these operators is ``inplace``
+            return False
+        # A matrix, such as an exponent for each token, would not fit the packed rows.
+        if isinstance(option, Tensor) and option.dim() > 1:
+            return False
+    return not (func in NORMS and len(options[0]) != 1)  # a longer ``normalized_shape`` spans several rows
+
+
+def runs_over_features(func: Any, args: Any, kwargs: Any) -> bool:
+    """Whether a softmax or a reduction runs over the last dimension, and keeps that."""
+    dim = args[1] if len(args) > 1 else kwargs.get("dim")
+    if type(dim) is not int or dim != -1:
+        return False
+    return "softmax" in func.__name__ or kwargs.get("keepdim") is True
 
 
 def may_move_samples(func: Any, args: Any) -> bool:

@@ -18,9 +18,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice, operators_named
-from wavelet.waves.skipping.deferred import TokenRows
+from wavelet.waves.skipping.rows import ComputedRows, TokenRows
 
 _MOVE_ROWS = operators_named(
     *("index_select", "gather", "take_along_dim", "flip", "roll"),
@@ -57,22 +58,26 @@ class RoutedLayout(Layout):
         return self
 
 
-def require_reached_experts(model: nn.Module, kinds: Collection[type], leaf_ids: Collection[int]) -> None:
+def require_reached_experts(tree: ModuleTree, kinds: Collection[type], leaf_ids: Collection[int]) -> None:
     """Raise `ExpertUnreached` if a graph routes tokens, and lacks a trained module of a list of which it has others."""
     if not any(kind.__name__.startswith(_COMBINE_RESULTS) for kind in kinds):
         return
-    for path, experts in model.named_modules():
-        if not isinstance(experts, (nn.ModuleList, nn.ModuleDict)):
+    for experts in tree.of_kind((nn.ModuleList, nn.ModuleDict)):
+        if len(experts) < 2:  # as are the adapters of each layer under LoRA
             continue
         trained = {name: _trained_ids(expert) for name, expert in experts.named_children()}
         unreached = [name for name, ids in trained.items() if ids and ids.isdisjoint(leaf_ids)]
         if unreached and any(ids.intersection(leaf_ids) for ids in trained.values()):
-            text = f"no real token reaches '{path}.{unreached[0]}', to which the padding may be routed"
+            text = (
+                f"no real token reaches '{tree.paths[id(experts)]}.{unreached[0]}', to which the padding may be routed"
+            )
             raise ExpertUnreached(Code.READS_PADDING, text, scope=Scope.THIS_BATCH)
 
 
 def _trained_ids(module: nn.Module) -> set[int]:
-    return {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
+    """Tokens are not routed to a table, and a list of those, as for positional biases, may have one that is unused."""
+    layers = (layer for layer in module.modules() if not isinstance(layer, nn.Embedding))
+    return {id(weight) for layer in layers for weight in layer.parameters(recurse=False) if weight.requires_grad}
 
 
 def routed_layout(values: Tensor, index: tuple[Any, ...], layout: Layout | None) -> RoutedLayout | None:
@@ -98,4 +103,4 @@ def grouped_product(func: Any, rows: TokenRows, weights: Tensor, options: dict[s
     num_real_before = F.pad(rows.layout.real.cumsum(0), (1, 0))
     offsets = num_real_before[options["offs"]].to(options["offs"].dtype)
     outputs = func(rows.get(None), weights, **{**options, "offs": offsets})
-    return TokenRows.of_packed(rows.ledger, rows.layout, outputs, work=weights.shape[1:].numel())
+    return ComputedRows.of_layer(rows.ledger, rows.layout, outputs, weights.shape[1:].numel())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -18,8 +18,8 @@ from wavelet.waves.checks.history import operators_of, require_checked_operators
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PREFIXES, TOKENS, Ledger
-from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, blames_fast_path, refusal_for
+from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
@@ -50,6 +50,7 @@ class FastPath:
         is_on_gpu: whether the model is.
         has_dropout: False gives the fast dropout masks that keep everything, as a sandbox has them anyway.
         masked: the modules whose masks may show padding that the loss has made.
+        early: the ids of the weights that the verdict names so.
     """
 
     verdict: SkipVerdict
@@ -65,6 +66,7 @@ class FastPath:
     is_on_gpu: bool = False
     has_dropout: bool = True
     masked: Sequence[nn.Module] = ()
+    early: Container[int] = ()
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(
@@ -152,8 +154,10 @@ class FastPath:
     def before_backward(self, graph: Graph, *, is_whole: bool = True, added: Set[str] = frozenset()) -> None:
         """Verify that the graph reaches the model and, for a whole batch, has only checked and ``added`` nodes."""
         self.announce(graph)
-        if any(isinstance(leaf, Lazy) for leaf in graph.leaves.values()):  # the gradient would end there
-            self.ledger.stop(Code.HIDDEN_CODE, "a custom autograd function is called in a way that skipping cannot see")
+        for leaf in graph.leaves.values():
+            if isinstance(leaf, Lazy):  # the gradient would end there
+                text = "a custom autograd function is called in a way that skipping cannot see"
+                self.ledger.stop(Code.HIDDEN_CODE, text, leaf.part)
         require_gradient_in_masked_calls(self.ledger, graph)
         if is_whole and self.has_outliers:  # an audit, which is a better judge of them than the check
             self.verdict.operators.update(operators_of(graph))
@@ -180,8 +184,8 @@ class FastPath:
         noted = self.ledger.failure
         if noted is not None and noted.feature is DROPOUT:  # under FSDP the error does not name the part
             self.verdict.refuse_parts([noted])
-        refusal = refusal_for(error, "the loss", " in the fast path")
-        if blames_fast_path(error) and refusal.feature is not TOKENS:
+        refusal = self.refusal_for(error, " in the fast path")
+        if refusal.feature.is_part_of_fast_path and refusal.feature is not TOKENS:
             self.verdict.refuse_parts([refusal])
             return [refusal]
         if self.skips and self.has_outliers:  # the next batch's audit would only fail again
@@ -189,6 +193,14 @@ class FastPath:
         elif self.skips:
             self.verdict.note_failure(refusal)
         return _of_whole_fast_path(refusal)
+
+    def refusal_for(self, error: Exception, where: str) -> Refusal:
+        """Return what an error says. An extension that reads the memory of queries raises only if they stay packed."""
+        refusal = refusal_for(error, "the loss", where)
+        has_plain_loop_passed = self.is_trial or self.has_outliers
+        if refusal.code is Code.RAISED and has_plain_loop_passed and self.ledger.has_arranged:
+            return refusal.of(PACKED_ATTENTION)
+        return refusal
 
     def refuse_compiled(self) -> list[Refusal]:
         """Keep the fast path off for this kind of batch, as a compiled module does, and return the refusals."""
@@ -198,7 +210,7 @@ class FastPath:
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.padding_ids)
-        return Skipping(ledger, padding, is_on_gpu=self.is_on_gpu)
+        return Skipping(ledger, padding, is_on_gpu=self.is_on_gpu, early=self.early)
 
     def _require_unseen_inputs(self) -> None:
         """Fail if the user can still read the gradient of an input whose prefixes are shared.

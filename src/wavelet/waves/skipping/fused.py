@@ -21,7 +21,8 @@ from wavelet._utils._torch.tensors import wrapper_of
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.ledger import FUSED_HEADS, Ledger
 from wavelet.waves.refusal import Code, Refused
-from wavelet.waves.skipping.deferred import METADATA, CallContext, Lazy
+from wavelet.waves.skipping.deferred import METADATA, Lazy
+from wavelet.waves.skipping.postponed import CallContext
 
 
 class FusedCall:
@@ -125,7 +126,7 @@ class PerToken(Lazy):
     @staticmethod
     def of(call: FusedCall, position: int, shape: tuple[int, ...], like: Tensor) -> PerToken:
         """Make one; ``like`` is the output for no token."""
-        lazy: PerToken = wrapper_of(PerToken, shape, like)
+        lazy: PerToken = wrapper_of(PerToken, shape, like.dtype, like.device, requires_grad=like.requires_grad)
         lazy.call = call
         lazy.position = position
         lazy.features = like.shape[1:].numel()

@@ -17,14 +17,12 @@ EFFICIENCY = 0.7
 LAUNCH = 10e-6
 """The host's seconds for calling an operator and launching its kernel. This is assumed: a launch alone takes some
 microseconds (https://modal.com/gpu-glossary/host-software/cuda-graph), and torch's dispatch adds as much."""
-REWRITTEN = 45e-6
-"""The host's further seconds for each operator of a forward that skips, as `cost.PER_REWRITTEN` has it for a CPU."""
+REWRITTEN = 30e-6
+"""The host's further seconds for each operator of a forward that skips, as benchmarks/host_time measures them."""
 MORE_LAUNCHES = 1.5
 """How many times as many kernels skipping launches at most. benchmarks/gpu counts 1.1 to 1.4."""
 STALL = 2e-3
 """The seconds for which the GPU is assumed to idle because the host waits for it twice in a step."""
-LEAST_COMPUTED = 0.25
-"""The share of the work that is taken for the best case, before a batch's padding has been looked at."""
 _BACKWARD_COST = 2
 """A backward counts as so many forwards, since each product has a gradient for its input and one for its weight."""
 

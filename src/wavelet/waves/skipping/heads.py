@@ -20,8 +20,8 @@ from torch.nn import functional as F
 
 from wavelet.waves.kernels.products import fast_product
 from wavelet.waves.ledger import CHUNKS
-from wavelet.waves.skipping.deferred import TokenRows
 from wavelet.waves.skipping.long_sums import with_enough_rows
+from wavelet.waves.skipping.rows import PendingRows, TokenRows, down_to_linear
 from wavelet.waves.weight_gradients import continues_product
 
 MIN_CLASSES = 8192
@@ -42,10 +42,10 @@ def chunked_cross_entropy(scores: TokenRows, wanted: Tensor, targets: Tensor, op
         always: whether even one chunk is treated as such, so that fewer tokens never take more memory.
     """
     ledger = scores.ledger
-    steps = scores.down_to_linear()
+    steps = down_to_linear(scores)
     if not steps or not _needs_only_labels(options):
         return None
-    if CHUNKS not in ledger.parts or scores.like.size(1) < MIN_CLASSES:
+    if CHUNKS not in ledger.parts or scores.row_type.shape[1] < MIN_CLASSES:
         return None
     size = _chunk_size(wanted, is_trial=ledger.is_trial)
     has_several_chunks = len(wanted) > size
@@ -77,7 +77,7 @@ def _chunk_size(wanted: Tensor, *, is_trial: bool) -> int:
     return min(size, (len(wanted) + 1) // 2) if is_trial else size  # a trial has few tokens, and must see two chunks
 
 
-def _weight_for_early_gradient(steps: Sequence[TokenRows], inputs: Tensor) -> Tensor | None:
+def _weight_for_early_gradient(steps: Sequence[PendingRows], inputs: Tensor) -> Tensor | None:
     """Return the weight of a frozen head if `_with_early_gradient` is right for it, and otherwise None."""
     head = steps[0]
     weight = head.frozen_weight
@@ -85,12 +85,12 @@ def _weight_for_early_gradient(steps: Sequence[TokenRows], inputs: Tensor) -> Te
         return None
     if len(steps) > 1:  # the formula leaves out operators between the head and the loss, such as a cap on the scores
         return None
-    is_uncast = weight.dtype == head.like.dtype == inputs.dtype
+    is_uncast = weight.dtype == head.row_type.dtype == inputs.dtype
     return weight if is_uncast else None
 
 
 def _with_autograd(
-    steps: Sequence[TokenRows], rows: Tensor, inputs: Tensor, labels: Tensor, *, is_first: bool
+    steps: Sequence[PendingRows], rows: Tensor, inputs: Tensor, labels: Tensor, *, is_first: bool
 ) -> Tensor:
     """Return the labels' log-probabilities for one chunk, by running the head and the operators after it."""
     logits = steps[0].run(rows, inputs)
@@ -107,7 +107,7 @@ def _softmax_dtype(logits: Tensor) -> torch.dtype:
     return torch.float32 if is_cast else logits.dtype
 
 
-def _with_early_gradient(head: TokenRows, rows: Tensor, inputs: Tensor, labels: Tensor, weight: Tensor) -> Tensor:
+def _with_early_gradient(head: PendingRows, rows: Tensor, inputs: Tensor, labels: Tensor, weight: Tensor) -> Tensor:
     """Return the labels' log-probabilities under a frozen head. Each token's gradient is computed now, and kept."""
     log_probabilities = head.run(rows, inputs.detach()).log_softmax(1)
     of_labels = log_probabilities.gather(1, labels)

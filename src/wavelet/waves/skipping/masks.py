@@ -107,10 +107,9 @@ def require_gradient_in_masked_calls(ledger: Ledger, graph: Graph) -> None:
             ledger.stop(Code.READS_PADDING, text)
 
 
-def modules_with_masks(modules: Iterable[nn.Module]) -> list[nn.Module]:
-    """Return those that take a mask and have an embedding table."""
-    candidates = (module for module in modules if MASK in _argument_names(type(module)))  # type: ignore[arg-type]
-    return [module for module in candidates if any(isinstance(part, nn.Embedding) for part in module.modules())]
+def takes_mask(module: nn.Module) -> bool:
+    """Whether its forward has an argument for an attention mask."""
+    return MASK in _argument_names(type(module))  # type: ignore[arg-type]
 
 
 def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any]) -> MaskedTokens | None:

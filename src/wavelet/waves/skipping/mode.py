@@ -15,7 +15,7 @@ gets the same layout again, so that the same operators save tensors of the same 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -48,8 +48,9 @@ from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.dropout import Mask, attention
 from wavelet.waves.kernels.interface import Handler
 from wavelet.waves.kernels.registry import KERNELS, protect_custom_backwards
-from wavelet.waves.ledger import DROPOUT, PREFIXES, TOKENS, Ledger
-from wavelet.waves.refusal import Code
+from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
+from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.skipping.arranged import LAZY_TYPES, Arranged
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
 from wavelet.waves.skipping.scope import BlockScope
 
@@ -60,6 +61,7 @@ _NEED_THE_TENSOR = {
     *(getattr(Tensor.data, name) for name in ("__get__", "__set__")),
 }
 """They would get a view that nothing else uses. A write through ``.data`` is not even counted in its version."""
+_KNOWN_TYPES = LAZY_TYPES | {Tensor}
 _WORK_PER_MASK_ELEMENT = 50
 """A mask is ours if it has one element for each so many of `cost.MIN_WORK`. Seeding takes longer than a small one."""
 _NUM_CHECKPOINT_OPTIONS = 2
@@ -114,26 +116,33 @@ class Rewriting(TorchFunctionMode):
         operator_observer.report(func, args, kwargs)
         if not self._layouts and func not in self._handlers:
             return self._call(func, args, kwargs)
-        if is_quantized_operator(func, args):
-            return self._quantized_operator(func, args, kwargs)
-        if any(kind not in (Deferred, Tensor) for kind in types):  # another subclass, such as a sharded weight
-            return self._dense(func, args, kwargs, has_deferred=Deferred in types)
-        with without_subclass_overrides():
-            if func in METADATA:
+        if not _KNOWN_TYPES.issuperset(types):  # another subclass, such as a sharded weight
+            if is_quantized_operator(func, args):
+                return self._quantized_operator(func, args, kwargs)
+            return self._dense(func, args, kwargs, has_deferred=not LAZY_TYPES.isdisjoint(types))
+        if func in METADATA:
+            if Arranged in types and not args[0].step.is_waiting:  # an operator may have reshaped it in place
+                args = computed(args)
+            with without_subclass_overrides():
                 return delegate(func, *args, **kwargs)
+        handler = self._handlers.get(func)
+        if handler is None and is_quantized_operator(func, args):
+            return self._quantized_operator(func, args, kwargs)
+        with without_subclass_overrides():
             if func in _NEED_THE_TENSOR:
                 self._refuse_direct_access(func, args, kwargs)
-            has_deferred = Deferred in types
-            if has_deferred and saved_tensor_hooks() != self._scope.hooks:
+            has_deferred = not LAZY_TYPES.isdisjoint(types)
+            has_own_hooks = saved_tensor_hooks() == self._scope.hooks
+            if has_deferred and not has_own_hooks:
                 # Computing the tensor here would hand these hooks what operators outside of them have saved.
-                self.ledger.note(Code.RECOMPUTES, "the backward recomputes or unpacks activations in a way of its own")
+                text = "the backward recomputes or unpacks activations in a way of its own"
+                self.ledger.note(Code.RECOMPUTES, text, _part_behind(types))
             # Handlers look for their input in the first position, and cannot write to an ``out``.
             has_usual_form = args and "out" not in kwargs
-            handler = self._handlers.get(func) if has_usual_form else None
-            if handler is not None and self._is_in_reach():
+            if (handler or has_deferred) and has_usual_form and has_own_hooks and not is_out_of_reach():
                 if has_deferred and self._has_blocks:
                     args, kwargs = computed((args, kwargs), self._computed_unless_in_scope)
-                result = self._handle(handler, func, args, kwargs)
+                result = self._handle(handler, func, args, kwargs, has_deferred=has_deferred)
                 if result is not None:
                     return result
             return self._dense(func, args, kwargs, has_deferred=has_deferred)
@@ -198,10 +207,11 @@ class Rewriting(TorchFunctionMode):
         """Take a tensor that was computed without this mode for the activations of some tokens."""
         self._mark(tensor, layout)
 
-    def _handle(self, handler: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+    def _handle(self, handler: Handler | None, func: Any, args: Any, kwargs: Any, *, has_deferred: bool) -> Any:
         """Call a handler. If it fails on arguments that torch rejects too, the user gets torch's own error."""
         try:
-            return handler(func, args, kwargs)
+            result = None if handler is None else handler(func, args, kwargs)
+            return self._arrange(func, args, kwargs) if result is None and has_deferred else result
         except StopRecomputationError:  # torch's way to end a recomputation that has saved all it needs
             raise
         except Exception as error:
@@ -251,6 +261,8 @@ class Rewriting(TorchFunctionMode):
             was_entered = self._is_entered
             if not was_entered:
                 self._hook_units(stack)
+                for kernel in self._kernels:
+                    stack.enter_context(kernel.replacing_modules(self._is_in_reach))
                 # The compiler would trace this mode, and a recomputation must match its forward.
                 stack.enter_context(noticing_compiled_calls(self.ledger.note_compiled_call))
             stack.callback(setattr, self, "_is_entered", was_entered)
@@ -312,12 +324,14 @@ class Rewriting(TorchFunctionMode):
         """Compute a tensor from another scope, so that no chain of deferred operators crosses the edge of a block."""
         if isinstance(lazy, Deferred) and lazy.source.scope is self._scope:
             return lazy
+        if isinstance(lazy, Arranged) and lazy.step.scope is self._scope:
+            return lazy
         return self._plain(lazy)
 
     def _dense(self, func: Any, args: Any, kwargs: Any, *, has_deferred: bool = True) -> Any:
         """Call torch, and give the result the layout of its arguments."""
         # Python functions announce only some of their tensors, so the others are looked at here.
-        if has_deferred or Deferred in map(type, (*args, *kwargs.values())):
+        if has_deferred or not LAZY_TYPES.isdisjoint(map(type, (*args, *kwargs.values()))):
             plain_args, plain_kwargs = computed((args, kwargs))
             result = self._call(func, plain_args, plain_kwargs)
         else:
@@ -329,6 +343,10 @@ class Rewriting(TorchFunctionMode):
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Call torch with ordinary tensors."""
         return delegate(func, *args, **kwargs)
+
+    def _arrange(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Keep the tokens of lazy tensors packed through an operator that no handler has taken; None if not."""
+        return None
 
     def _count(self, func: Any, args: Any, result: Any) -> None:
         """Note an operator that has computed all tokens."""
@@ -345,6 +363,8 @@ class Rewriting(TorchFunctionMode):
         """Return the layout of a tensor, or of the first tensor of a list such as that of ``torch.cat``."""
         if type(value) is Deferred:
             return value.source.layout
+        if type(value) is Arranged:
+            return value.token_layout
         if type(value) in (list, tuple) and value:
             return self._layout(value[0])
         entry = self._layouts.get(id(value))
@@ -365,8 +385,9 @@ class Rewriting(TorchFunctionMode):
 
     def _refuse_direct_access(self, func: Any, args: Any, kwargs: Any) -> None:
         """Fail if an operator of `_NEED_THE_TENSOR` would see something else than in the plain loop."""
-        if Deferred in map(type, tree_leaves((args, kwargs))):
-            self.ledger.note(Code.HOOK, "the forward uses the gradient or the .data of an activation")
+        if types := LAZY_TYPES.intersection(map(type, tree_leaves((args, kwargs)))):
+            text = "the forward uses the gradient or the .data of an activation"
+            self.ledger.note(Code.HOOK, text, _part_behind(types))
         if func in GRADIENT_HOOKS:  # one copy of a shared prefix gets the gradient of all, and the others get none
             self._require_unshared(args[0], "a hook sees the gradient of each token")
         elif func in _SET_REQUIRES_GRAD and not args[0].requires_grad and self._shares_prefix(args[0]):
@@ -388,7 +409,7 @@ class Rewriting(TorchFunctionMode):
 
     def _shares_prefix(self, value: Any) -> bool:
         layout = self._layout(value)
-        return layout is not None and len(layout.shared) > 0
+        return layout is not None and layout.num_shared > 0
 
     def _mask(self, rate: float) -> Mask:
         """Draw a dropout mask. Checks and audits get one that keeps everything, and so see the same operators."""
@@ -445,3 +466,8 @@ class Rewriting(TorchFunctionMode):
         if result is None:
             return None
         return self._pass_on(func, args, kwargs, result)
+
+
+def _part_behind(types: Collection[type]) -> Feature:
+    """Return the part of the fast path without which an operator would get none of these lazy types."""
+    return TOKENS if Deferred in types else PACKED_ATTENTION

@@ -1,11 +1,14 @@
 """The operators of a forward that skips tokens.
 
 1. A lookup in an embedding table gives its result a `Layout`, which every operator passes on.
-2. A linear layer on such a tensor returns a `Deferred` one. Operators that treat each token by itself keep it deferred.
-3. Selecting tokens and cross-entropy compute only the tokens that they read.
-4. Any other operator computes all but the padding, and runs on the unpacked tensor.
+2. A linear layer on such a tensor returns a `Deferred` one. Operators that treat each token by itself keep it so.
+3. These wait, so that selecting tokens and cross-entropy compute only the tokens that they read. But waiting takes
+   twice the Python code. So a layer runs at once if the check has seen it need all tokens, and any other operator
+   does if its operands exist. Either way the values are the same.
+4. Operators that split a token's features into heads, and attention itself, keep the rows packed; see `arranging`.
+5. Any other operator computes all but the padding, and runs on the unpacked tensor.
 
-A handler returns None if it cannot be sure that its call treats each token by itself. Rule 4 then applies.
+A handler returns None if it cannot be sure that its call treats each token by itself. Rule 5 then applies.
 
 For example, ids of shape (2, 5) have 8 real tokens, of which 3 have a label. In
 ``cross_entropy(head(gelu(linear(hidden))).view(10, -1), labels)`` nothing runs before the cross-entropy. That takes 3
@@ -15,7 +18,7 @@ rows of ``hidden``, which is (2, 5, 16), and runs both layers and the activation
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
@@ -32,36 +35,45 @@ from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.layouts import MIN_SHARED, Layout, Padding
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.products import fast_product
-from wavelet.waves.ledger import DROPOUT, FUSED_HEADS, NEEDS_SKIPPED, PREFIXES, QUANTIZED, SELECTION, Ledger
+from wavelet.waves.ledger import (
+    DROPOUT,
+    FUSED_HEADS,
+    NEEDS_SKIPPED,
+    PACKED_ATTENTION,
+    PREFIXES,
+    QUANTIZED,
+    SELECTION,
+    Ledger,
+)
 from wavelet.waves.refusal import Code
-from wavelet.waves.skipping import counting, experts, quantized
+from wavelet.waves.skipping import arranging, counting, experts, long_sums, quantized
 from wavelet.waves.skipping.arguments import (
+    ADDITIONS,
+    ARITHMETIC,
+    NORMS,
+    TOKEN_WISE,
     copies_when_indexing,
     is_full_slice,
     may_move_samples,
     operators_named,
+    runs_over_features,
+    treats_rows_alike,
 )
-from wavelet.waves.skipping.deferred import Deferred, Storage, TokenRows, computed
+from wavelet.waves.skipping.arranged import Arranged, Memo
+from wavelet.waves.skipping.deferred import Deferred, Lazy, Storage, computed
 from wavelet.waves.skipping.fused import FusedCall, PerToken
 from wavelet.waves.skipping.heads import chunked_cross_entropy
-from wavelet.waves.skipping.long_sums import with_enough_rows
 from wavelet.waves.skipping.masks import MaskReader
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
+from wavelet.waves.skipping.postponed import CallContext, Postponed, shape_after
 from wavelet.waves.skipping.prefixes import treats_alike
 from wavelet.waves.skipping.rankings import COUNTS, RANKINGS, Rankings
 from wavelet.waves.skipping.reads import PaddingReads
+from wavelet.waves.skipping.rows import ComputedRows, PendingRows, TokenRows
 from wavelet.waves.skipping.scope import PackedTensor
 
-TOKEN_WISE = operators_named(
-    *("gelu", "silu", "relu", "leaky_relu", "elu", "mish", "softplus", "tanh", "sigmoid", "erf", "exp", "neg"),
-    *("sqrt", "rsqrt", "square", "pow", "__pow__", "clone", "hardswish", "logsigmoid"),
-)
-"""Operators whose result for a token depends on that token's row of their first argument alone."""
 _LINEAR = {F.linear, torch.addmm, *counting.MATRIX_PRODUCTS}
-_ADDITIONS = operators_named("add", "sub", "__rsub__")
-_ARITHMETIC = _ADDITIONS | operators_named("mul", "div", "__truediv__")
-_NORMS = {F.layer_norm, F.rms_norm}
 _OVER_FEATURES = operators_named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
 _RESHAPES = operators_named("view", "reshape", "flatten")
@@ -75,12 +87,14 @@ class Skipping(Rewriting):
         ledger: of the attempt.
         padding: of the batch; None to pack and compute every token.
         is_on_gpu: whether the model is.
+        early: the ids of the weights whose layers are known to need all real tokens.
     """
 
-    def __init__(self, ledger: Ledger, padding: Padding | None, *, is_on_gpu: bool) -> None:
+    def __init__(self, ledger: Ledger, padding: Padding | None, *, is_on_gpu: bool, early: Container[int]) -> None:
         super().__init__(ledger)
         self._padding = padding
         self._is_on_gpu = is_on_gpu
+        self._early = early
         self._mirror = Mirror(ledger)
         self._reads = PaddingReads(ledger, self._mirror, self._layout)
         self._rankings = Rankings(ledger, self._layout)
@@ -88,8 +102,8 @@ class Skipping(Rewriting):
         self._fused_outputs: list[weakref.ref[PerToken]] = []
         self._shares_prefixes = False
         self._handlers |= {
-            **dict.fromkeys(TOKEN_WISE | _NORMS, self._token_wise),
-            **dict.fromkeys(_ARITHMETIC, self._arithmetic),
+            **dict.fromkeys(TOKEN_WISE | NORMS, self._token_wise),
+            **dict.fromkeys(ARITHMETIC, self._arithmetic),
             **dict.fromkeys(_OVER_FEATURES, self._over_features),
             **dict.fromkeys(_CASTS, self._cast),
             **dict.fromkeys(_RESHAPES, self._reshape),
@@ -175,6 +189,11 @@ class Skipping(Rewriting):
         self._count(func, args, result)
         return result
 
+    def _arrange(self, func: Any, args: Any, kwargs: Any) -> Any:
+        if PACKED_ATTENTION not in self.ledger.parts:
+            return None
+        return arranging.arrange(self.ledger, self._scope, func, args, kwargs)
+
     def _count(self, func: Any, args: Any, result: Any) -> None:
         if func in counting.PRODUCTS:
             self.ledger.count_unskipped(counting.multiplications(func, args, result))
@@ -184,7 +203,7 @@ class Skipping(Rewriting):
         layout: Layout | None
         if not layouts:
             layout = None
-        elif func in _ARITHMETIC:  # such as the sum of the embeddings of words and of positions
+        elif func in ARITHMETIC:  # such as the sum of the embeddings of words and of positions
             layout = max(layouts, key=lambda candidate: candidate.priority)
         else:
             layout = layouts[0]
@@ -211,17 +230,23 @@ class Skipping(Rewriting):
         if is_write and any(operand is not args[0] for operand, _ in operands):
             reason = "the forward writes to the activations of some samples"
             self._require_unshared(args[0], reason)
-            if layout is not None and base_of(args[0]) is not None:  # the target is a view, whose base may share
+            base = base_of(args[0])
+            may_base_share = base is not None and (self._layout(base) is None or self._shares_prefix(base))
+            if layout is not None and may_base_share:
                 self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
         return layout
 
     def _rows(self, tensor: Tensor, layout: Layout) -> TokenRows:
-        """Return the rows of a deferred or an ordinary tensor."""
-        if isinstance(tensor, Deferred):
+        """Return the rows of a lazy or an ordinary tensor."""
+        if type(tensor) is Deferred:
             return tensor.source.rows()
+        if type(tensor) is Arranged:
+            if tensor.token_layout is layout and (rows := tensor.as_matrix(self.ledger)):
+                return rows
+            tensor = tensor.value()
         rows = self._last_packed(tensor, layout)
         if rows is None:
-            rows = TokenRows.of(self.ledger, layout, tensor)
+            rows = PendingRows.of(self.ledger, layout, tensor)
             self._scope.note_packed(PackedTensor(weakref.ref(tensor), self._state_of(tensor, layout), rows))
         return rows
 
@@ -229,6 +254,8 @@ class Skipping(Rewriting):
         """Return the rows of a tensor only if that needs no new packing."""
         if isinstance(tensor, Deferred):
             return tensor.source.rows()
+        if isinstance(tensor, Arranged):
+            return tensor.as_matrix(self.ledger)
         return self._last_packed(tensor, self._layout(tensor))
 
     def _last_packed(self, tensor: Tensor, layout: Layout | None) -> TokenRows | None:
@@ -247,50 +274,46 @@ class Skipping(Rewriting):
 
     def _deferred(self, rows: TokenRows, like: Tensor) -> Deferred:
         """Return a tensor for some rows, whose tokens are arranged as those of ``like``."""
-        storage = Storage(rows, self._scope)
-        self._scope.add(storage)
-        return Deferred.of(storage, like.shape[:-1])
+        tokens = like.tokens if type(like) is Deferred else tuple(like.shape)[:-1]
+        return Deferred.of(Storage(rows, self._scope), rows, tokens)
 
-    def _defer(self, func: Any, args: Any, kwargs: Any, token_args: list[int], layout: Layout) -> Any:
-        """Defer an operator whose arguments at the indexes ``token_args`` have a row for each token."""
-        # `compute` must not hold those arguments, or they would stay alive and the next flush would compute them.
-        other_args = [None if index in token_args else arg for index, arg in enumerate(args)]
-        reads = [arg for arg in (*other_args, *kwargs.values()) if isinstance(arg, Tensor)]
-        if Deferred in map(type, reads):  # such as a bias that is itself an activation
-            return None
-        ledger = self.ledger
+    def _on_rows(self, func: Any, args: Any, kwargs: Any, token_args: Sequence[int], layout: Layout) -> Any:
+        """Run or defer an operator whose arguments at the indexes ``token_args`` have a row for each token."""
+        packed_args = list(args)
+        are_packed = True
+        for index in token_args:
+            packed = packed_args[index] = args[index].source.packed if type(args[index]) is Deferred else None
+            are_packed = are_packed and packed is not None
+        like = args[token_args[0]]
+        if not are_packed:
+            operands = [self._rows(args[index], layout) for index in token_args]
+            if any(rows.operands for rows in operands):
+                call = Postponed(func, args, kwargs, token_args)
+                return self._deferred(self._pending(call, partial(_run_on_rows, call), operands), like)
+            if layout.is_full:  # the dense tensors are the packed ones
+                return None
+            for index, rows in zip(token_args, operands, strict=True):
+                packed_args[index] = rows.get(None)
+        return self._deferred(ComputedRows(self.ledger, layout, func(*packed_args, **kwargs)), like)
 
-        def call(*operands: Tensor) -> Tensor:
-            by_index = dict(zip(token_args, operands, strict=True))
-            all_args = [by_index.get(index, arg) for index, arg in enumerate(other_args)]
-            result = fast_product(ledger, func, all_args, kwargs) if func in _LINEAR else None
-            return func(*all_args, **kwargs) if result is None else result
-
-        def compute(_: Tensor | None, *operands: Tensor) -> Tensor:
-            if func in _LINEAR and operands[0].requires_grad:  # the backward sums over the layer's outputs
-                return with_enough_rows(call, operands[0], num_features)
-            return call(*operands)
-
-        operands = [self._rows(args[index], layout) for index in token_args]
-        # A call for no tokens shows the dtype and the features of the result.
-        if self._is_on_gpu and func is F.linear and not args[1].requires_grad:
-            # Autocast does not cache a frozen weight, and would cast it once more. So this leaves out its columns.
-            like = func(operands[0].like[:, :0], args[1][:, :0], *args[2:], **kwargs)
-        else:
-            like = call(*(operand.like for operand in operands))
-        num_features = like.size(1)
-        work = 0
-        frozen_weight = None
-        if func in _LINEAR:
-            weight = args[token_args[0] + 1]
-            work = weight.numel()
-            if func is F.linear and not any(tensor.requires_grad for tensor in reads):
-                frozen_weight = weight
-        rows = TokenRows(self.ledger, layout, compute, operands, reads, like, work=work, frozen_weight=frozen_weight)
-        if func in _LINEAR:
-            self._rankings.note_linear_layer(layout)
-            self.ledger.count_layer(rows.work * layout.size, at_padding=rows.work * len(layout.skipped))
-        return self._deferred(rows, args[token_args[0]])
+    def _pending(
+        self, call: Postponed, compute: Callable[..., Tensor], operands: list[TokenRows], weight: Tensor | None = None
+    ) -> PendingRows:
+        """Return the rows that a call will compute. It is a linear layer if it has a ``weight``."""
+        layout = operands[0].layout
+        context = CallContext(self.ledger, call.reads, layout.device_type)
+        is_trained = any(tensor.requires_grad for tensor in call.reads)
+        return PendingRows(
+            self.ledger,
+            layout,
+            compute,
+            operands,
+            context,
+            call.result_type([operand.row_type for operand in operands], context.autocast),
+            requires_grad=context.has_gradients and (is_trained or any(rows.requires_grad for rows in operands)),
+            weight=weight,
+            is_frozen=call.func is F.linear and not is_trained,
+        )
 
     def _lookup(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``F.embedding`` of a matrix of ids, which is where a layout begins."""
@@ -328,122 +351,133 @@ class Skipping(Rewriting):
         """Handle ``F.linear(inputs, weight, bias)``, ``torch.addmm(bias, inputs, weight)`` and ``inputs @ weight``."""
         if func in counting.MATRIX_PRODUCTS and not counting.is_weight(args[-1]):
             return None
-        is_addmm = func is torch.addmm
-        input_index = 1 if is_addmm else 0
-        weight_index = input_index + 1
-        if len(args) <= weight_index or args[weight_index].dim() != 2:
+        input_index = 1 if func is torch.addmm else 0
+        before, after = args[:input_index], args[input_index + 1 :]
+        if not after or after[0].dim() != 2:
             return None
-        if is_addmm and args[0].dim() > 1:  # a bias with a row for each token would not fit the packed rows
-            return None
+        for bias in (*before, *after[1:], *kwargs.values()):
+            if isinstance(bias, Tensor) and bias.dim() > 1:  # it may have a row for each token
+                return None
         inputs = args[input_index]
-        weight = args[weight_index]
+        weight = after[0]
         layout = self._layout(inputs)
-        if layout is not None and layout.fits(inputs.shape) and self._layout(weight) is None:
-            return self._defer(func, args, kwargs, [input_index], layout)
-        return None
+        if layout is None or not (type(inputs) is Deferred or layout.fits(inputs.shape)):
+            return None
+        is_early = id(weight) in self._early
+        if not is_early and self._layout(weight) is not None:  # it is an activation too
+            return None
+        self._rankings.note_linear_layer(layout)
+        if is_early and layout.is_full:  # the dense tensors are the packed ones
+            return None
+
+        operand = self._rows(inputs, layout)
+        if is_early:
+            values = _run_linear_layer(self.ledger, func, before, after, kwargs, None, operand.get(None))
+            return self._deferred(ComputedRows.of_layer(self.ledger, layout, values, weight.numel()), inputs)
+        compute = partial(_run_linear_layer, self.ledger, func, before, after, kwargs)
+        call = Postponed(func, args, kwargs, [input_index])
+        return self._deferred(self._pending(call, compute, [operand], weight), inputs)
 
     def _token_wise(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle the operators of `TOKEN_WISE`, and norms."""
         values = args[0]
-        if type(values) is not Deferred:
+        if type(values) is not Deferred or not treats_rows_alike(func, args, kwargs):
             return None
-        options = [*args[1:], *kwargs.values()]
-        if any(option is True for option in options):  # the only flag of these operators is ``inplace``
-            return None
-        # A matrix, such as an exponent for each token, would not fit the packed rows.
-        if any(isinstance(option, Tensor) and option.dim() > 1 for option in options):
-            return None
-        if func in _NORMS and len(options[0]) != 1:  # a longer ``normalized_shape`` spans several tokens
-            return None
-        return self._defer(func, args, kwargs, [0], values.source.layout)
+        return self._on_rows(func, args, kwargs, [0], values.source.layout)
 
     def _arithmetic(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle sums, differences, products and quotients. Numbers and vectors are the same for every token."""
-        deferred = [arg for arg in args if type(arg) is Deferred]
-        if not deferred:
+        first = args[0] if type(args[0]) is Deferred or len(args) < 2 else args[1]
+        if type(first) is not Deferred:
             return None
-        if any(isinstance(option, Tensor) for option in kwargs.values()):  # only positional operands are packed
+        if kwargs and any(isinstance(option, Tensor) for option in kwargs.values()):  # those would not be packed
             return None
-        layout = deferred[0].source.layout
-        tokens = deferred[0].shape[:-1]
-        token_args = [index for index, arg in enumerate(args) if isinstance(arg, Tensor) and arg.dim() > 1]
-        operands = [args[index] for index in token_args]
+        layout = first.source.layout
+        token_args = []
+        for index, operand in enumerate(args):
+            if type(operand) is Deferred:
+                # Rows of different layouts belong to different tokens.
+                if operand.tokens != first.tokens or operand.source.layout is not layout:
+                    return None
+            elif not isinstance(operand, Tensor) or operand.dim() < 2:
+                continue
+            # Only a residual connection is deferred with a tensor that exists. A mask must reach the padding itself.
+            elif func not in ADDITIONS or not self._has_rows_like(operand, first):
+                return None
+            token_args.append(index)
+        return self._on_rows(func, args, kwargs, token_args, layout)
+
+    def _has_rows_like(self, activation: Tensor, deferred: Deferred) -> bool:
+        """Whether a tensor that is not deferred can be packed in the layout of one that is."""
         # An operand that is broadcast, or sparse, has no row for each token to pack.
-        if any(operand.shape[:-1] != tokens or operand.layout != torch.strided for operand in operands):
-            return None
-        # Rows of different layouts belong to different tokens. An ordinary tensor can be packed in any layout, unless
-        # that shares prefixes, whose copies may differ in it.
-        must_match = deferred if layout.unshared is None else operands
-        if any(self._layout(operand) is not layout for operand in must_match):
-            return None
-        # Only a residual connection is deferred with a tensor that exists. A mask must reach the padding itself.
-        is_residual = func in _ADDITIONS and all(self._layout(operand) is not None for operand in operands)
-        if not is_residual and len(deferred) != len(operands):
-            return None
-        return self._defer(func, args, kwargs, token_args, layout)
+        if activation.shape[:-1] != deferred.tokens or activation.layout != torch.strided:
+            return False
+        own_layout, layout = self._layout(activation), deferred.source.layout
+        # Any layout will do, unless that shares prefixes, whose copies may differ in the tensor.
+        return own_layout is not None and (layout.unshared is None or own_layout is layout)
 
     def _over_features(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle a softmax or a reduction, which is token-wise if it runs over the last dimension and keeps that."""
         values = args[0]
-        if type(values) is not Deferred:
+        if type(values) is not Deferred or not runs_over_features(func, args, kwargs):
             return None
-        dim = args[1] if len(args) > 1 else kwargs.get("dim")
-        if type(dim) is not int or dim != -1:
-            return None
-        keeps_dim = "softmax" in func.__name__ or kwargs.get("keepdim") is True
-        if not keeps_dim:
-            return None
-        return self._defer(func, args, kwargs, [0], values.source.layout)
+        return self._on_rows(func, args, kwargs, [0], values.source.layout)
 
     def _cast(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle a cast to another floating-point dtype. A call for no tokens shows what its many signatures mean."""
         values = args[0]
         if type(values) is not Deferred or "memory_format" in kwargs:
             return None
-        like = values.source.rows().like
-        options = [arg.source.rows().like if type(arg) is Deferred else arg for arg in args[1:]]
+        like = torch.empty(0, dtype=values.dtype, device=values.device)
+        options = [
+            torch.empty(0, dtype=arg.dtype, device=arg.device) if isinstance(arg, Lazy) else arg for arg in args[1:]
+        ]
         result = func(like, *options, **kwargs)
         if result is like:
             return values
         if result.device != like.device or not result.is_floating_point():
             return None
-        return self._defer(Tensor.to, (values, result.dtype), {"copy": True}, [0], values.source.layout)
+        return self._on_rows(Tensor.to, (values, result.dtype), {"copy": True}, [0], values.source.layout)
 
     def _reshape(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle a view that only merges or separates the dimensions of samples and positions."""
         values = args[0]
         if type(values) is not Deferred:
             return None
-        if any(isinstance(arg, torch.dtype) for arg in args):  # ``view(dtype)`` reinterprets the bytes
-            return None
-        shape = func(torch.empty(values.shape, device="meta"), *args[1:], **kwargs).shape
-        if not values.source.layout.fits(shape):
+        shape = shape_after(func, args, kwargs)
+        if shape is None or not values.source.layout.fits(shape):
             return None
         if values.requires_grad and not torch.is_grad_enabled():  # a view of the storage would pass gradients on
             return None
-        return Deferred.of(values.source, shape[:-1])
+        return Deferred.of(values.source, values.source.rows(), shape[:-1])
 
     def _dropped(self, values: Tensor, mask: Mask) -> Any:
-        """Defer dropout. Its mask covers the packed matrix, so a row is dropped alike whenever it is computed."""
+        """Drop elements. The mask covers the packed matrix, so a row is dropped alike whenever it is computed."""
         rows = self._existing_rows(values)
-        if rows is None:
-            return self._mark(mask.apply(values), self._layout(values))
+        if rows is None or (rows.layout.is_full and not rows.operands):
+            return self._mark(mask.apply(computed(values)), self._layout(values))
+        if not rows.operands:
+            return self._deferred(ComputedRows(self.ledger, rows.layout, mask.apply(rows.get(None))), values)
         num_rows = len(rows.layout.live)
 
         def compute(wanted: Tensor | None, operand: Tensor) -> Tensor:
             return mask.apply(operand, num_rows, wanted)
 
-        # The product makes ``like`` require a gradient only if the current grad mode records one.
-        return self._deferred(TokenRows(self.ledger, rows.layout, compute, [rows], (), rows.like * 1), values)
+        context = CallContext(self.ledger, ())
+        requires_grad = rows.requires_grad and context.has_gradients
+        dropped = PendingRows(
+            self.ledger, rows.layout, compute, [rows], context, rows.row_type, requires_grad=requires_grad
+        )
+        return self._deferred(dropped, values)
 
     def _dropped_on_gpu(self, values: Tensor, rate: float) -> Any:
         """Drop elements of the packed tokens. That happens now, since torch's kernel cannot repeat its mask later."""
         rows = self._existing_rows(values)
-        if rows is None:
+        if rows is None or rows.layout.is_full:
             return None
         self.ledger.used.add(DROPOUT)
         dropped = F.dropout(rows.get(None), rate)
-        return self._deferred(TokenRows.of_packed(self.ledger, rows.layout, dropped), values)
+        return self._deferred(ComputedRows(self.ledger, rows.layout, dropped), values)
 
     def _select(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``x[:, 0]``, ``x[rows, positions]`` and ``x[mask]``."""
@@ -469,7 +503,7 @@ class Skipping(Rewriting):
         if positions is None:
             return None
         # An expert takes flattened tokens, and puts them back in their places.
-        if len(layout.skipped) and values.shape[:-1] == layout.grid:
+        if layout.num_skipped and values.tokens == layout.grid:
             self._reads.verify_selected(layout, positions)
         if not self._are_real(layout, positions):
             return None
@@ -482,7 +516,23 @@ class Skipping(Rewriting):
 
     def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
         self._reads.verify_attention(args, kwargs)
-        return super()._attention(func, args, kwargs)
+        output = self._packed_attention(args, kwargs) if arranging.are_packed_heads(args[:3]) else None
+        return super()._attention(func, args, kwargs) if output is None else output
+
+    def _packed_attention(self, args: Any, kwargs: Any) -> Arranged | None:
+        """Attend on the packed rows of the query, the key and the value, if the fast attention takes the call."""
+        query, key, value = heads = args[:3]
+        if self._fast_attention is None or key.token_layout is not value.token_layout:
+            return None
+
+        def packed_rows() -> list[Tensor]:
+            memo: Memo = {}
+            return [tensor.packed(memo) for tensor in heads]
+
+        other_args, kwargs = computed((args[3:], kwargs))
+        layouts = query.token_layout, key.token_layout
+        output = self._fast_attention.attend_packed((*heads, *other_args), kwargs, layouts, packed_rows, self._mask)
+        return None if output is None else arranging.of_attention(self.ledger, self._scope, query.token_layout, output)
 
     def _cross_entropy(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``F.cross_entropy`` by computing the scores of only those tokens that have a label."""
@@ -525,3 +575,23 @@ class Skipping(Rewriting):
         if SELECTION not in self.ledger.parts:
             rows.get(None)
         return rows
+
+
+def _run_on_rows(call: Postponed, _wanted: Tensor | None, *operands: Tensor) -> Any:
+    return call(*operands)
+
+
+def _run_linear_layer(
+    ledger: Ledger, func: Any, before: Any, after: Any, kwargs: Any, _wanted: Tensor | None, rows: Tensor
+) -> Any:
+    """Run one of `_LINEAR` on some rows, given the arguments ``before`` and ``after`` its inputs."""
+    num_outputs = after[0].shape[0 if func is F.linear else 1]  # the backward sums over them
+    if num_outputs < long_sums.MIN_TERMS or not rows.requires_grad:
+        return _multiply(ledger, func, before, after, kwargs, rows)
+    return long_sums.with_enough_rows(partial(_multiply, ledger, func, before, after, kwargs), rows, num_outputs)
+
+
+def _multiply(ledger: Ledger, func: Any, before: Any, after: Any, kwargs: Any, rows: Tensor) -> Any:
+    args = *before, rows, *after
+    result = fast_product(ledger, func, args, kwargs)
+    return func(*args, **kwargs) if result is None else result

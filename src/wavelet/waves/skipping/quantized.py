@@ -18,7 +18,7 @@ from torch import Tensor
 from wavelet._utils._torch.interception import without_modes
 from wavelet.waves.ledger import QUANTIZED, Ledger
 from wavelet.waves.refusal import Code, Refused
-from wavelet.waves.skipping.deferred import TokenRows
+from wavelet.waves.skipping.rows import ComputedRows, TokenRows
 
 
 def on_real_tokens(ledger: Ledger, layer: Callable[[Tensor], Any], rows: TokenRows, num_dims: int) -> TokenRows:
@@ -33,7 +33,7 @@ def on_real_tokens(ledger: Ledger, layer: Callable[[Tensor], Any], rows: TokenRo
         if not _has_row_for_each(inputs, outputs):
             raise Refused(Code.HIDDEN_CODE, "a function of quantized weights returns no row for each token", QUANTIZED)
         work = inputs.size(-1) * outputs.size(-1)
-        return TokenRows.of_packed(ledger, rows.layout, outputs.flatten(0, -2), work=work)
+        return ComputedRows.of_layer(ledger, rows.layout, outputs.flatten(0, -2), work)
 
 
 def on_all_tokens(ledger: Ledger, layer: Callable[[Tensor], Any], inputs: Tensor) -> Any:

@@ -50,7 +50,7 @@ class PaddingReads:
         arguments = dict(zip(_ATTENTION_ARGUMENTS, args, strict=False)) | kwargs
         query = arguments["query"]
         keys = self._layout_in_attention(arguments["key"])
-        if keys is None or not len(keys.skipped) or query.is_nested or len(query) != keys.grid[0]:
+        if keys is None or not keys.num_skipped or query.is_nested or query.size(0) != keys.grid[0]:
             return
         mask = computed(arguments.get("attn_mask"))
         if mask is not None and (type(mask) is not Tensor or 2 < mask.dim() < query.dim()):
@@ -147,7 +147,7 @@ class PaddingReads:
         layout = self._layout_of(tensor)
         if layout is None or tensor.is_nested or tensor.dim() < 3:
             return None
-        return layout if (len(tensor), tensor.size(-2)) == layout.grid else None
+        return layout if (tensor.size(0), tensor.size(-2)) == layout.grid else None
 
     def _skipping_layout(self, values: Any) -> Layout | None:
         """Return the layout of activations of shape (samples, tokens, features) if it skips any."""

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Collection
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
 from wavelet._utils._torch.interception import saved_tensor_hooks, without_modes
-from wavelet.waves.skipping.deferred import Storage, TokenRows
+from wavelet.waves.skipping.rows import TokenRows
+
+
+class Waiting(Protocol):
+    """The storage of deferred tensors, or the step that makes arranged ones."""
+
+    def dense(self) -> Any:
+        """Compute it."""
 
 
 class PackedTensor(NamedTuple):
@@ -21,14 +28,14 @@ class PackedTensor(NamedTuple):
 
 
 class BlockScope:
-    """The whole forward, or one run of a checkpointed block. It numbers its storages in the order of their making.
+    """The whole forward, or one run of a checkpointed block. It numbers what waits in it, in the order of making.
 
     Args:
-        kept: the numbers of the storages to keep alive, since the first run of the block has computed them.
+        kept: the numbers of those to keep alive, since the first run of the block has computed them.
 
     Attributes:
         hooks: the saved-tensor hooks under which it began.
-        flushed: the numbers of the storages that `flush` has computed.
+        flushed: the numbers of those that a flush has computed.
         last_packed: the last ordinary tensor whose rows were taken.
     """
 
@@ -37,15 +44,17 @@ class BlockScope:
         self.flushed: set[int] = set()
         self.last_packed: PackedTensor | None = None
         self._kept = kept
-        self._waiting: list[tuple[int, weakref.ref[Storage]]] = []  # weak, since what nobody holds need not be computed
-        self._held: list[Storage] = []
+        # These are weak, since what nobody holds need not be computed.
+        self._storages: dict[int, weakref.ref[Waiting]] = {}
+        self._steps: dict[int, weakref.ref[Waiting]] = {}
+        self._held: list[Waiting] = []
         self._count = 0
 
-    def add(self, storage: Storage) -> None:
-        """Note a storage that was made here."""
-        self._waiting.append((self._count, weakref.ref(storage)))
+    def add(self, waiting: Waiting, *, is_step: bool = False) -> None:
+        """Note a storage or a step that was made here."""
+        (self._steps if is_step else self._storages)[self._count] = weakref.ref(waiting)
         if self._count in self._kept:
-            self._held.append(storage)  # the first run computed it, so the recomputation must too
+            self._held.append(waiting)  # the first run computed it, so the recomputation must too
         self._count += 1
 
     def note_packed(self, packed: PackedTensor) -> None:
@@ -53,21 +62,26 @@ class BlockScope:
         self.last_packed = packed
 
     def clear(self) -> None:
-        """Forget all storages and rows."""
-        self._waiting = []
+        """Forget all storages, steps and rows."""
+        self._storages = {}
+        self._steps = {}
         self._held = []
         self.last_packed = None
 
     def flush(self) -> None:
-        """Compute the storages that are still alive, and note their numbers."""
-        alive: dict[int, Storage] = {}
-        for number, reference in self._waiting:
-            storage = reference()
-            if storage is not None:
-                alive[number] = storage
-        self._waiting = []
+        """Compute all that is still alive."""
         self.last_packed = None
+        self.flush_steps()  # first, since they keep storages alive
+        self._compute(self._storages)
+
+    def flush_steps(self) -> None:
+        """Compute the steps that are still alive."""
+        self._compute(self._steps)
+
+    def _compute(self, numbered: dict[int, weakref.ref[Waiting]]) -> None:
+        alive = {number: waiting for number, reference in numbered.items() if (waiting := reference()) is not None}
+        numbered.clear()
         with without_modes():
-            for storage in alive.values():
-                storage.dense()
+            for waiting in alive.values():
+                waiting.dense()
         self.flushed.update(alive)

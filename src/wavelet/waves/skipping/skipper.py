@@ -33,7 +33,7 @@ from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import CHUNKS, DROPOUT, PREFIXES, SELECTION
+from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, SELECTION
 from wavelet.waves.loss import split_result
 from wavelet.waves.outputs import is_same_output, without_caches
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
@@ -47,7 +47,9 @@ _MAX_REPEATED = 0.03
 """The share of that work which selecting tokens may waste, where all of them are needed later."""
 _WITH_DROPOUT = 0.93
 """The time that is left when dropout is ours, and draws no masks for the padding."""
-_ALWAYS_ADDED = {"IndexSelectBackward0", "IndexBackward0", "SplitBackward0", "SoftmaxBackward0", "SafeSoftmaxBackward0"}
+_ALWAYS_ADDED = {
+    f"{name}Backward0" for name in ("IndexSelect", "Index", "Split", "Softmax", "SafeSoftmax", "Permute", "Transpose")
+}
 """The nodes that packing, selecting and attention may add in other batches than the checked one."""
 _ADDED_BY_CHUNKS = {"GatherBackward0", "LogSoftmaxBackward0"}
 """A frozen head has these under autocast, which the check turns off."""
@@ -81,9 +83,19 @@ class SkipRequest(NamedTuple):
         return any(field.dim() > 1 for field in fields_of(self.batch).values())
 
     def is_large(self) -> bool:
-        """Whether it has enough work to gain, as far as that is known."""
-        per_element = self.path.verdict.work_per_element
-        return not per_element or cost.is_large(per_element * elements_of(self.batch), 1)
+        """Whether it has enough work to gain if it has much padding, as far as that is known."""
+        forward = self.path.verdict.forward
+        if forward is None:
+            return True
+        if self.path.is_on_gpu or self.path.is_bounded:
+            return cost.is_large(forward.per_element * elements_of(self.batch), 1)
+        return self.gains(cost.LEAST_COMPUTED)
+
+    def gains(self, computed: float) -> bool:
+        """Whether computing only this share of a checked forward pays for the host's time on a CPU."""
+        forward = self.path.verdict.forward
+        assert forward is not None
+        return forward.pays_to_skip(elements_of(self.batch), computed, cost.wave_threads(is_on_gpu=False))
 
     def real_share(self) -> float:
         """Return the share of its tokens that are not known to be padding."""
@@ -157,7 +169,7 @@ class Skipper(Checker):
 
     def _try_skipping(self, probe: Probe, request: SkipRequest, plain: _Forward) -> None:
         """Raise `Refused` unless the samples can skip, and gain enough."""
-        request.path.verdict.note_work(plain.cost.per_element, _workload_of(plain) if request.path.is_on_gpu else None)
+        request.path.verdict.note_work(plain.cost, _workload_of(plain) if request.path.is_on_gpu else None)
         if not request.is_large():
             raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
         for name, output in without_caches(plain.probed.extra).items():
@@ -175,18 +187,21 @@ class Skipper(Checker):
         not_shared = products.at_prefixes if PREFIXES in path.verdict.refused else 0
         per_token = (products.computed - products.repeated + not_shared) / max(1, products.total - at_known_padding)
         _note_parts(path, plain, skipped, per_token, has_tried_prefixes=has_prefixes)
+        weights = self._model.named_parameters()
+        path.verdict.note_early({name for name, weight in weights if products.waiting.get(id(weight)) == 0})
 
         # A budget gains memory from the parts that come with skipping, and a GPU has a cost model of its own.
         is_any_padding_enough = path.is_bounded or path.is_on_gpu
         computed = per_token * (real_share if path.ledger.has_padding else 1) if products.total else 1
-        if computed >= _MAX_COMPUTED and not (is_any_padding_enough and path.ledger.has_padding):
+        is_enough = computed < _MAX_COMPUTED and (is_any_padding_enough or request.gains(computed))
+        if not (is_enough or (is_any_padding_enough and path.ledger.has_padding)):
             raise Refused(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", scope=Scope.UNTIL_RETRY)
 
     def _first_that_runs(
         self, probe: Probe, samples: Any, request: SkipRequest, parts: Collection[Feature]
     ) -> tuple[FastPath, _Forward]:
         """Try with all parts, and then without the kernels and guesses that may be at fault."""
-        path = replace(request.path, parts=parts, is_trial=True, has_dropout=False, verifies=False)
+        path = replace(request.path, parts=parts, is_trial=True, has_dropout=False, verifies=False, early=())
         ledger = path.ledger
         try:
             skipped = self._forward(probe, samples, request, path)
@@ -202,8 +217,8 @@ class Skipper(Checker):
                 path.refuse_compiled()
             if is_own_fault(error):
                 raise
-            refusal = ledger.failure or refusal_for(error, "the loss", " in the check for skipping")
-            optional = GUESSES | {kernel.feature for kernel in KERNELS}
+            refusal = ledger.failure or path.refusal_for(error, " in the check for skipping")
+            optional = GUESSES | {PACKED_ATTENTION} | {kernel.feature for kernel in KERNELS}
             suspects = {refusal.feature} if refusal.feature in optional else optional & ledger.used
             if ledger.calls_compiled or not suspects:
                 raise Refused(*refusal) from None

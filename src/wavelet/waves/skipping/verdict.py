@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
-from wavelet.waves.ledger import FUSED_HEADS, PREFIXES, QUANTIZED, TOKENS
+from wavelet.waves.ledger import FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, TOKENS
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
 
@@ -26,14 +27,15 @@ class SkipVerdict:
         refusal: why they skip nothing, if the last check or batch has failed.
         num_failures: how many batches in a row have.
         refused: the parts that have failed. They are not tried again.
-        confirmed: the `GUESSES` that a check has seen at work.
+        confirmed: the `GUESSES` that a check has seen at work, and the packed attention likewise.
         operators: the kinds of autograd node that the checked loss had, with and without skipping.
         added: those among them that skipping has added.
+        early: the names of the weights whose layers have computed all real tokens in the check, and so need not wait.
         is_compared: whether skipping has matched the plain loop since the last check.
         idle: the elements of a batch in which no operator was large enough to rewrite.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
         workload: of a forward, on a GPU.
-        work_per_element: of a forward; 0 until a check has counted it. It only saves checks, and so is not stored.
+        forward: its cost without skipping, once a check has counted it. It only saves checks, and so is not stored.
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
@@ -43,11 +45,12 @@ class SkipVerdict:
     confirmed: set[Feature] = field(default_factory=set)
     operators: set[str] = field(default_factory=set)
     added: set[str] = field(default_factory=set)
+    early: set[str] = field(default_factory=set)
     is_compared: bool = False
     idle: int = 0
     per_token: float = 0.0
     workload: GpuWorkload | None = None
-    work_per_element: float = 0.0
+    forward: Cost | None = None
 
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
         """Return the parts that have not failed."""
@@ -60,17 +63,21 @@ class SkipVerdict:
 
     # What the checks report.
 
-    def note_work(self, work_per_element: float, workload: GpuWorkload | None) -> None:
+    def note_work(self, forward: Cost, workload: GpuWorkload | None) -> None:
         """Keep what the forward without skipping has shown."""
-        self.work_per_element = work_per_element
+        self.forward = forward
         self.workload = workload
 
     def note_parts(self, used: set[Feature], per_token: float, operators: set[str], added: set[str]) -> None:
         """Keep what the forward with skipping has shown."""
-        self.confirmed |= used & GUESSES
+        self.confirmed |= used & (GUESSES | {PACKED_ATTENTION})
         self.per_token = per_token
         self.added |= added
         self.operators |= operators | added
+
+    def note_early(self, names: set[str]) -> None:
+        """Keep which weights that forward has needed for all real tokens."""
+        self.early = names
 
     def accept(self, batch_number: int) -> None:
         """Allow skipping after a check. That makes an audit due, which compares it with the plain loop."""
@@ -119,9 +126,9 @@ class SkipVerdict:
             "confirmed": sorted(part.value for part in self.confirmed),
             "operators": sorted(self.operators),
             "added": sorted(self.added),
-            "norm": float(
-                self.is_compared
-            ),  # the format has the norm and the loss of a comparison, or zeros before one
+            "early": sorted(self.early),
+            # The format has the norm and the loss of a comparison, or zeros before one.
+            "norm": float(self.is_compared),
             "loss": 0.0,
             "idle": self.idle,
             "per_token": self.per_token,
@@ -142,6 +149,7 @@ class SkipVerdict:
             confirmed=set(map(Feature, state["confirmed"])),
             operators=set(state["operators"]),
             added=set(state["added"]),
+            early=set(state.get("early", ())),
             is_compared=bool(state["norm"]),
             idle=state["idle"],
             per_token=state["per_token"],

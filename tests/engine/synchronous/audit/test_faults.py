@@ -23,7 +23,7 @@ from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.waves.backward import Backward
 from wavelet.waves.kernels import attention, channels_last, dropout
 from wavelet.waves.microbatches import forward_verification, selecting
-from wavelet.waves.skipping import deferred, fast_path, fused, heads, operators
+from wavelet.waves.skipping import fast_path, fused, heads, operators, rows
 
 
 def convolutions():
@@ -116,9 +116,9 @@ IMAGES = convolutions, of_images, lambda: torch.randn(4, 3, 8, 8)
 LARGE_AND_WHOLE = lambda: Text(width=32, depth=6), negatives, lambda: texts(size=48, longest=30)
 WHOLE = {"whole", "whole skipping"}
 FAULTS = {  # what is trained, where the fault is planted, and the path that is left
-    "tokens": (TEXT, deferred.TokenRows, "unpacked", scaled, "split trimmed"),
-    "selected tokens": (ANSWERS, deferred.TokenRows, "run", with_wrong_selections, "whole skipping"),
-    "shared prefixes": (ANSWERS, deferred.TokenRows, "unpacked", with_a_wrong_prefix, "whole skipping"),
+    "tokens": (TEXT, rows.TokenRows, "unpacked", scaled, "split trimmed"),
+    "selected tokens": (ANSWERS, rows.PendingRows, "run", with_wrong_selections, "whole skipping"),
+    "shared prefixes": (ANSWERS, rows.TokenRows, "unpacked", with_a_wrong_prefix, "whole skipping"),
     "chunked loss": (ANSWERS, operators, "chunked_cross_entropy", scaled, "whole skipping"),
     "fused heads": ((causal, of_fused_head, answers), fused.FusedCall, "result", scaled, "whole skipping"),
     "fast dropout": (TEXT, dropout.Mask, "apply", scaled, "split skipping"),

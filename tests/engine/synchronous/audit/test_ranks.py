@@ -10,7 +10,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.exchange.ranks import run, run_all
 from tests.support.texts import Text, assert_close, gradients, path_of, pooled, schedule_as_large, texts
-from wavelet.waves.skipping import deferred
+from wavelet.waves.skipping import rows
 
 from .test_faults import late_mixup, scaled
 
@@ -65,13 +65,13 @@ def on_shards(rank, size, options, has_fault):
         fully_shard(module)
     with (
         mock.patch("wavelet.engine.synchronous.audit.auditor.warn") as warn,
-        mock.patch.object(deferred.TokenRows, "unpacked", deferred.TokenRows.unpacked),
+        mock.patch.object(rows.TokenRows, "unpacked", rows.TokenRows.unpacked),
         wavelet.Wavelet(model, None, of_step(lambda: step * (not has_fault), rank), **options) as engine,
     ):
         for step in range(3):
             model.zero_grad()
             if has_fault and (step, rank) == (2, 1):
-                deferred.TokenRows.unpacked = scaled(deferred.TokenRows.unpacked)
+                rows.TokenRows.unpacked = scaled(rows.TokenRows.unpacked)
             engine.backward(texts(rank))
             audits.append(engine.schedule.audit and engine.schedule.audit.batch)
     return [each.grad.full_tensor() for each in model.parameters()], audits, path_of(engine.schedule), warn.call_count

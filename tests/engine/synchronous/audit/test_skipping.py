@@ -11,7 +11,7 @@ import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_plain, classify, logits, next_token, path_of, pooled, texts
 from wavelet.engine.synchronous.audit import comparison, parts
-from wavelet.waves.skipping import deferred
+from wavelet.waves.skipping import rows
 
 WHOLE = {"microbatches": 1, "skip": True}
 
@@ -174,7 +174,7 @@ class TestBriefAudits:
         batch["ids"][2, 3:] = batch["attention_mask"][2, 3:] = 0
         batch["labels"][2, 3:] = -100
         outliers = []
-        monkeypatch.setattr(deferred, "make_outliers", lambda *args, **kwargs: outliers.append(args))
+        monkeypatch.setattr(rows, "make_outliers", lambda *args, **kwargs: outliers.append(args))
         schedule = self.trained(classify, [batch], budget="1GiB")
         assert schedule.audit.share == 0.25
         assert outliers

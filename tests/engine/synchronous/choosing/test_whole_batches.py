@@ -93,12 +93,13 @@ def test_microbatches_that_save_much_memory_begin_with_the_first_such_batch_and_
 
 
 def test_the_first_large_batch_skips_although_a_small_one_came_before():
-    cost.MIN_WORK = 1e4
+    cost.MIN_WORK = 1e5
     model = wide()
+    model.unused = torch.nn.Linear(1000, 1200)  # so that only a check shows how little work a batch has
     with wavelet.Wavelet(model, None, next_token) as engine:
         assert_plain(engine, model, next_token, texts(size=6, longest=10), path="whole")
         assert engine.runtime.chooser.fast_paths.skipper.num_checks == 1
-        assert_plain(engine, model, next_token, texts(size=16), path="whole skipping")
+        assert_plain(engine, model, next_token, texts(size=32), path="whole skipping")
 
 
 def test_padding_that_is_not_skipped_is_trimmed():

@@ -18,7 +18,7 @@ class AssignmentVerification(ForwardVerification):
 
     def __init__(self, ledger: Ledger, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._assignments = Assignments(self._model.modules(), partial(_has_skipped, ledger))
+        self._assignments = Assignments(self._tree.by_id, partial(_has_skipped, ledger))
 
     @contextmanager
     def forward(self) -> Iterator[None]:
@@ -30,7 +30,7 @@ class AssignmentVerification(ForwardVerification):
         """Verify that the forward has changed nothing but bookkeeping that cannot depend on skipped tokens."""
         with self._assignments.without_bookkeeping():
             changed = self._state.changed(by_value=False, strictly=False)
-        if name := changed or self._assignments.unlike_plain_loop(self._model.named_modules()):
+        if name := changed or self._assignments.unlike_plain_loop(self._tree.named_modules):
             raise Refused(Code.CHANGES_STATE, f"the forward changes {name!r}")
 
 

@@ -44,7 +44,7 @@ class AttemptVerifier:
         if fast is not None and fast.skips and choice.split.is_whole and not fast.sharded:  # FSDP assigns by itself
             make_verification = partial(AssignmentVerification, fast.ledger)
         self._verification = make_verification(
-            model.module,
+            model.tree,
             list(model.others.values()),
             choice.split.verdict,
             is_compiled=model.is_compiled(),
@@ -86,7 +86,7 @@ class AttemptVerifier:
         is_cut = any(any(cut) for microbatch in split.microbatches for cut in microbatch.cuts)
         lacks_padding = is_cut or (fast is not None and fast.ledger.has_padding)
         if is_last and lacks_padding and not self._model.sharded_modules():  # FSDP's forward cannot be abandoned
-            require_reached_experts(self._model.module, graph.kinds, self._leaf_ids)
+            require_reached_experts(self._model.tree, graph.kinds, self._leaf_ids)
 
     def compare_program(self) -> None:
         """After a forward, raise `NewProgram` if it has called anything that no audit has seen.

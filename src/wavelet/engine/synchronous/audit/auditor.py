@@ -130,6 +130,7 @@ class BatchAudit:
         self._waiting: list[Refusal] = []  # the features that were given up for want of an audit
         self._passed: Audit | None = None
         self._tried: set[Feature] = set()  # the features of all of its attempts
+        self._traits: tuple[BatchChoice, set[str]] | None = None  # of the data, under the last choice
         self._has_new_program = False
         self._obstacle = ""  # why the audit was inconclusive
 
@@ -284,7 +285,9 @@ class BatchAudit:
         return parts.samples_in_time(self._context, choice) if is_brief else None
 
     def _traits_of(self, choice: BatchChoice) -> set[str]:
-        return {feature.value for feature in self._features_of(choice)} | novelty.traits_of(self._context, choice)
+        if self._traits is None or self._traits[0] is not choice:  # each batch asks three times
+            self._traits = choice, novelty.traits_of(self._context, choice)
+        return {feature.value for feature in self._features_of(choice)} | self._traits[1]
 
     def _settle(self, choice: BatchChoice) -> None:
         """Remember a choice as audited, and free the reference's outputs before the real attempt."""

@@ -168,11 +168,14 @@ class BatchComparison:
         except Exception as error:
             fast = candidate.choice.fast
             may_try_in_range = fast is not None and fast.ledger.has_padding and not self._fills_in_range
-            if isinstance(error, Refused) and not isinstance(error, NotFinite):
+            # A NaN at one microbatch's padding passes for a gradient there, and ends the attempt before the next.
+            is_read = isinstance(error, Refused) and error.refusal.code is Code.READS_PADDING
+            may_be_nan = isinstance(error, NotFinite) or (is_read and not candidate.choice.split.is_whole)
+            if isinstance(error, Refused) and not may_be_nan:
                 code, _, feature, scope = error.refusal
                 if self.share < 1 and feature is Feature.SPLIT and (scope is Scope.THIS_BATCH or code is Code.OUTPUT):
                     raise Inconclusive(f"in a part of it {error}") from None
-            elif may_try_in_range and (isinstance(error, NotFinite) or is_due_to_the_loss(error)):
+            elif may_try_in_range and (may_be_nan or is_due_to_the_loss(error)):
                 self._fills_in_range = True
                 raise AuditAgain from None
             raise

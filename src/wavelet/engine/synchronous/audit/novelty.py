@@ -19,7 +19,8 @@ _WIDER = 2
 """How many times as wide as any audited batch a batch must be to be new. A model may change its behaviour with the
 width, as at the end of a sliding window, and this keeps such audits few while the widest batches turn up."""
 _SAMPLED_WEIGHTS = 256
-"""How many elements of each parameter show whether the weights have moved."""
+_SAMPLED_PARAMETERS = 32
+"""So many elements of about so many parameters, counted from the head, show whether the weights have moved."""
 
 
 def traits_of(context: BatchContext, choice: BatchChoice) -> set[str]:
@@ -67,7 +68,8 @@ def fingerprint_of_weights(model: Model) -> float:
     """Return a number that changes with the first update whose learning rate is not zero; on a GPU, with any."""
     if model.device.type != "cpu":  # reading the weights would make the host wait
         return float(sum(map(version_of, model.parameters)))
-    trained = (part for parameter in model.parameters if parameter.requires_grad for part in parts_of(parameter))
-    beginnings = (torch.atleast_1d(part)[:1].flatten()[:_SAMPLED_WEIGHTS] for part in trained)
-    sums = [beginning.abs().double().sum().cpu() for beginning in beginnings]
-    return float(torch.stack(sums).sum().nan_to_num()) if sums else 0.0
+    trained = [parameter for parameter in model.parameters if parameter.requires_grad]
+    stride = len(trained) // _SAMPLED_PARAMETERS | 1  # an odd one meets both matrices of LoRA
+    parts = (part for parameter in trained[::-stride] for part in parts_of(parameter))
+    beginnings = [part.flatten()[:_SAMPLED_WEIGHTS] for part in parts if part.is_cpu]
+    return float(torch.cat(beginnings).abs().sum(dtype=torch.float64).nan_to_num()) if beginnings else 0.0

@@ -123,7 +123,7 @@ class Chooser:
             count=None if tuning.microbatches == "auto" else tuning.microbatches,
             min_count=1,
             trim=tuning.trim,
-            threads=max(1, threads // 2),
+            threads=cost.wave_threads(is_on_gpu=False),
             overlaps=self._is_cpu and threads > 1 and not self._model.wrappers,
             padding_ids=context.padding_ids,
             can_repeat=context.can_repeat,
@@ -184,6 +184,7 @@ class Chooser:
             request,
             skipping=self.fast_paths.time_per_token(context, retry),
             skipped=self.fast_paths.time_per_skipped_token(context),
+            is_packed=self.fast_paths.stays_packed(context),
             prefixes=self.fast_paths.shared_prefixes(context),
         )
         with self._model.without_ddp():
@@ -265,7 +266,7 @@ class Chooser:
 
     def _against_repeated_calls(self, request: SplitRequest) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
-        if name := iterator_reached_by(self._options.loss, self._model.module):
+        if name := iterator_reached_by(self._options.loss, self._model.tree):
             text = f"the loss uses the iterator {name!r}, which cannot be rewound"
             remedy = "Take its items outside the loss, and add them to the batch"
         elif self._model.has_unrepeatable_loss:

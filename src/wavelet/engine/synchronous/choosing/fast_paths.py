@@ -16,14 +16,13 @@ from wavelet.waves.batch.layouts import Padding
 from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PREFIXES, QUANTIZED, SELECTION, TOKENS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, TOKENS
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.skipping.fast_path import FastPath
-from wavelet.waves.skipping.gpu_cost import LEAST_COMPUTED
-from wavelet.waves.skipping.masks import modules_with_masks
+from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.skipping.skipper import Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
 
@@ -84,6 +83,11 @@ class FastPaths:
         has_kernel = verdict is not None and FastAttention.added_operators <= verdict.added
         return cost.SKIPPED_IN_ATTENTION_TOO if has_kernel and self._options.tuning.fast_attention else cost.SKIPPED
 
+    def stays_packed(self, context: BatchContext) -> bool:
+        """Whether a check has seen attention take packed rows, and that has not failed since."""
+        verdict = self.verdicts.get(context.kind)
+        return verdict is not None and PACKED_ATTENTION in verdict.allowed(verdict.confirmed)
+
     def shared_prefixes(self, context: BatchContext) -> sharing.Prefixes | None:
         """Return a batch's tokens if they have common prefixes, and a check has allowed to compute those once."""
         verdict = self.verdicts.get(context.kind)
@@ -128,16 +132,20 @@ class FastPaths:
         # These read values on the host, take memory that depends on them, and may fail on one rank alone.
         if self._is_cpu and not self._has_budget and not sharded:
             parts |= {PREFIXES, FUSED_HEADS}
+            if FastAttention.feature in parts:
+                parts.add(PACKED_ATTENTION)
         # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
         may_hook = not sharded and not self._has_budget
+        verdict = self._verdict_on(context)
         path = FastPath(
-            self._verdict_on(context),
+            verdict,
             parts - retry.refusals.keys(),
             context.padding_ids,
             sharded,
             is_bounded=self._has_budget,
             is_on_gpu=not self._is_cpu,
-            masked=modules_with_masks(self._model.all_modules()) if may_hook else (),
+            masked=list(filter(takes_mask, self._model.above_embeddings())) if may_hook else (),
+            early={id(weight) for name, weight in self._model.tree.named_parameters if name in verdict.early},
         )
         return SkipRequest(context.batch, context.rows, path, context.number)
 
@@ -169,7 +177,7 @@ class FastPaths:
         """Return why the GPU's cost model advises against skipping whatever the padding is, if it does."""
         if verdict.workload is None:
             return None
-        if not self._is_faster_on_gpu(split, verdict, LEAST_COMPUTED):
+        if not self._is_faster_on_gpu(split, verdict, cost.LEAST_COMPUTED):
             return _SLOWER_ON_GPU
         # Otherwise the earlier gradients are kept apart anyway, or not at all.
         if context.accumulates and split.is_whole and not self._model.wrappers and not self._has_budget:

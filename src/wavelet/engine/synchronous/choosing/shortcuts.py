@@ -31,7 +31,8 @@ class Shortcuts:
 
     def take(self, context: BatchContext) -> Refusal | None:
         """Return why a batch runs plainly, or None if it needs a closer look."""
-        if cost.is_tiny(context.model.size, context.elements):
+        threads = cost.wave_threads(is_on_gpu=context.model.device.type != "cpu")
+        if cost.is_tiny(context.model.size, context.elements, threads):
             return TOO_SMALL
         key = str(context.structure)
         shortcut = self._shortcuts.get(key)

@@ -1,0 +1,181 @@
+"""Shallow copies of what some modules hold, with which a change to that is found and undone.
+
+1. Each attribute of each module is kept by identity.
+2. So are the items of attributes that are lists, sets, deques or dicts, and of such containers in a small one. Hooks,
+   children, parameters and buffers are items of such dicts.
+
+The tensors among all this are only listed, for a `Snapshot`. So these copies hold until something is assigned, and one
+set of them usually serves a whole run.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from wavelet._utils._torch.modules import buffer_table, parameter_table
+from wavelet.waves.buffers_and_attributes import OF_EVERY_MODULE, is_simple
+
+CONTAINERS = frozenset({dict, OrderedDict, defaultdict, list, set, deque})
+_MAX_OPENED_ITEMS = 64
+"""The containers and tensors in a container of at most so many items are captured too. Larger ones are tables."""
+_MAX_NESTED_ITEMS = 2**16
+"""Copying a larger inner container, such as a vocabulary, would slow every batch."""
+
+
+class Change(NamedTuple):
+    """Something that differs from how it was captured."""
+
+    name: str
+    is_buffer: bool
+
+
+class Container(NamedTuple):
+    """A container, which may be a module's ``__dict__``, and a shallow copy of it."""
+
+    name: str
+    live: Any
+    copy: Any
+
+
+class ModuleContents:
+    """What some modules hold now, given their paths as ``named_modules`` does.
+
+    Attributes:
+        attributes: a copy of each module's ``__dict__``.
+        filled: the containers that are not empty.
+        parameters, buffers, other_tensors: with their names.
+        holders: for the class of any other attribute's value, the modules that have such an attribute.
+    """
+
+    def __init__(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
+        self.modules = list(modules)
+        self.attributes: list[dict[str, Any]] = []
+        self.filled: list[Container] = []
+        self.parameters: list[tuple[str, Tensor]] = []
+        self.buffers: list[tuple[str, Tensor]] = []
+        self.other_tensors: list[tuple[str, Tensor]] = []
+        self.holders: dict[type, list[tuple[str, nn.Module]]] = {}
+        self._empty: list[Any] = []  # most containers are empty hook tables, which need no copy
+        for path, module in self.modules:
+            self._capture(path, module)
+        # Comparing the items of all dicts in one pass is far quicker than one container at a time.
+        self._dicts = [container.live for container in self.filled if isinstance(container.live, dict)]
+        self._lengths = list(map(len, self._dicts))
+        self._keys = list(chain.from_iterable(self._dicts))
+        self._values = list(chain.from_iterable(map(dict.values, self._dicts)))
+        self._sequences = [container for container in self.filled if not isinstance(container.live, dict)]
+        self._buffer_tables = [container for container in self.filled if container.name.endswith("_buffers")]
+
+    def is_current(self) -> bool:
+        """Whether copying the modules again would give the very same objects."""
+        return (
+            not any(self._empty)
+            and self._have_dicts_same_values()
+            and all(map(operator.is_, chain.from_iterable(self._dicts), self._keys))
+            and all(has_same_items(live, copy) for _, live, copy in self._sequences)
+        )
+
+    def changes(self) -> Iterator[Change]:
+        """Yield what has been assigned, added or removed."""
+        for container in self._sequences if self._have_dicts_same_values() else self.filled:
+            yield from _changes_in(container)
+
+        if any(self._empty):
+            grown = {id(container) for container in self._empty if container}
+            for path, module in self.modules:
+                for name, value in vars(module).items():
+                    if id(value) in grown:
+                        yield Change(f"{path}.{name}", is_buffer=False)
+
+    def replaced_buffers(self) -> Iterator[Change]:
+        """Yield those of the `changes` that concern buffers."""
+        for table in self._buffer_tables:
+            yield from (change for change in _changes_in(table) if change.is_buffer)
+
+    def restore(self) -> None:
+        """Undo the changes. Containers keep their identity, since other objects may hold them too."""
+        for container in self._empty:
+            container.clear()
+        for _, live, copy in self.filled:
+            live.clear()
+            if isinstance(live, (dict, set)):
+                live.update(copy)
+            else:
+                live.extend(copy)
+
+    def _capture(self, path: str, module: nn.Module) -> None:
+        attributes = vars(module).copy()
+        self.attributes.append(attributes)
+        self.filled.append(Container(path, vars(module), attributes))
+        for name, value in attributes.items():
+            if type(value) in CONTAINERS:
+                if value:
+                    self.filled.append(Container(f"{path}.{name}", value, value.copy()))
+                    if name not in OF_EVERY_MODULE:
+                        self._capture_items(f"{path}.{name}", value)
+                else:
+                    self._empty.append(value)
+            elif type(value) is Tensor:
+                self.other_tensors.append((f"{path}.{name}", value))
+            elif name not in OF_EVERY_MODULE and not is_simple(value):
+                self.holders.setdefault(type(value), []).append((path, module))
+        for found, table in ((self.parameters, parameter_table(module)), (self.buffers, buffer_table(module))):
+            found += [(f"{path}.{name}", tensor) for name, tensor in table.items() if tensor is not None]
+
+    def _capture_items(self, name: str, container: Any) -> None:
+        if len(container) > _MAX_OPENED_ITEMS:
+            return
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if type(item) in CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
+                self.filled.append(Container(f"{name}.{key}", item, item.copy()))
+            elif type(item) is Tensor:
+                self.other_tensors.append((f"{name}.{key}", item))
+
+    def _have_dicts_same_values(self) -> bool:
+        values = chain.from_iterable(map(dict.values, self._dicts))
+        return list(map(len, self._dicts)) == self._lengths and all(map(operator.is_, values, self._values))
+
+
+def _changes_in(container: Container) -> Iterator[Change]:
+    name, live, copy = container
+    if isinstance(live, dict):
+        if are_identical(live.values(), copy.values()):
+            return
+        for key in {**copy, **live}:
+            if not is_same(live.get(key), copy.get(key)):
+                yield Change(f"{name}.{key}".replace("_buffers.", ""), is_buffer=name.endswith("_buffers"))
+    elif isinstance(live, set):
+        if live != copy:
+            yield Change(name, is_buffer=False)
+    elif len(live) != len(copy) or not all(map(is_same, live, copy)):
+        yield Change(name, is_buffer=False)
+
+
+def is_same(now: Any, before: Any) -> bool:
+    """Whether a value is the same object, or an equal number, string or shape that a forward has assigned again."""
+    if now is before:
+        return True
+    return type(now) is type(before) and isinstance(now, (int, float, str, torch.Size)) and now == before
+
+
+def are_identical(first: Any, second: Any) -> bool:
+    """Whether two collections have the same objects in the same order."""
+    return len(first) == len(second) and all(map(operator.is_, first, second))
+
+
+def has_same_items(current: Any, copy: Any) -> bool:
+    """Whether a container is as it was when it was copied."""
+    if type(current) is not type(copy):
+        return False
+    if isinstance(copy, set):
+        return bool(current == copy)
+    if isinstance(copy, dict):
+        return are_identical(current, copy) and are_identical(current.values(), copy.values())
+    return are_identical(current, copy)
