@@ -45,6 +45,8 @@ SECTIONS = {
     "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
     "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
+    "host_time-jobs": "benchmarks/host_time/run.py DATA",
+    "host_time-narrow": "benchmarks/host_time/run.py DATA --narrow",
     **{f"accuracy-{seed}": f"benchmarks/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
     "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
     "trainers-sft": f"{_TRAINERS} sft-packing-long",

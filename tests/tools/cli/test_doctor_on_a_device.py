@@ -57,6 +57,18 @@ def test_on_the_cpu_a_wrong_gradient_fails_the_command():
     assert (code, printed.count("1e-01 (wrong)")) == (1, 1)
 
 
+def test_speed_compares_on_the_cpu_and_measures_the_hosts_time(tmp_path, capsys):
+    (tmp_path / "job.py").write_text(JOB)
+    with mock.patch("wavelet.tools.cli.doctor._NUM_ROUNDS", 1):
+        assert run(["doctor", "--speed", "--job", f"{tmp_path}/job.py", "--json", f"{tmp_path}/found.json"]) == 0
+    found, printed = json.loads((tmp_path / "found.json").read_text()), capsys.readouterr().out
+    assert [row["way"] for row in found["comparison"]] == ["plain loop", "default"]
+    assert len(found["host_time"]) == 3
+    for row in found["host_time"]:
+        assert "less work on tokens" in row["schedule"]
+        assert f"| {row['model']} |" in printed
+
+
 def test_a_missing_gpu_and_a_job_without_a_device_are_refused(refused):
     assert "needs GPU number 7" in refused("doctor", "--device", "cuda:7")
     assert "add --device" in refused("doctor", "--job", "char-gpt")

@@ -27,6 +27,7 @@ from wavelet.devices.attention.native import NativeAttention
 from wavelet.devices.building import BuildFailed, find_compiler
 from wavelet.jobs.suite import DEMO
 from wavelet.tools.bench.device_check import WayResult, check_device
+from wavelet.tools.bench.host_time import MODELS, HostTime, measure_host_time
 from wavelet.tools.bench.launch import RunFailed
 from wavelet.tools.cli.options import (
     BatchSize,
@@ -57,12 +58,19 @@ def doctor(
     device: Annotated[
         str | None, typer.Option(help="Compare gradients, speed and memory with the plain loop on cpu or cuda.")
     ] = None,
+    speed: Annotated[
+        bool, typer.Option("--speed", help="Compare on all cores, or on --device, and measure the host's time too.")
+    ] = False,
     job: Annotated[str | None, typer.Option(help="What to compare on.", show_default="pretrained MiniLM")] = None,
     batch_size: BatchSize = None,
     json: Json = None,
     force: Force = False,
 ) -> None:
     """Check torch, the cores, allocator, compiler and distributed backends, or try the engine on a device."""
+    if speed:
+        device = device or "cpu"
+        if missing := [name for name in ("transformers", "peft") if find_spec(name) is None]:
+            raise CommandError(f"--speed needs {missing[0]}: pip install 'wavelet-train[pretrained]'")
     if device is None and (job or batch_size):
         raise CommandError(
             "--job and --batch-size are for the comparison on a device: add --device cuda or --device cpu"
@@ -76,6 +84,8 @@ def doctor(
         show(table)
     else:
         findings["comparison"] = [asdict(each) for each in _compare(device, job, batch_size)]
+    if speed:
+        findings["host_time"] = [asdict(each) for each in _host_times()]
     if target:
         target.write({"command": "doctor", "machine": machine(), "versions": versions(), **findings})
     if not all(each["is_right"] for each in findings.get("comparison", ())):
@@ -103,6 +113,21 @@ def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayR
         )
         print(f"| {' | '.join(cells)} |")
     return outcomes
+
+
+def _host_times() -> list[HostTime]:
+    """Print Markdown too."""
+    print("Measuring the host's time.", file=sys.stderr)
+    times = [measure_host_time(name, _NUM_ROUNDS) for name in MODELS]
+    print(
+        "\nThese models have tiny widths, so their steps take only the time that more cores and a GPU do not shorten."
+    )
+    print("A real model of such a depth gains from skipping if that saves it more than the difference.")
+    print("\n| Model | Plain loop, ms | Skipping, ms | Times as long (range) |\n|---|--:|--:|--:|")
+    for each in times:
+        ratio = "{:.2f} ({:.2f}–{:.2f})".format(*each.ratio)
+        print(f"| {each.model} | {each.plain.median:.0f} | {each.skipping.median:.0f} | {ratio} |")
+    return times
 
 
 def _checks() -> Iterator[Diagnosis]:
