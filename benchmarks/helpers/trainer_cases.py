@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import io
+import subprocess
 import time
+import wave
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from itertools import islice
+from statistics import fmean
 from typing import Any
 
+import numpy
 import torch
 import transformers
 from torch.utils.data import DataLoader
@@ -19,6 +25,11 @@ SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 GPT2 = "distilbert/distilgpt2"
 T5 = "google-t5/t5-small"
 RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
+WAV2VEC2 = "facebook/wav2vec2-base-960h"
+DEFAULT_BATCH = 8
+RATE, SPEECH_BATCH, SPEECH_PADDING = 16_000, 4, 1 / 3
+SPOKEN_CHARACTERS = range(35, 70)
+"""That makes clips of two to four seconds, none of which is longer than a batch that is padded by a third."""
 COMPLETION_TOKENS = 48
 """About the length of the shortest question of GSM8K in the chat template."""
 
@@ -76,6 +87,58 @@ def sft(side: TrainerSide, *, packing: bool) -> None:
         side.train(SFTTrainer, partial(SFTConfig, packing=True, max_length=128), 1, **given)
     else:
         side.train(SFTTrainer, SFTConfig, 8, peft_config=LoraConfig(target_modules=["q_proj", "v_proj"]), **given)
+
+
+def sft_as_it_comes(side: TrainerSide) -> None:
+    """TRL's defaults are bfloat16 and activation checkpointing. The texts are short, since a plain step is so slow."""
+    from datasets import Dataset
+    from peft import LoraConfig
+    from trl import SFTConfig, SFTTrainer
+
+    model, tokenizer = pretrained("CausalLM", SMOLLM)
+    data = Dataset.from_dict({"text": [row["text"] for row in side.rows(BANKING)]})
+    given = {"model": model, "train_dataset": data, "processing_class": tokenizer, "peft_config": LoraConfig()}
+    side.train(SFTTrainer, SFTConfig, DEFAULT_BATCH, in_float32=False, **given)
+
+
+def dpo_as_it_comes(side: TrainerSide) -> None:
+    from peft import LoraConfig
+    from trl import DPOConfig, DPOTrainer
+
+    model, tokenizer = pretrained("CausalLM", SMOLLM)
+    given = {"model": model, "train_dataset": preferences(side), "processing_class": tokenizer}
+    side.train(DPOTrainer, DPOConfig, DEFAULT_BATCH, in_float32=False, peft_config=LoraConfig(), **given)
+
+
+def speech(side: TrainerSide) -> None:
+    """Wav2Vec2 with its default SpecAugment and LayerDrop, on questions of Banking77 that espeak-ng reads aloud."""
+    processor = transformers.AutoProcessor.from_pretrained(WAV2VEC2)
+    model = transformers.AutoModelForCTC.from_pretrained(WAV2VEC2)
+    torch.nn.init.uniform_(model.wav2vec2.masked_spec_embed)  # the checkpoint has none
+    model.freeze_feature_encoder()
+    texts = (row["text"] for row in side.rows(BANKING) if len(row["text"]) in SPOKEN_CHARACTERS)
+    data = [{"audio": spoken(text), "text": text.upper()} for text in islice(texts, SPEECH_BATCH * side.steps)]
+
+    def collate(clips: list[dict[str, Any]]) -> Any:
+        audio = [clip["audio"] for clip in clips]
+        width = max(*map(len, audio), int(fmean(map(len, audio)) / (1 - SPEECH_PADDING)))
+        batch = processor.feature_extractor(
+            audio, sampling_rate=RATE, padding="max_length", max_length=width, return_attention_mask=True
+        ).convert_to_tensors("pt")
+        labels = processor.tokenizer([clip["text"] for clip in clips], padding=True, return_tensors="pt")
+        return {**batch, "labels": labels["input_ids"].masked_fill(labels["attention_mask"] == 0, -100)}
+
+    config = partial(transformers.TrainingArguments, remove_unused_columns=False)
+    side.train(transformers.Trainer, config, SPEECH_BATCH, model=model, train_dataset=data, data_collator=collate)
+
+
+def spoken(text: str) -> Any:
+    """Return the samples of a text that espeak-ng reads, at the model's rate."""
+    recording = subprocess.run(["espeak-ng", "--stdout"], input=text.encode(), capture_output=True, check=True).stdout
+    with wave.open(io.BytesIO(recording)) as file:
+        samples = numpy.frombuffer(file.readframes(file.getnframes()), "<i2") / 2**15
+        times = numpy.arange(0, len(samples), file.getframerate() / RATE)
+    return numpy.interp(times, numpy.arange(len(samples)), samples).astype("float32")
 
 
 def long_sft(side: TrainerSide) -> None:
@@ -219,7 +282,11 @@ def accelerate(side: TrainerSide, *, splits: bool) -> None:
 
 
 CASES: dict[str, tuple[str, Callable[[TrainerSide], None], int]] = {
+    "sft-defaults": ("SFTTrainer with LoRA in bf16, SmolLM2-135M", sft_as_it_comes, 1),
+    "dpo-defaults": ("DPOTrainer with LoRA in bf16, SmolLM2-135M", dpo_as_it_comes, 1),
     "trainer": ("Trainer, MiniLM", trainer, 3),
+    "contrastive": ("sentence-transformers, MiniLM", contrastive, 1),
+    "speech": ("Trainer, Wav2Vec2", speech, 1),
     "lightning": ("Lightning, MiniLM", lightning, 3),
     "accelerate": ("Accelerate, MiniLM", partial(accelerate, splits=False), 2),
     "accelerate-loss": ("Accelerate with loss=, MiniLM", partial(accelerate, splits=True), 2),
@@ -233,6 +300,5 @@ CASES: dict[str, tuple[str, Callable[[TrainerSide], None], int]] = {
     "grpo": ("GRPOTrainer's update, SmolLM2-135M", grpo, 1),
     "qlora": ("Trainer with QLoRA, SmolLM2-135M", qlora, 1),
     "cross-encoder": ("CrossEncoderTrainer, MiniLM", cross_encoder, 1),
-    "contrastive": ("sentence-transformers, MiniLM", contrastive, 1),
 }
 """The title, the training function and the steps per round of each case."""

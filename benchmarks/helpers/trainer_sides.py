@@ -67,8 +67,8 @@ class TrainerSide:
             rows = list(csv.DictReader(file)) if name == BANKING else list(map(json.loads, file))
         return random.Random(0).sample(rows, min(len(rows), 32 * self.steps))
 
-    def train(self, kind: Any, config: Any, batch: int, **given: Any) -> None:
-        """Run a Trainer with its default settings, apart from precision and reporting."""
+    def train(self, kind: Any, config: Any, batch: int, *, in_float32: bool = True, **given: Any) -> None:
+        """Run a Trainer with its default settings, apart from reporting and, if it is ``in_float32``, precision."""
         if self.in_waves:
             from wavelet.integrations.transformers import WaveletMixin
 
@@ -87,9 +87,9 @@ class TrainerSide:
         if self.name == PEER:  # the same samples in a step, sorted into two microbatches of equal cost
             batch //= 2
             quiet |= {"train_sampling_strategy": "batch_rebalance", "gradient_accumulation_steps": 2}
-        args = config(
-            self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, bf16=False, **quiet
-        )
+        if in_float32:
+            quiet["bf16"] = False
+        args = config(self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, **quiet)
         made = kind(args=args, callbacks=[Turns()], **given)
         made.train()
 

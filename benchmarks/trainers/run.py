@@ -3,7 +3,7 @@
 python benchmarks/trainers/run.py DATA [--cases trainer sft-lora] [--json FILE]
 
 DATA is a folder with banking77-train.csv (PolyAI's Banking77) and gsm8k-test.jsonl (OpenAI's GSM8K). The models are
-pretrained and run in fp32 on the CPU. Both sides of a case get a fresh process and the same batches, and take turns.
+pretrained and run on the CPU, in fp32 unless a case has TRL's defaults. The speech case needs espeak-ng. Both sides of a case get a fresh process and the same batches, and take turns.
 The first round, which includes the gradient check, is reported apart from the others.
 """
 
@@ -49,10 +49,12 @@ def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
 def relative(plain: list[Any], other: list[Any]) -> dict[str, Any]:
     first, *speeds = speedups((each["seconds"] for each in other), over=(each["seconds"] for each in plain))
     speed = Spread.of(speeds)
+    plain_start, other_start = (sum(each["seconds"] for each in side[:2]) for side in (plain, other))
     return {
         "speed": speed.median,
         "speed_range": [speed.lowest, speed.highest],
         "first_round_speed": first,
+        "first_two_rounds_time": other_start / plain_start,
         "memory": other[-1]["peak_bytes"] / plain[-1]["peak_bytes"],
     }
 

@@ -39,7 +39,6 @@ PATHS: dict[str, str] = {
     "engine.synchronous.shortcuts": "engine.synchronous.choosing.shortcuts",
     "engine.synchronous.updater": "engine.synchronous.update.updater",
     "engine.synchronous.verifier": "engine.synchronous.attempts.attempt_verifier",
-    "engine.synchronous.whole_verification": "engine.synchronous.attempts.assignment_verification",
     "engine.updates": "engine.optimizers",
     "exchange.sync.apart": "exchange.sync.local_updates",
     "exchange.sync.letters": "exchange.sync.async_messages",

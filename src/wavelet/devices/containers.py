@@ -7,6 +7,7 @@ import dataclasses
 from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any
 
+import numpy
 from torch import Tensor
 
 Path = tuple[Any, ...]
@@ -62,6 +63,11 @@ def map_tensors(
 ) -> Any:
     """Do what `map_paths` does, for a ``change`` that takes only the leaf, which is a tensor or any other object."""
     return map_paths(value, lambda _, leaf: change(leaf), opens, copies=copies)
+
+
+def is_array_of_numbers(value: Any) -> bool:
+    """Whether a leaf is a NumPy array with at least one dimension, whose values a tensor can hold."""
+    return type(value) is numpy.ndarray and value.ndim > 0 and value.dtype.kind in "biuf" and value.itemsize <= 8
 
 
 def _can_be_written(container: Any) -> bool:

@@ -69,6 +69,8 @@ class Ledger:
         lazy_root: FSDP's root module, if it has returned a deferred tensor and so may not notice the backward.
         shared_inputs: the activations with a shared prefix that the forward has made require a gradient.
         masked_calls: the numbers of the autograd nodes of each call that has skipped by a mask which the loss made.
+        paddings: where the features of calls are padded, which the batch shows only at another resolution.
+        kept_in: the attributes of modules in which the forward has kept values.
         failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that only a GPU knows of so far. They must be read before the last `verify`.
     """
@@ -99,6 +101,8 @@ class Ledger:
         self.lazy_root: nn.Module | None = None
         self.shared_inputs: list[Tensor] = []
         self.masked_calls: list[range] = []
+        self.paddings: list[Tensor] = []
+        self.kept_in: set[str] = set()
         self.failure: Refusal | None = None
         self.alarms = Alarms()
 
@@ -154,6 +158,14 @@ class Ledger:
     def note_masked_call(self, nodes: range) -> None:
         """Record a call of which only the backward can show that nothing reads what its mask hides."""
         self.masked_calls.append(nodes)
+
+    def note_downsampled_padding(self, padding: Tensor) -> None:
+        """Record where outputs may differ from the plain loop's."""
+        self.paddings.append(padding)
+
+    def note_kept_values(self, places: set[str]) -> None:
+        """Record values of which only an audit can show that they do not depend on skipped tokens."""
+        self.kept_in |= places
 
     def note(self, code: Code, text: str, part: Feature = TOKENS) -> None:
         """Record a failure, and let the forward run to its end, so that the loss function can clean up after itself.

@@ -14,7 +14,7 @@ import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -30,18 +30,28 @@ _MAX_NESTED_ITEMS = 2**16
 
 
 class Change(NamedTuple):
-    """Something that differs from how it was captured."""
+    """Something that differs from how it was captured.
+
+    Args:
+        name: with the key of an item in a dict.
+        is_buffer: whether it is one.
+        place: the name of the user's attribute or container that holds it; empty for torch's own, and for a set.
+        new: what was put there.
+    """
 
     name: str
     is_buffer: bool
+    place: str = ""
+    new: Any = None
 
 
 class Container(NamedTuple):
-    """A container, which may be a module's ``__dict__``, and a shallow copy of it."""
+    """A container and a shallow copy of it. It is a module's ``__dict__``, one of torch's tables, or the user's."""
 
     name: str
     live: Any
     copy: Any
+    holds: Literal["attributes", "members", "data"] = "data"
 
 
 class ModuleContents:
@@ -79,7 +89,7 @@ class ModuleContents:
             not any(self._empty)
             and self._have_dicts_same_values()
             and all(map(operator.is_, chain.from_iterable(self._dicts), self._keys))
-            and all(has_same_items(live, copy) for _, live, copy in self._sequences)
+            and all(has_same_items(live, copy) for _, live, copy, _ in self._sequences)
         )
 
     def changes(self) -> Iterator[Change]:
@@ -92,7 +102,10 @@ class ModuleContents:
             for path, module in self.modules:
                 for name, value in vars(module).items():
                     if id(value) in grown:
-                        yield Change(f"{path}.{name}", is_buffer=False)
+                        is_data = name not in OF_EVERY_MODULE and not isinstance(value, set)
+                        place = f"{path}.{name}" if is_data else ""
+                        items = list(value.values() if isinstance(value, dict) else value)
+                        yield Change(f"{path}.{name}", is_buffer=False, place=place, new=items)
 
     def replaced_buffers(self) -> Iterator[Change]:
         """Yield those of the `changes` that concern buffers."""
@@ -103,7 +116,7 @@ class ModuleContents:
         """Undo the changes. Containers keep their identity, since other objects may hold them too."""
         for container in self._empty:
             container.clear()
-        for _, live, copy in self.filled:
+        for _, live, copy, _ in self.filled:
             live.clear()
             if isinstance(live, (dict, set)):
                 live.update(copy)
@@ -113,12 +126,15 @@ class ModuleContents:
     def _capture(self, path: str, module: nn.Module) -> None:
         attributes = vars(module).copy()
         self.attributes.append(attributes)
-        self.filled.append(Container(path, vars(module), attributes))
+        self.filled.append(Container(path, vars(module), attributes, "attributes"))
         for name, value in attributes.items():
             if type(value) in CONTAINERS:
                 if value:
-                    self.filled.append(Container(f"{path}.{name}", value, value.copy()))
-                    if name not in OF_EVERY_MODULE:
+                    is_data = name not in OF_EVERY_MODULE
+                    self.filled.append(
+                        Container(f"{path}.{name}", value, value.copy(), "data" if is_data else "members")
+                    )
+                    if is_data:
                         self._capture_items(f"{path}.{name}", value)
                 else:
                     self._empty.append(value)
@@ -144,18 +160,34 @@ class ModuleContents:
 
 
 def _changes_in(container: Container) -> Iterator[Change]:
-    name, live, copy = container
+    name, live, copy, holds = container
     if isinstance(live, dict):
         if are_identical(live.values(), copy.values()):
             return
         for key in {**copy, **live}:
             if not is_same(live.get(key), copy.get(key)):
-                yield Change(f"{name}.{key}".replace("_buffers.", ""), is_buffer=name.endswith("_buffers"))
+                full_name = f"{name}.{key}".replace("_buffers.", "")
+                yield Change(full_name, name.endswith("_buffers"), _place_of(container, key), live.get(key))
     elif isinstance(live, set):
         if live != copy:
             yield Change(name, is_buffer=False)
     elif len(live) != len(copy) or not all(map(is_same, live, copy)):
-        yield Change(name, is_buffer=False)
+        yield Change(name, is_buffer=False, place=name if holds == "data" else "", new=_added(list(live), list(copy)))
+
+
+def _place_of(table: Container, key: Any) -> str:
+    """The keys of the user's own dict are left out, since each step may have a new one."""
+    if table.holds == "attributes" and key not in OF_EVERY_MODULE:
+        return f"{table.name}.{key}"
+    return table.name if table.holds == "data" else ""
+
+
+def _added(now: list[Any], before: list[Any]) -> list[Any]:
+    """Return the items that were appended, or else all that were not there before."""
+    if are_identical(now[: len(before)], before):
+        return now[len(before) :]
+    old_ids = set(map(id, before))
+    return [item for item in now if id(item) not in old_ids]
 
 
 def is_same(now: Any, before: Any) -> bool:

@@ -44,6 +44,7 @@ class Feature(_Named):
     FAST_ATTENTION = "fast attention"
     PACKED_ATTENTION = "packed attention"
     FAST_PRODUCTS = "fast products"
+    WIDENED_PRODUCTS = "widened products"
     FUSED_GELU = "fused GELU"
 
     @property

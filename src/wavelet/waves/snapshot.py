@@ -50,6 +50,11 @@ class _CapturedTensor(NamedTuple):
     values: Tensor | None
     is_buffer: bool
 
+    @property
+    def is_small_attribute(self) -> bool:
+        """Whether it is neither a buffer nor a parameter, and a write to it can be undone."""
+        return self.values is not None and not self.is_buffer
+
     def has_changed(self, *, by_value: bool) -> bool:
         if version_of(self.tensor) != self.version:
             return True
@@ -121,6 +126,10 @@ class Snapshot:
             if captured.values is not None and captured.alias.is_cuda:
                 differs = (_as_bytes(captured.alias) != _as_bytes(captured.values)).any()
                 yield Change(captured.name, captured.is_buffer), differs
+
+    def small_attributes(self) -> Iterator[Tensor]:
+        """Yield the tensors in plain attributes of which it has a copy."""
+        return (captured.tensor for captured in self._copied if captured.is_small_attribute)
 
     def restore(self) -> None:
         """Undo the changes. Containers and tensors keep their identity, since other objects may hold them too."""
@@ -267,7 +276,8 @@ class Snapshot:
 def _changed(tensors: Iterable[_CapturedTensor], *, by_value: bool, waits: bool) -> Iterator[Change]:
     for captured in tensors:
         if captured.has_changed(by_value=by_value and (waits or not captured.alias.is_cuda)):
-            yield Change(captured.name, captured.is_buffer)
+            place = captured.name if captured.is_small_attribute else ""
+            yield Change(captured.name, captured.is_buffer, place, captured.tensor)
 
 
 def _has_counted(earlier: Any, value: Any) -> bool:

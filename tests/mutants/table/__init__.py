@@ -1,11 +1,12 @@
 """The mutants, with a module for each area of the default path."""
 
 from . import (
-    assignments,
     attention,
     audit,
     engine,
     inside,
+    kept_values,
+    lengths,
     observing,
     overlap,
     packing,
@@ -31,7 +32,8 @@ MUTANTS = [
     *inside.MUTANTS,
     *observing.MUTANTS,
     *audit.MUTANTS,
-    *assignments.MUTANTS,
+    *kept_values.MUTANTS,
+    *lengths.MUTANTS,
     *attention.MUTANTS,
     *overlap.MUTANTS,
     *packing.MUTANTS,

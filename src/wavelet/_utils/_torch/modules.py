@@ -5,14 +5,13 @@ from __future__ import annotations
 import operator
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from wavelet._utils._torch.patches import NoticingPatch, Patch, wrap_attribute
-from wavelet._utils.blame import delegate
+from wavelet._utils._torch.patches import Patch
 
 BatchNorm = nn.modules.batchnorm._BatchNorm
 Loss = nn.modules.loss._Loss
@@ -80,26 +79,6 @@ def _install(stack: ExitStack) -> None:
 
 
 _PATCH = Patch("module calls", _install)
-
-
-def noticing_assignments(notice: Callable[[nn.Module, str, Any], None]) -> AbstractContextManager[None]:
-    """Call ``notice`` with the module, the name and the value before this thread assigns to a module's attribute."""
-    return _ASSIGNMENTS.reporting_to(notice)
-
-
-def _reporting_assignments(assign: Callable[[nn.Module, str, Any], None]) -> Callable[[nn.Module, str, Any], None]:
-    def report_and_assign(module: nn.Module, name: str, value: Any) -> None:
-        if not torch.compiler.is_compiling():
-            for notice in _ASSIGNMENTS.listeners:
-                notice(module, name, value)
-        delegate(assign, module, name, value)
-
-    return report_and_assign
-
-
-_ASSIGNMENTS = NoticingPatch(
-    "module assignments", lambda stack: wrap_attribute(stack, nn.Module, "__setattr__", _reporting_assignments)
-)
 
 
 def has_backward_hooks(module: nn.Module) -> bool:

@@ -28,7 +28,6 @@ from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.merging import merge_outputs
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.retry import Retry, drop_frames, may_be_due_to_splitting
-from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.microbatches.weighting import all_shares, total_of, weighted
@@ -106,7 +105,7 @@ class Microbatching:
             verdict.count_batch(was_split=split.verdict is not None)
             if verdict.refusal and verdict.checks.num_batches == len(self._models) and not verdict.checks.is_over:
                 verdict.checks.check_next_batch()  # each replica's first forward may have set something up
-        kept = kept_share(split.microbatches, split.sides)
+        kept = split.kept()
         self.schedules.append(
             Schedule("serial", len(split.microbatches), trimmed=split.is_trimmed, reason=split.reason, kept=kept)
         )

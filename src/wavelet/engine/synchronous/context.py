@@ -9,8 +9,10 @@ from typing import Any
 from wavelet.engine.common.options import Tuning
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.features import is_readable_sequence
+from wavelet.waves.batch.layouts import Padding
 from wavelet.waves.batch.padding import padding_ids_of
-from wavelet.waves.batch.rows import Rows, structure_of
+from wavelet.waves.batch.rows import Rows, fields_of, structure_of
 from wavelet.waves.refusal import Refusal
 
 
@@ -62,6 +64,12 @@ class BatchContext:
     def rows(self) -> Rows | Refusal:
         """Its samples, or why they cannot be told apart."""
         return Rows.of(self.batch, self.tuning.split)
+
+    @cached_property
+    def has_padded_features(self) -> bool:
+        """Whether a mask or lengths show padding in a sequence of floats."""
+        has_floats = any(map(is_readable_sequence, fields_of(self.batch).values()))  # which is far quicker to tell
+        return has_floats and bool(Padding(self.batch, self.padding_ids).features)
 
     @cached_property
     def padding_ids(self) -> list[int]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import filterfalse
+from operator import attrgetter
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -136,6 +137,10 @@ class Model:
         """Whether a backward computes few weight gradients, as with LoRA."""
         trained = sum(parameter.numel() for parameter in self.parameters if parameter.requires_grad)
         return trained < _MOSTLY_FROZEN * self.size
+
+    def has_16_bit_weights(self) -> bool:
+        """Whether any parameter is in bfloat16 or float16."""
+        return not {torch.bfloat16, torch.float16}.isdisjoint(map(attrgetter("dtype"), self.parameters))
 
     def training_bytes(self) -> int:
         """Estimate the memory of the weights, their gradients and the optimizer's state."""

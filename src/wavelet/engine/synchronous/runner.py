@@ -38,7 +38,6 @@ from wavelet.exchange import Exchange
 from wavelet.waves import schedules
 from wavelet.waves.executor import Executor
 from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.refusal import Code, Refusal
 from wavelet.waves.schedules import Schedule
 
@@ -264,7 +263,7 @@ def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: boo
     if choice.is_shortcut:
         return schedule
     is_trimmed = split.is_trimmed
-    kept = kept_share(split.microbatches, split.sides)
+    kept = split.kept()
     if obstacle is not None:
         if schedule.microbatches > 1:
             split = split.with_note(f"there is one wave because {obstacle.text}")

@@ -47,6 +47,7 @@ from wavelet.exchange import ExchangeError, Share
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
+from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.turns import NoProgressError
 
 
@@ -78,7 +79,8 @@ class SynchronousRuntime(Runtime):
             check_inside_model(optimizer, model)
         self.exchange = meet_ranks(options, model, optimizer, self._model.device, waves)
         # Only skipping and trimming fail after the backward. It is the same on all ranks, since it costs a collective.
-        self._may_need_corrections = self._model.has_tokens and self._model.device.type in ("cpu", "cuda")
+        has_sequences = self._model.has_tokens or any(map(takes_mask, self._model.modules))
+        self._may_need_corrections = has_sequences and self._model.device.type in ("cpu", "cuda")
         if options.exchange is not None:
             self._ranks = RankSync(
                 self.exchange,

@@ -23,7 +23,8 @@ from torch import Tensor
 
 from wavelet.devices.host import describes_samples, on_host, send
 from wavelet.waves.batch import sharing
-from wavelet.waves.batch.padding import Side, find_sides
+from wavelet.waves.batch.features import is_readable_sequence
+from wavelet.waves.batch.padding import Side, find_sides, may_be_mask
 from wavelet.waves.batch.rows import fields_of
 
 MASK = "attention_mask"
@@ -128,10 +129,15 @@ class Layout:
 
 
 class Padding:
-    """The padding of one batch, as its masks, labels and padding ids show it."""
+    """The padding of one batch, as its masks, labels, lengths and padding ids show it.
+
+    Attributes:
+        features: its padded sequences of floats, each with the mask of its real positions.
+    """
 
     def __init__(self, batch: Any, padding_ids: Sequence[int]) -> None:
         self._padded_fields: list[tuple[Tensor, Tensor]] = []  # each with the mask of its real tokens
+        self.features: list[tuple[Tensor, Tensor]] = []
         # For each padding id, and whether it pads on the left: whether that id occurs nowhere but in the padding.
         self._fills: dict[tuple[float, bool], bool] = {}
         self._ids: list[Tensor] = []
@@ -179,9 +185,15 @@ class Padding:
         """Forget that mask, since another module may look up the same ids without it."""
         self._given = None
 
+    def pads_features_like(self, real: Tensor) -> bool:
+        """Whether a mask hides positions only in samples whose features are padded, as it does after downsampling."""
+        is_hiding = ~real.all(1)
+        return any(len(known) == len(real) and not (is_hiding & known.all(1)).any() for _, known in self.features)
+
     def real_share(self) -> float:
         """Return the share of the padded fields' positions that hold real tokens."""
-        masks = {id(real): real for _, real in self._padded_fields}.values()  # the fields of one side share a mask
+        # The fields of one side share a mask.
+        masks = {id(real): real for _, real in (*self._padded_fields, *self.features)}.values()
         if not masks:
             return 1.0
         return sum(int(mask.sum()) for mask in masks) / sum(mask.numel() for mask in masks)
@@ -213,8 +225,9 @@ class Padding:
         return layout if len(layout.shared) else None
 
     def _add(self, side: Side, fields: Mapping[str, Tensor]) -> None:
-        """Note the integer matrices that one side pads, and the ids that it pads them with."""
+        """Note the features and the integer matrices that one side pads, and the ids that it pads them with."""
         real = ~side.padding(fields)
+        self.features += [(field, real) for field in _features_of(side, fields) if not real.all()]
         for name, fill in side.fills.items():
             field = fields[name]
             if not _is_integer_matrix(field):
@@ -255,6 +268,13 @@ def without_edge_run(differs: Tensor, *, left: bool) -> Tensor:
     if left:
         return differs.cumsum(1) > 0
     return differs.flip(1).cumsum(1).flip(1) > 0
+
+
+def _features_of(side: Side, fields: Mapping[str, Tensor]) -> list[Tensor]:
+    """Return a side's sequences of floats. Beside token ids, a matrix of floats only has a weight for each token."""
+    floats = {name: fields[name] for name in side.fills if is_readable_sequence(fields[name])}
+    has_ids = bool(floats) and any(_may_be_ids(fields[name]) for name in side.fills)
+    return [field for name, field in floats.items() if field.dim() > 2 or not (has_ids or may_be_mask(name, field))]
 
 
 def _is_integer_matrix(field: Tensor) -> bool:

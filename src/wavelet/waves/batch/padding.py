@@ -1,7 +1,8 @@
 """Finding the padding of a batch, and trimming it.
 
 1. Tensors that agree in their first two dimensions, (rows, width), are padded together. They form a `Side`.
-2. A mask, labels or token ids among them show where the padding is. Each tensor's value there is its *fill*.
+2. A mask, labels or token ids among them show where the padding is, or else a vector of lengths beside them does. Each
+   tensor's value there is its *fill*.
 3. What is found here is a guess until the gradient check passes.
 4. A column is removed only if every tensor of the side holds its fill there, which is verified for each batch.
 
@@ -21,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet.devices.host import derived, on_host
+from wavelet.waves.batch.features import find_lengths
 from wavelet.waves.batch.rows import Rows, fields_of, map_fields
 
 IGNORED = -100
@@ -43,14 +45,18 @@ class Side(NamedTuple):
             `MASKED`.
         left: whether the padding comes first.
         min_width: the width below which nothing is trimmed, since a model may need a few columns.
+        length_field: the path of the rows' lengths, if those show the padding. Real values may equal the fill.
     """
 
     fills: dict[str, Fill]
     left: bool
     min_width: int = _MIN_WIDTH
+    length_field: str = ""
 
     def width(self, fields: Mapping[str, Tensor]) -> int | None:
         """Return the padded width, or None if the tensors do not have one in common."""
+        if self.length_field and self.length_field not in fields:
+            return None
         widths = set()
         for name in self.fills:
             if name not in fields or fields[name].dim() < 2:
@@ -87,7 +93,10 @@ class Side(NamedTuple):
         return bool(fills) and not self._replace(fills=fills)._real(fields).any(1).all()
 
     def _real(self, fields: Mapping[str, Tensor]) -> Tensor:
-        return torch.stack([_is_real(fields[name], fill, self.left) for name, fill in self.fills.items()]).any(0)
+        real = torch.stack([_is_real(fields[name], fill, self.left) for name, fill in self.fills.items()]).any(0)
+        if self.length_field:
+            real |= ~_padding_mask(on_host(fields[self.length_field]), real.size(1), self.left)
+        return real
 
 
 def padding_ids_of(modules: Sequence[nn.Module]) -> list[int]:
@@ -100,15 +109,17 @@ def padding_ids_of(modules: Sequence[nn.Module]) -> list[int]:
 
 
 def find_sides(batch: Any, padding_ids: Sequence[int]) -> list[Side]:
-    """Group the tensors by shape, and return the groups in which a mask, labels or token ids show padding.
+    """Group the tensors by shape, and return the groups in which a mask, labels, ids or lengths show padding.
 
     The sides that have a tensor named like a mask come first.
     """
     groups: dict[torch.Size, dict[str, Tensor]] = {}
-    for name, tensor in fields_of(batch).items():
+    fields = fields_of(batch)
+    for name, tensor in fields.items():
         if _is_trimmable(tensor):
             groups.setdefault(tensor.shape[:2], {})[name] = tensor
-    sides = [side for group in groups.values() if (side := _find_side(group, padding_ids))]
+    found = (_find_side(group, padding_ids) or _side_with_lengths(group, fields) for group in groups.values())
+    sides = list(filter(None, found))
     return sorted(sides, key=lambda side: not any("mask" in name for name in side.fills))
 
 
@@ -164,8 +175,8 @@ def with_padding(batch: Any) -> Any:
         if tensor.dim() != 2 or not _is_trimmable(tensor):
             continue
         is_inverted = tensor.dtype == torch.bool and not tensor.any()
-        may_be_mask = "mask" in name or num_fields_by_shape[tensor.shape] > 1
-        if may_be_mask and (is_inverted or (tensor == 1).all()):
+        is_beside_tokens = "mask" in name or num_fields_by_shape[tensor.shape] > 1
+        if is_beside_tokens and (is_inverted or (tensor == 1).all()):
             masks[name] = tensor.clone(memory_format=torch.contiguous_format)
             masks[name][-1, -1] = is_inverted
     return map_fields(batch, masks.get) if masks else batch
@@ -181,7 +192,7 @@ def _is_trimmable(tensor: Tensor) -> bool:
 def _find_side(group: Mapping[str, Tensor], padding_ids: Sequence[int]) -> Side | None:
     """Return how tensors of one shape (rows, width) are padded, by the first guess that shows padding; or None."""
     matrices = {name: on_host(tensor) for name, tensor in group.items() if tensor.dim() == 2}
-    masks = {name: matrix for name, matrix in matrices.items() if _may_be_mask(name, matrix)}
+    masks = {name: matrix for name, matrix in matrices.items() if may_be_mask(name, matrix)}
     attention_masks = {name: mask for name, mask in masks.items() if "attention_mask" in name}
 
     # Each guess says where the real tokens are. A mask with "pad" in its name marks the padding instead.
@@ -202,7 +213,17 @@ def _find_side(group: Mapping[str, Tensor], padding_ids: Sequence[int]) -> Side 
     return None
 
 
-def _may_be_mask(name: str, matrix: Tensor) -> bool:
+def _side_with_lengths(group: Mapping[str, Tensor], fields: Mapping[str, Tensor]) -> Side | None:
+    """Return how tensors of one shape (rows, width) are padded, if another of the batch's fields has their lengths."""
+    name = find_lengths(group.values(), fields)
+    if not name:
+        return None
+    width = next(iter(group.values())).size(1)
+    padded = _padding_mask(on_host(fields[name]), width, left=False)
+    return Side(_find_fills(group, [], padded, left=False), left=False, length_field=name)
+
+
+def may_be_mask(name: str, matrix: Tensor) -> bool:
     """Whether a tensor holds only zeros and ones, and is not named like ``token_type_ids``, which do so too."""
     return bool(((matrix == 0) | (matrix == 1)).all()) and "type" not in name
 

@@ -6,9 +6,11 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import numpy
+import torch
 from torch import Tensor
 
-from wavelet.devices.containers import Path, map_paths
+from wavelet.devices.containers import Path, is_array_of_numbers, map_paths
 from wavelet.waves.batch.samples import Part, Samples
 from wavelet.waves.refusal import Code, Refusal
 
@@ -72,22 +74,34 @@ class Rows(NamedTuple):
 
 
 def fields_of(batch: Any) -> dict[str, Tensor]:
-    """Return the tensors of a batch by their paths, such as ``input_ids`` or ``0.mask``."""
+    """Return the tensors of a batch by their paths, such as ``input_ids`` or ``0.mask``. Arrays count as tensors."""
     fields: dict[str, Tensor] = {}
     map_fields(batch, fields.setdefault)
     return fields
 
 
 def map_fields(batch: Any, change: Callable[[str, Tensor], Tensor]) -> Any:
-    """Return ``batch`` with ``change(path, tensor)`` in the place of each tensor."""
+    """Return ``batch`` with ``change(path, tensor)`` in the place of each tensor. An array stays an array."""
 
     def change_leaf(path: Path, leaf: Any) -> Any:
-        if not isinstance(leaf, Tensor):
+        tensor = leaf if isinstance(leaf, Tensor) else _as_tensor(leaf)
+        if tensor is None:
             return leaf
-        name = ".".join(map(str, path)).lstrip(".")
-        return change(name, leaf)
+        changed = change(".".join(map(str, path)).lstrip("."), tensor)
+        if changed is tensor:
+            return leaf
+        return changed if tensor is leaf else changed.numpy().astype(leaf.dtype, copy=False)
 
     return map_paths(batch, change_leaf)
+
+
+def _as_tensor(value: Any) -> Tensor | None:
+    """Return the values of a NumPy array of numbers, if possible without a copy; None for anything else."""
+    if not is_array_of_numbers(value):
+        return None
+    # Torch computes little in unsigned types, and takes neither negative strides nor read-only memory.
+    dtype = numpy.int64 if value.dtype.kind == "u" else value.dtype.newbyteorder("=")
+    return torch.from_numpy(numpy.require(value, dtype, ("C", "W")))
 
 
 def structure_of(batch: Any) -> int:

@@ -45,10 +45,12 @@ class DropoutMasks:
 
     Attributes:
         undecided: the last mask, while it may still turn out to be no dropout.
+        has_drawn: whether any has.
     """
 
     def __init__(self) -> None:
         self.undecided: _Undecided | None = None
+        self.has_drawn = False
 
     def fill(self, mask: Tensor, keep: float) -> Tensor:
         """Stand in for ``mask.bernoulli_(keep)``."""
@@ -78,6 +80,7 @@ class DropoutMasks:
             return
         mask, keep, factors, product = self.undecided
         self.undecided = None
+        self.has_drawn = True
         # Through ``.data`` autograd counts no write, although it may have saved these tensors already.
         mask.data.bernoulli_(keep)
         if product is not None:

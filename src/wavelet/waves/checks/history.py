@@ -28,6 +28,8 @@ _RESHAPING = (
     *("Slice", "Squeeze", "Unsqueeze", "ToCopy", "AsStrided"),
 )
 """The beginnings of the names of the nodes that come and go with a batch's shape."""
+_OUTSIDE_CHECKS = {"CtcLossBackward1": "CtcLossBackward0"}
+"""Torch makes another node for these operators under a dispatch mode, as in a check, than in a real forward."""
 
 
 @dataclass
@@ -134,7 +136,8 @@ class CheckSchedule:
 
 def operators_of(graph: Graph) -> set[str]:
     """Return the kinds of node in a graph, without those that come and go with the shapes."""
-    return {kind.__name__ for kind in graph.kinds if not kind.__name__.startswith(_RESHAPING)}
+    names = (kind.__name__ for kind in graph.kinds)
+    return {_OUTSIDE_CHECKS.get(name, name) for name in names if not name.startswith(_RESHAPING)}
 
 
 def require_checked_operators(

@@ -20,11 +20,12 @@ from torch.nn.parameter import is_lazy
 
 from wavelet._utils._torch.autograd import clear_cached_weights, next_hook_number, remove_users_hooks
 from wavelet._utils._torch.modules import watching_modules
+from wavelet._utils._torch.tensors import storage_id
 from wavelet.devices.device import Device, RandomState
 from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.checks.outside_ddp import CallsDDP, is_outside_ddp
-from wavelet.waves.module_contents import ModuleContents
+from wavelet.waves.module_contents import Change, ModuleContents
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.snapshot import Snapshot
 
@@ -107,8 +108,8 @@ class ModuleChanges:
         finally:
             sys.setprofile(None)
 
-    def changed(self, *, by_value: bool = True, strictly: bool = True, waits: bool = True) -> str:
-        """Return the name of something that has changed, or an empty string.
+    def changes(self, *, by_value: bool = True, strictly: bool = True, waits: bool = True) -> Iterator[Change]:
+        """Yield what has changed.
 
         Args:
             by_value, waits: as for `Snapshot.changes`.
@@ -119,8 +120,17 @@ class ModuleChanges:
             counts_attributes = strictly or index < self._num_known
             for change in snapshot.changes(by_value=by_value, waits=waits):
                 if change.is_buffer or counts_attributes:
-                    return change.name.strip(".")
-        return ""
+                    yield change
+
+    def changed(self, *, by_value: bool = True, strictly: bool = True, waits: bool = True) -> str:
+        """Return the name of the first of those `changes`, or an empty string."""
+        changes = self.changes(by_value=by_value, strictly=strictly, waits=waits)
+        return next((change.name.strip(".") for change in changes), "")
+
+    def is_small_attribute(self, tensor: Tensor) -> bool:
+        """Whether a tensor shares its memory with a plain attribute whose values `changes` can show."""
+        attributes = (attribute for snapshot in self._snapshots for attribute in snapshot.small_attributes())
+        return storage_id(tensor) in map(storage_id, attributes)
 
     def changed_buffer(self, *, waits: bool = True) -> str:
         """Return the name of a buffer that has changed, or an empty string."""

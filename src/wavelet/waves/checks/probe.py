@@ -12,9 +12,10 @@ The rules:
 1. Each forward and backward runs in a `Sandbox`, uncompiled, and with the gradients set aside.
 2. A forward is refused if it has a side effect, changes a module, or reaches a graph that is older than itself.
    Comparing it would mean nothing, since the second run would not start where the first did. Only the check for
-   skipping lets a forward assign bookkeeping, such as positions or a dtype, and takes that back before the next one.
+   skipping lets a forward keep values on its modules, and takes those back before the next one.
 3. A gradient is kept as a projection: a weight of shape (3072, 768) becomes 3,072 numbers.
-4. The tolerance follows the precision in which the forwards have computed.
+4. Autocast is off, since 16 bits would hide small errors, unless the loss raises without it. The tolerance follows the
+   precision in which the forwards have computed.
 """
 
 from __future__ import annotations
@@ -22,22 +23,24 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
-from wavelet.devices import Device
+from wavelet.devices.device import Device, RandomState, autocasting
 from wavelet.waves.batch.cost import Cost
-from wavelet.waves.checks.assignments import Assignments
+from wavelet.waves.checks.kept_values import first_other_change
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
+from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
 from wavelet.waves.refusal import Code, Refused, Scope
 
@@ -88,44 +91,64 @@ class Probe:
 
     def __init__(self, model: nn.Module, device: Device, state: ModuleChanges, *, is_sharded: bool = False) -> None:
         self._model = model
+        self._engine_device = device
         self._device = device.device
         self._is_sharded = is_sharded
-        self._assignments: Assignments | None = None
-        self._loss_state: LossState | None = None
+        self._start: tuple[LossState, RandomState] | None = None
+        self._autocast: torch.dtype | None = None  # of all forwards, once the first has ended
+        self._last_resort: torch.dtype | None = None
         self.state = state
         self.tolerance = TOLERANCE if self._device.type == "cpu" else TOLERANCE_ON_GPU
         self.output_tolerance = self.tolerance
-
-    def allow_bookkeeping(self) -> None:
-        """Make the exception to rule 2 for the model's own modules."""
-        self._assignments = Assignments(set(map(id, self._model.modules())))
 
     def expect_one_forward(self, loss_state: LossState) -> None:
         """Check a feature under which the loss still runs once for each batch, so each forward starts from this state.
 
         Otherwise the forwards stand for microbatches, which follow each other, and must not branch at random.
         """
-        self._loss_state = loss_state
+        self._start = loss_state, RandomState(self._engine_device)
+
+    def allow_autocast(self, dtype: torch.dtype | None) -> None:
+        """Name that of the real forwards, for a model that needs it, such as a 16-bit encoder with a float32 head."""
+        self._last_resort = dtype
 
     def forward(self, run: Callable[[], tuple[Tensor, _Extra]]) -> Probed[_Extra]:
         """Call ``run``, which returns a loss and anything else. Raises `Refused` if it breaks rule 2."""
-        assignments = self._assignments
-        if assignments is not None:
-            assignments.undo_bookkeeping()  # not earlier, since a backward that recomputes may read it
-        if self._loss_state is not None:
-            self._loss_state.restore()
-        sandbox = Sandbox(self._model, lets_fsdp_work=self._is_sharded)
+        try:
+            probed = self._forward(run, self._autocast)
+        except Exception as error:
+            if self._last_resort is None or isinstance(error, Refused) or not is_due_to_the_loss(error):
+                raise
+            self.state.restore()
+            probed = self._forward(run, self._last_resort)
+            self._autocast = self._last_resort
+        self._last_resort = None
+        return probed
+
+    def _forward(self, run: Callable[[], tuple[Tensor, _Extra]], autocast: torch.dtype | None) -> Probed[_Extra]:
+        may_keep_values = self._start is not None and not self._is_sharded
+        if may_keep_values:
+            self.state.restore()
+        for state in self._start or ():
+            state.restore()
+        sandbox = Sandbox(
+            self._model,
+            lets_fsdp_work=self._is_sharded,
+            may_write=lambda tensor: may_keep_values and self.state.is_small_attribute(tensor),
+        )
         first_node = next_node_number()
         clear_cached_weights()
-        with sandbox, nullcontext() if assignments is None else assignments.recording():
+        with sandbox, autocasting(self._device, autocast):
             loss, extra = run()
         sandbox.end_forward()
 
-        with nullcontext() if assignments is None else assignments.without_bookkeeping():
+        if may_keep_values:
+            changed = first_other_change(self.state.changes())
+        else:
             changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
         if changed:  # perhaps only at the first call, which sets something up
             raise Refused(Code.CHANGES_STATE, f"the forward changes {changed!r}", scope=Scope.UNTIL_RETRY)
-        if self._loss_state is None and sandbox.random_branches.is_found:
+        if self._start is None and sandbox.random_branches.is_found:
             text = "the forward reads a random number, which each microbatch would draw anew"
             raise Refused(Code.RANDOM_NUMBERS, text)
         graph = Graph(loss)
@@ -202,7 +225,8 @@ class Checker:
     Args:
         model, loss, device: the engine's.
         others: where to note the modules outside the model that the loss calls, by their ids.
-        allows_bookkeeping: whether each batch verifies its `Assignments`, so that a check need not refuse them all.
+        autocast: the engine's option.
+        has_one_forward: whether a batch with the checked feature does, as `Probe.expect_one_forward` says.
 
     Attributes:
         checking: whether the loss function is being called for a check.
@@ -215,14 +239,16 @@ class Checker:
         loss: Callable[[nn.Module, Any], Any],
         device: Device,
         others: MutableMapping[int, nn.Module],
+        autocast: torch.dtype | None = None,
         *,
-        allows_bookkeeping: bool = False,
+        has_one_forward: bool = False,
     ) -> None:
         self._model = model
         self._loss = loss
         self._device = device
         self._others = others
-        self._allows_bookkeeping = allows_bookkeeping
+        self._autocast = autocast
+        self._has_one_forward = has_one_forward
         self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
         self.checking = False
         self.num_checks = 0
@@ -230,7 +256,9 @@ class Checker:
 
     @contextmanager
     def _probing(self, *, is_sharded: bool = False) -> Iterator[Probe]:
-        """Surround one check. It leaves the caller's autocast, since 16 bits would hide small errors."""
+        """Surround one check."""
+        kind = self._device.device.type
+        callers_autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
         started = time.perf_counter()
         self.checking = True
         try:
@@ -239,10 +267,9 @@ class Checker:
                 probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
                 without_autocast(self._device.device),
             ):
-                if self._allows_bookkeeping:
+                probe.allow_autocast(self._autocast or callers_autocast)
+                if self._has_one_forward:
                     probe.expect_one_forward(loss_state)
-                if self._allows_bookkeeping and not is_sharded:
-                    probe.allow_bookkeeping()
                 try:
                     yield probe
                 finally:

@@ -2,7 +2,7 @@
 
 The plain loop decides once for the batch, and microbatches would each decide for themselves. No comparison of values
 shows that reliably, since all its forwards may happen to take the usual branch. Random numbers that meet the data, such
-as noise, are left to those comparisons.
+as noise, are left to those comparisons, and only explain a difference that they find.
 
 For example, ``if torch.rand([]) < 0.1`` draws, compares and reads. With ``< 0.0``, as in the many models whose
 LayerDrop is off, the answer is always the same, and so does not count.
@@ -31,12 +31,21 @@ class RandomBranches:
 
     Attributes:
         is_found: whether Python has read one.
+        meets_data: whether one that is no dropout mask has met another tensor.
     """
 
     def __init__(self) -> None:
         # For each of their storages, whether it holds numbers from 0 to 1 just as they were drawn.
         self._is_uniform: weakref.WeakKeyDictionary[UntypedStorage, bool] = weakref.WeakKeyDictionary()
+        self._dropout_masks: weakref.WeakSet[UntypedStorage] = weakref.WeakSet()
         self.is_found = False
+        self.meets_data = False
+
+    def add_dropout_mask(self, mask: Tensor) -> None:
+        """Note a mask that the sandbox fills in place of drawing it."""
+        self._mark(mask, is_uniform=False)
+        if _is_dense(mask):
+            self._dropout_masks.add(mask.untyped_storage())
 
     def add(self, name: str, args: Sequence[Any], result: Any) -> None:
         """Note an ATen operator that is no view."""
@@ -47,6 +56,17 @@ class RandomBranches:
                 self.is_found = True
             elif not self._has_certain_answer(name, args):
                 self._mark(result, is_uniform=False)
+                if _is_dense(result) and not any(map(self._is_drawn, args)):
+                    self._dropout_masks.add(result.untyped_storage())
+        elif self._is_uniform and not self.meets_data:
+            operands = (item for arg in args for item in (arg if isinstance(arg, (list, tuple)) else (arg,)))
+            self.meets_data = any(map(self._is_drawn, operands))
+
+    def _is_drawn(self, value: Any) -> bool:
+        """Whether it is random, and no dropout mask."""
+        if not _is_dense(value):
+            return False
+        return value.untyped_storage() in self._is_uniform and value.untyped_storage() not in self._dropout_masks
 
     def _mark(self, result: Any, *, is_uniform: bool) -> None:
         if _is_dense(result):

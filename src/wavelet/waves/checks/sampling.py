@@ -12,7 +12,11 @@ _KEPT_PADDING = 2
 
 
 def narrowed(rows: Rows, indexes: list[int], sides: Sequence[Side]) -> Rows:
-    """Select samples for a check, with a little of their padding. The comparison of losses covers the rest of it."""
+    """Select samples for a check, with a little of their padding. The comparison of losses covers the rest of it.
+
+    They keep the order that they have in the batch, on which a loss that packs sorted sequences relies.
+    """
+    indexes = sorted(indexes)
     widths = [width + _KEPT_PADDING for width in needed_widths(rows.select(indexes), sides)]
     return rows.subset(indexes, lambda batch: trim(batch, sides, widths)[0])
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from types import FrameType
@@ -141,6 +141,7 @@ class Sandbox(EagerDispatchMode):
         model: whose tensors a refusal names.
         lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
         allows_writes: whether what rule 1 undoes is no reason to refuse, as in an audit.
+        may_write: tells whether that holds for a write to one tensor.
 
     Attributes:
         counts, arrangements, random_branches: of the forward's operators.
@@ -151,11 +152,19 @@ class Sandbox(EagerDispatchMode):
 
     supports_higher_order_operators = True  # so that it can refuse them by name
 
-    def __init__(self, model: nn.Module, *, lets_fsdp_work: bool = False, allows_writes: bool = False) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        *,
+        lets_fsdp_work: bool = False,
+        allows_writes: bool = False,
+        may_write: Callable[[Tensor], bool] = lambda tensor: False,
+    ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._model = model
         self._lets_fsdp_work = lets_fsdp_work
         self._allows_writes = allows_writes
+        self._may_write = may_write
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._allocated: set[int] = set()  # the ids of storages, as in the next
         self._rounded: set[int] = set()
@@ -190,7 +199,7 @@ class Sandbox(EagerDispatchMode):
         assert_on_host(func, types, args, kwargs)
         self._contain_side_effects(operator, arguments)
         if operator.name == "bernoulli_" and _may_be_dropout_mask(arguments):
-            self.random_branches.add(operator.name, args, args[0])
+            self.random_branches.add_dropout_mask(args[0])
             return self._masks.fill(args[0], arguments.get("p", _DEFAULT_KEEP))
         _set_dropout_to_zero(operator, arguments)
         positional = list(arguments.values())[: len(args)]
@@ -235,6 +244,10 @@ class Sandbox(EagerDispatchMode):
             casts_weights=self.casts_weights,
             is_convolutional=self.counts.convolution_flops > self.counts.product_flops,
         )
+
+    def has_random_data(self) -> bool:
+        """Whether random numbers other than dropout masks have entered the forward's tensors."""
+        return self.random_branches.meets_data or self._masks.has_drawn
 
     def ignore_gradients_of(self, leaves: Sequence[Tensor]) -> None:
         """Allow writes to their ``.grad``, which the caller drops. A wave's thread allocates it outside the sandbox."""
@@ -291,7 +304,7 @@ class Sandbox(EagerDispatchMode):
         may_change_shape = operator.reshapes or not tensor.numel()  # an empty ``out`` is resized
         if not is_dense or may_change_shape:  # writing its values back would not undo that
             self._refuse(Refusal(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}"))
-        if self._refusal is None and not self._allows_writes:  # finding the name is slow
+        if self._refusal is None and not (self._allows_writes or self._may_write(tensor)):  # finding the name is slow
             self._refuse_at_end(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
         self._writes.save(tensor)
 

@@ -13,9 +13,10 @@ from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.interface import Kernel, give_plain_gradients
 from wavelet.waves.kernels.products import FastProducts
+from wavelet.waves.kernels.widened_products import WidenedProducts
 from wavelet.waves.ledger import Ledger
 
-KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts, FusedGelu]
+KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts, WidenedProducts, FusedGelu]
 """If two handle the same operator, the earlier one is asked first."""
 
 

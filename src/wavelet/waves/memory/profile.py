@@ -17,6 +17,7 @@ from wavelet._utils.formats.documents import upgrade_document, versioned
 from wavelet._utils.formats.versions import NewerFormatError
 from wavelet._utils.text.tables import Table, as_text, significant
 from wavelet.devices import tensors_in
+from wavelet.devices.containers import is_array_of_numbers
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 
@@ -234,16 +235,19 @@ def model_print(model: nn.Module) -> str:
 def shapes_in(batch: Any) -> Shapes:
     """The shapes of the tensors in a batch, in a fixed order.
 
-    A batch without token ids may be tokenized or padded by the loss. Its lists of texts then count as matrices.
+    A batch without token ids may be tokenized or padded by the loss. Its arrays and lists of texts then count too.
     """
     tensors = list(tensors_in(batch))
     shapes = tuple(tuple(tensor.shape) for tensor in tensors)
     has_ids = any(tensor.dim() > 1 and not tensor.is_floating_point() for tensor in tensors)
-    return shapes if has_ids else (*shapes, *_text_shapes(batch))
+    return shapes if has_ids else (*shapes, *_other_shapes(batch))
 
 
-def _text_shapes(value: Any) -> Iterator[tuple[int, int]]:
-    """Yield, for each list of strings or of lists of token ids, its length and the greatest length in it."""
+def _other_shapes(value: Any) -> Iterator[tuple[int, ...]]:
+    """Yield that of each array; for a list of strings or of lists of ids, its length and the greatest length in it."""
+    if is_array_of_numbers(value):
+        yield value.shape
+        return
     if isinstance(value, Mapping):
         items = list(value.values())
     elif isinstance(value, (list, tuple)):
@@ -255,7 +259,7 @@ def _text_shapes(value: Any) -> Iterator[tuple[int, int]]:
     else:
         items = [getattr(value, name, None) for name in getattr(value, "__dataclass_fields__", ())]
     for item in items:
-        yield from _text_shapes(item)
+        yield from _other_shapes(item)
 
 
 def _text_length(sample: Any) -> int:

@@ -44,7 +44,7 @@ from wavelet.waves.microbatches.coefficients import DIFFERENT_DIVISORS, matching
 from wavelet.waves.microbatches.leaks import READS_PADDING, Leaks
 from wavelet.waves.microbatches.merging import MergeRules, learn_merge_rules
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
-from wavelet.waves.microbatches.selecting import make_microbatch
+from wavelet.waves.microbatches.selecting import kept_share, make_microbatch
 from wavelet.waves.microbatches.terms import Terms, read_terms, term_gradients
 from wavelet.waves.microbatches.verdict import Evidence
 from wavelet.waves.microbatches.weighting import SUM, all_shares, known_shares
@@ -63,6 +63,10 @@ _MAX_TERMS = 8
 """How many terms get a backward each, to see whether one is faint."""
 _COUPLED = 100
 """How many times the tolerance an error must be to rule out rounding, and with it any later match but by luck."""
+_MIN_REMOVED = 0.02
+"""Trimming must remove this share of the tokens to show how much of the work follows them."""
+_NEARLY_ALL = 0.9
+"""Layers that run once for each sample, such as a classifier, are no work on tokens."""
 _MIN_REPEATED, _REPEATED_PART = 4, 4
 """A repeat compares the losses of a quarter of the batch, but of at least four samples."""
 
@@ -80,13 +84,14 @@ class _Run(NamedTuple):
     Args:
         result: what it has returned.
         per_sample: its terms, read as those of a loss that loops over its samples.
-        arrangements: of its operators.
+        arrangements, flops: of its operators.
         gradient, reads_padding, has_faint_term: what its backward has shown, if it had one.
     """
 
     result: Result
     per_sample: Terms
     arrangements: Arrangements
+    flops: int
     gradient: Projection
     reads_padding: bool = False
     has_faint_term: bool = False
@@ -124,6 +129,7 @@ class Check:
 
     Attributes:
         operators: the kinds of autograd node whose backward it has run, and the kinds of `Arrangements`.
+        has_random_data: whether any of its forwards has had, as the sandbox tells.
     """
 
     def __init__(
@@ -152,6 +158,7 @@ class Check:
         self._gradient_samples: list[int] = []
         self._loss_samples: tuple[Rows, list[list[int]]] | None = None
         self.operators: set[str] = set()
+        self.has_random_data = False
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
         """Count the work in a forward of the two shortest samples."""
@@ -169,8 +176,10 @@ class Check:
         self._gradient_samples = self._gradient_samples or self._order_samples(rows, evidence)
         sides, min_rows = evidence.sides, evidence.min_rows
         # The microbatches differ in size, or weighing by samples could not be told from weighing them equally.
-        few = narrowed(rows, self._gradient_samples[: 2 * min_rows + 1], sides)
-        groups = list(range(min_rows)), list(range(min_rows, few.size))
+        chosen = self._gradient_samples[: 2 * min_rows + 1]
+        few = narrowed(rows, chosen, sides)
+        positions = list(map(sorted(chosen).index, chosen))
+        groups = sorted(positions[:min_rows]), sorted(positions[min_rows:])
         microbatches = [make_microbatch(few, group, sides, self._padding_ids) for group in groups]
 
         whole = self._run_with_backward(_whole(few), sides)
@@ -219,6 +228,8 @@ class Check:
         microbatches = [make_microbatch(rows, indexes, evidence.sides, self._padding_ids) for indexes in groups]
 
         whole, *parts = (self._forward(batch, self._dropped).extra for batch in (_whole(rows), *microbatches))
+        if (removed := 1 - kept_share(microbatches, evidence.sides)) >= _MIN_REMOVED:
+            evidence = replace(evidence, trimmed_work=_trimmed_work(whole, parts, removed))
         whole_loss = float(whole.result.loss)
         losses = [float(part.result.loss) for part in parts]
         floor = max(evidence.first_loss / FLOOR, 1e-30)  # it is divided by
@@ -392,11 +403,13 @@ class Check:
             text = f"the loss is not linear in its sums and means, since it applies {terms.nonlinear} to them"
             raise Refused(Code.TERMS, text)
         self._freezes |= probed.sandbox.freezes
+        self.has_random_data |= probed.sandbox.has_random_data()
 
         weight, outputs = probed.extra
         reported = num_targets(loss) if weight is None else weight
         result = Result(microbatch, loss.detach(), reported, without_caches(outputs), terms)
-        run = _Run(result, read_terms(loss, graph, per_sample=True), probed.sandbox.arrangements, gradient={})
+        flops = probed.sandbox.counts.product_flops + probed.sandbox.counts.other_flops
+        run = _Run(result, read_terms(loss, graph, per_sample=True), probed.sandbox.arrangements, flops, gradient={})
         return Probed(loss, run, graph, probed.sandbox)
 
     def _run_with_backward(self, microbatch: Microbatch, sides: Sequence[Side] | None) -> _Run:
@@ -446,6 +459,12 @@ def _require_no_lucky_match(whole: _Run, parts: Sequence[_Run]) -> None:
     trimmed = (part for part in parts if any(map(any, part.result.microbatch.cuts)))
     if any(strides_over_padding(whole.arrangements, part.arrangements) for part in trimmed):
         raise Mismatch(Code.READS_PADDING, "a strided convolution or pooling sees the padding at some lengths")
+
+
+def _trimmed_work(whole: _Run, parts: Sequence[_Run], removed: float) -> float:
+    """Return the share of the work that shrinks with trimming, given the share of the tokens that it has removed."""
+    saved = 1 - sum(part.flops for part in parts) / whole.flops if whole.flops else removed
+    return 1.0 if saved >= _NEARLY_ALL * removed else max(0.0, saved / removed)
 
 
 def _no_narrower_than(microbatches: Sequence[Microbatch], sides: Sequence[Side]) -> list[Side]:

@@ -25,6 +25,7 @@ from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.host import Alarms
 from wavelet.waves.checks.history import require_checked_operators
+from wavelet.waves.checks.kept_values import first_other_change
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.sandbox import refusing_replays
@@ -155,6 +156,13 @@ class ForwardVerification:
             _stay_whole(changed)
         for name, differs in self._state.changed_on_gpu(only_buffers=True):
             self._alarms.add(differs, partial(fail_later, Code.CHANGES_STATE, _describe_change(name)))
+
+    def places_of_kept_values(self) -> set[str]:
+        """Return where a forward of the whole batch has kept values, and verify that it has changed nothing else."""
+        changes = list(self._state.changes(by_value=False, strictly=False))
+        if name := first_other_change(changes):
+            _stay_whole(name)
+        return {change.place.strip(".") for change in changes}
 
     def add_leak_alarm(self) -> None:
         """Leave the alarm for `after_backwards` now, so that it is read with others. All backwards have run."""

@@ -14,6 +14,7 @@ from wavelet.waves.batch.padding import Side, find_sides, sample_lengths
 from wavelet.waves.batch.rows import Rows, fields_of
 from wavelet.waves.microbatches.check import CheckLimit
 from wavelet.waves.microbatches.microbatch import Microbatch
+from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.microbatches.verdict import Evidence, Verdict
 from wavelet.waves.refusal import Code, Refusal
 
@@ -89,6 +90,12 @@ class Split(NamedTuple):
     def is_trimmed(self) -> bool:
         """Whether there is any such padding."""
         return bool(self.sides)
+
+    def kept(self) -> float:
+        """Return the share of the batch's tokens that trimming has left, of those that the model computes on."""
+        kept = kept_share(self.microbatches, self.sides)
+        trimmed_work = 1.0 if self.verdict is None else self.verdict.evidence.trimmed_work
+        return kept + (1 - trimmed_work) * (1 - kept)
 
     def elements(self) -> int:
         """Return the number of elements in all microbatches."""

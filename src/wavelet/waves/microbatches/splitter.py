@@ -33,6 +33,9 @@ from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Sco
 
 _TOO_FEW = Refusal(Code.TOO_FEW_SAMPLES, "the batch has too few samples to split")
 _UNDECIDED = Refusal(Code.TERMS, "the check could not tell what the loss is a mean over", scope=Scope.UNTIL_RETRY)
+_RANDOM_DATA = Refusal(
+    Code.RANDOM_NUMBERS, "the forward draws random numbers other than dropout masks, which would differ in microbatches"
+)
 _TOLD_BY_FORWARDS = (REPORTED, DIVISOR)
 _MAX_MIN_ROWS = 2
 """A loss that raises on a single sample, as after ``squeeze()``, gets microbatches of at least so many."""
@@ -215,7 +218,8 @@ def _sides_to_try(rows: Rows, verdict: Verdict, request: SplitRequest) -> tuple[
         return [], Refusal(Code.READS_PADDING, READS_PADDING, Feature.TRIM)
     may_trim_more_now = evidence.has_faint_term and evidence.untrimmed
     if _covers(evidence, rows, request) and not may_trim_more_now:
-        return [Side(side.fills, side.left) for side in evidence.sides], evidence.untrimmed  # without their minimum
+        without_minimum = [Side(side.fills, side.left, length_field=side.length_field) for side in evidence.sides]
+        return without_minimum, evidence.untrimmed
     if not request.trim:
         return [], None
 
@@ -265,7 +269,8 @@ def _try_sides(
             evidence = check.compare_gradients(rows, evidence, can_repeat=request.can_repeat)
             return check.compare_losses(rows, evidence, request.checked_groups)
         except Mismatch as error:
-            return error.refusal
+            is_due_to_chance = check.has_random_data and error.refusal.code is not Code.READS_PADDING
+            return _RANDOM_DATA._replace(scope=error.refusal.scope) if is_due_to_chance else error.refusal
         except Refused:
             raise
         except Exception as error:

@@ -43,6 +43,7 @@ class Evidence:
         first_norm, first_loss: the gradient norm and the loss at the first check.
         freezes: whether a forward freezes parameters for a while, so that a backward beside it would skip them.
         has_faint_term: whether a term had too little gradient at the last check for its values to say much.
+        trimmed_work: the share of a forward's products that shrink with the sides. Labels beside audio have none.
     """
 
     cost: Cost | None = None
@@ -57,6 +58,7 @@ class Evidence:
     first_loss: float = 0.0
     freezes: bool = False
     has_faint_term: bool = False
+    trimmed_work: float = 1.0
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
@@ -65,7 +67,7 @@ class Evidence:
             "weightings": list(self.weightings),
             "form": self.form and _form_to_state(self.form),
             "outputs": copy.deepcopy(self.outputs),
-            "sides": [[dict(side.fills), side.left, side.min_width] for side in self.sides],
+            "sides": [[dict(side.fills), side.left, side.min_width, side.length_field] for side in self.sides],
             "untrimmed": refusal_to_state(self.untrimmed),
             "min_rows": self.min_rows,
             "sizes": list(self.sizes),
@@ -73,6 +75,7 @@ class Evidence:
             "loss": self.first_loss,
             "freezes": self.freezes,
             "has_faint_term": self.has_faint_term,
+            "trimmed_work": self.trimmed_work,
         }
 
     @classmethod
@@ -91,6 +94,7 @@ class Evidence:
             first_loss=state["loss"],
             freezes=state["freezes"],
             has_faint_term=state["has_faint_term"],
+            trimmed_work=state.get("trimmed_work", 1.0),
         )
 
 

@@ -76,10 +76,11 @@ class Schedule:
         reason: why this schedule was chosen, with details of the checks that the printed line leaves out.
         computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
         rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"packed attention"``, ``"fast products"``,
-            ``"fused GELU"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"``, ``"fused heads"`` and
-            ``"quantized layers"`` have changed an operator.
+            ``"widened products"``, ``"fused GELU"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"``,
+            ``"fused heads"`` and ``"quantized layers"`` have changed an operator.
         audit: the last one that this kind of batch has passed, if any has. What runs as in the plain loop needs none.
         kept: the share of the tokens, padding included, that trimming has left. ``computed`` is a share of these.
+            What the model does not compute on, such as the labels of audio, counts as left.
         batches: how many whole batches of one update have overlapped, this one included. The ``microbatch`` of an
             action is then the index of a batch.
     """

@@ -14,7 +14,8 @@ from wavelet.waves.skipping.arguments import operators_named
 
 MATRIX_PRODUCTS = operators_named("matmul", "__matmul__", "mm", "bmm")
 """These multiply activations with each other too, as in attention."""
-PRODUCTS = {F.linear, torch.addmm, torch.einsum, GROUPED_PRODUCT, F.multi_head_attention_forward, *MATRIX_PRODUCTS}
+PRODUCTS = {F.linear, F.conv1d, torch.addmm, torch.einsum, F.multi_head_attention_forward}
+PRODUCTS |= {GROUPED_PRODUCT, *MATRIX_PRODUCTS}
 
 
 def multiplications(func: Any, args: Any, result: Any) -> int:
@@ -23,6 +24,8 @@ def multiplications(func: Any, args: Any, result: Any) -> int:
         return _of_einsum(*args)
     if len(args) < 2 or (func in MATRIX_PRODUCTS and not any(map(is_weight, args))):
         return 0
+    if func is F.conv1d:  # over a sequence, where it may be a third of the work on audio
+        return int(result.numel() * args[1].shape[1:].numel())
     if func is F.multi_head_attention_forward:
         query, key, value = args[:3]
         # The fourth projection is that of the output, which is as large as the query.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -51,6 +51,8 @@ class FastPath:
         has_dropout: False gives the fast dropout masks that keep everything, as a sandbox has them anyway.
         masked: the modules whose masks may show padding that the loss has made.
         early: the ids of the weights that the verdict names so.
+        is_audited: whether audits are on, which then see each new line of the forward.
+        has_features: whether the batch's padded sequences of floats are skipped too.
     """
 
     verdict: SkipVerdict
@@ -67,6 +69,8 @@ class FastPath:
     has_dropout: bool = True
     masked: Sequence[nn.Module] = ()
     early: Container[int] = ()
+    is_audited: bool = True
+    has_features: bool = False
 
     def __post_init__(self) -> None:
         self.ledger = Ledger(
@@ -111,7 +115,9 @@ class FastPath:
         A forward that is ``measuring`` packs and computes every token, which takes the most memory.
         """
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
-        reading_masks = mode.reading_masks(self.masked) if isinstance(mode, Skipping) else nullcontext()
+        reading_masks: AbstractContextManager[None] = nullcontext()
+        if isinstance(mode, Skipping):
+            reading_masks = mode.reading_masks(self.masked, has_features=self.has_features)
         try:
             with reading_masks, mode.forward(self.sharded, self.gates):
                 yield
@@ -165,6 +171,13 @@ class FastPath:
             with self.verifying():
                 require_checked_operators(graph, self.verdict.operators, self._added_by_kernels() | added)
 
+    def require_compared_values(self) -> None:
+        """Verify that an audit has compared each kind of value that the forward has kept, unless this is one."""
+        places = self.ledger.kept_in - self.verdict.kept_in if self.is_audited else self.ledger.kept_in
+        is_being_compared = self.is_audited and self.has_outliers
+        if places and not is_being_compared:
+            self.ledger.stop(Code.CHANGES_STATE, f"the forward changes {min(places)!r}, which no audit covers")
+
     def announce(self, graph: Graph) -> None:
         """Make sure that FSDP notices the backward of a graph."""
         if self.ledger.lazy_root is not None and graph.nodes:
@@ -210,7 +223,12 @@ class FastPath:
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.padding_ids)
-        return Skipping(ledger, padding, is_on_gpu=self.is_on_gpu, early=self.early)
+        mode = Skipping(ledger, padding, is_on_gpu=self.is_on_gpu, early=self.early)
+        if padding is not None and self.has_features:
+            for features, real in padding.features:
+                if features.dim() > 2:  # samples of audio pass a convolution first, and then come with a mask
+                    mode.adopt(features, Layout(real, 0))
+        return mode
 
     def _require_unseen_inputs(self) -> None:
         """Fail if the user can still read the gradient of an input whose prefixes are shared.

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet.waves.kernels.products import fast_product
+from wavelet.waves.kernels.widened_products import widened_product
 from wavelet.waves.ledger import CHUNKS
 from wavelet.waves.skipping.long_sums import with_enough_rows
 from wavelet.waves.skipping.rows import PendingRows, TokenRows, down_to_linear
@@ -116,6 +117,8 @@ def _with_early_gradient(head: PendingRows, rows: Tensor, inputs: Tensor, labels
 
     def through_head(left: Tensor) -> Tensor:
         product = fast_product(head.ledger, torch.mm, (left, weight), {})
+        if product is None:
+            product = widened_product(head.ledger, torch.mm, (left, weight), {})
         return left @ weight if product is None else product
 
     gradients = with_enough_rows(through_head, of_logits, len(weight))

@@ -3,7 +3,7 @@
 A loss may tokenize its texts, join prompts and completions, or put trained tokens before the embeddings. What it then
 passes as ``attention_mask`` is only a hint, since it may also hide a real token whose output the loss reads. So it is
 used only if all that it hides at the ends is one and the same token, and only in a call that gets a gradient, which
-shows such a read.
+shows such a read. Features of audio are not equal there, so for them it must hide nothing but the batch's padding.
 
 For example, ``model(input_ids=[[0, 7, 8, 0]], attention_mask=[[0, 1, 1, 0]])`` has two real tokens.
 """
@@ -29,20 +29,33 @@ from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
 
+_INVERTED_MASK = "src_key_padding_mask"
+"""That of torch's own transformer, which is True at the padding."""
+
 
 class MaskedTokens(NamedTuple):
-    """The ids or the embeddings that a module is called with, and the mask beside them."""
+    """The ids, embeddings or features that a module is called with, and the mask beside them."""
 
     tokens: Tensor
     mask: Tensor
 
 
 class MaskReader:
-    """Tells one forward what the masks of its calls show. ``layout_of`` returns the layout of an activation."""
+    """Tells one forward what the masks of its calls show.
+
+    ``layout_of`` returns the layout of an activation, and ``has_features`` says whether the batch's may be skipped.
+    """
 
     def __init__(
-        self, mode: Rewriting, padding: Padding, mirror: Mirror, layout_of: Callable[[Any], Layout | None]
+        self,
+        mode: Rewriting,
+        padding: Padding,
+        mirror: Mirror,
+        layout_of: Callable[[Any], Layout | None],
+        *,
+        has_features: bool,
     ) -> None:
+        self._has_features = has_features
         self._mode = mode
         self._padding = padding
         self._mirror = mirror
@@ -62,7 +75,7 @@ class MaskReader:
         if self._mode.is_in_block:  # its recomputation would not find the same padding
             return
         with without_modes():
-            given = masked_tokens(module, args, kwargs)
+            given = masked_tokens(module, args, kwargs, has_features=self._has_features)
             ending = self._endings[id(module)] = ExitStack()
             if given is not None and _records_gradient(module, given.tokens) and self._use_mask(given, ending):
                 first_node = next_node_number()
@@ -89,7 +102,9 @@ class MaskReader:
         known = self._layout_of(embeddings)
         if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
             return False
-        if not (embeddings.is_cpu and _is_one_token(embeddings.detach()[~real])):  # a GPU would make the host wait
+        if self._has_features and self._padding.pads_features_like(real):
+            self._mode.ledger.note_downsampled_padding(~real)
+        elif not (embeddings.is_cpu and _is_one_token(embeddings.detach()[~real])):  # a GPU would make the host wait
             return False
         # Another module may get the same embeddings with another mask, or without a gradient.
         ending.callback(self._mode.adopt, embeddings, known or Layout(torch.ones_like(real), 0))
@@ -109,21 +124,25 @@ def require_gradient_in_masked_calls(ledger: Ledger, graph: Graph) -> None:
 
 def takes_mask(module: nn.Module) -> bool:
     """Whether its forward has an argument for an attention mask."""
-    return MASK in _argument_names(type(module))  # type: ignore[arg-type]
+    names = _argument_names(type(module))  # type: ignore[arg-type]
+    return MASK in names or _INVERTED_MASK in names
 
 
-def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any]) -> MaskedTokens | None:
-    """Return those of a call; None unless its mask has an entry for each token."""
+def masked_tokens(module: nn.Module, args: Any, kwargs: dict[str, Any], *, has_features: bool) -> MaskedTokens | None:
+    """Return those of a call; None unless its mask has an entry for each token. Features come first, as ids do."""
     names = _argument_names(type(module))  # type: ignore[arg-type]
     arguments = dict(zip(names, args, strict=False)) | kwargs
     mask = arguments.get(MASK)
+    inverted = arguments.get(_INVERTED_MASK)
+    if has_features and type(inverted) is Tensor and inverted.dtype == torch.bool:
+        mask = ~inverted
     if type(mask) is not Tensor or mask.dim() != 2 or not mask.numel():
         return None
     for name in ("inputs_embeds", "input_ids", names[0]):  # ids under another name come first
         tokens = arguments.get(name)
         if type(tokens) is not Tensor or tokens is mask or tokens.is_nested:
             continue
-        are_embeddings = name == "inputs_embeds"
+        are_embeddings = name == "inputs_embeds" or (has_features and tokens.is_floating_point())
         grid = tokens.shape[:-1] if are_embeddings else tokens.shape
         if grid == mask.shape and tokens.is_floating_point() == are_embeddings:
             return MaskedTokens(tokens, mask)

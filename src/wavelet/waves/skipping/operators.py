@@ -1,6 +1,7 @@
 """The operators of a forward that skips tokens.
 
-1. A lookup in an embedding table gives its result a `Layout`, which every operator passes on.
+1. A lookup in an embedding table gives its result a `Layout`, which every operator passes on. Padded features have
+   one from the start.
 2. A linear layer on such a tensor returns a `Deferred` one. Operators that treat each token by itself keep it so.
 3. These wait, so that selecting tokens and cross-entropy compute only the tokens that they read. But waiting takes
    twice the Python code. So a layer runs at once if the check has seen it need all tokens, and any other operator
@@ -35,6 +36,7 @@ from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.layouts import MIN_SHARED, Layout, Padding
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.products import fast_product
+from wavelet.waves.kernels.widened_products import widened_product
 from wavelet.waves.ledger import (
     DROPOUT,
     FUSED_HEADS,
@@ -116,11 +118,11 @@ class Skipping(Rewriting):
             Tensor.__getitem__: self._select,
         }
 
-    def reading_masks(self, modules: Sequence[nn.Module]) -> AbstractContextManager[None]:
+    def reading_masks(self, modules: Sequence[nn.Module], *, has_features: bool) -> AbstractContextManager[None]:
         """Surround a forward that may call these modules with padding of its own making."""
         if self._padding is None:
             return nullcontext()
-        return MaskReader(self, self._padding, self._mirror, self._layout).reading(modules)
+        return MaskReader(self, self._padding, self._mirror, self._layout, has_features=has_features).reading(modules)
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
         """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
@@ -594,4 +596,6 @@ def _run_linear_layer(
 def _multiply(ledger: Ledger, func: Any, before: Any, after: Any, kwargs: Any, rows: Tensor) -> Any:
     args = *before, rows, *after
     result = fast_product(ledger, func, args, kwargs)
+    if result is None:
+        result = widened_product(ledger, func, args, kwargs)
     return func(*args, **kwargs) if result is None else result

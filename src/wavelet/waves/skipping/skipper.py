@@ -54,8 +54,7 @@ _ALWAYS_ADDED = {
 _ADDED_BY_CHUNKS = {"GatherBackward0", "LogSoftmaxBackward0"}
 """A frozen head has these under autocast, which the check turns off."""
 _QUANTILES = 0.25, 0.0, 0.4, 0.1
-"""The checked samples are short, which saves time and memory. They have several lengths, in no order, which a model
-that sorts would need."""
+"""The checked samples are short, which saves time and memory. They have several lengths, so that some are padded."""
 
 
 class SkipRequest(NamedTuple):
@@ -192,7 +191,8 @@ class Skipper(Checker):
 
         # A budget gains memory from the parts that come with skipping, and a GPU has a cost model of its own.
         is_any_padding_enough = path.is_bounded or path.is_on_gpu
-        computed = per_token * (real_share if path.ledger.has_padding else 1) if products.total else 1
+        skips_padding = path.ledger.has_padding or at_known_padding > 0  # which need never be unpacked
+        computed = per_token * (real_share if skips_padding else 1) if products.total else 1
         is_enough = computed < _MAX_COMPUTED and (is_any_padding_enough or request.gains(computed))
         if not (is_enough or (is_any_padding_enough and path.ledger.has_padding)):
             raise Refused(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", scope=Scope.UNTIL_RETRY)
@@ -292,6 +292,6 @@ def _checked_samples(request: SkipRequest) -> list[Any]:
     chosen = list(dict.fromkeys([*sharing, *at_quantiles(with_labels(rows, order), _QUANTILES), *order]))[
         : len(_QUANTILES)
     ]
-    four = rows.select(chosen) if len(chosen) < rows.size else request.batch
+    four = rows.select(sorted(chosen)) if len(chosen) < rows.size else request.batch
     # Without sides, any padding is the loss's own, and two samples may have the same length by chance.
     return [narrowed(rows, chosen[:2], sides).batch, four] if sides else [four]

@@ -31,6 +31,7 @@ class SkipVerdict:
         operators: the kinds of autograd node that the checked loss had, with and without skipping.
         added: those among them that skipping has added.
         early: the names of the weights whose layers have computed all real tokens in the check, and so need not wait.
+        kept_in: the attributes of modules in which an audit has found the plain loop's values after the forward.
         is_compared: whether skipping has matched the plain loop since the last check.
         idle: the elements of a batch in which no operator was large enough to rewrite.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
@@ -46,6 +47,7 @@ class SkipVerdict:
     operators: set[str] = field(default_factory=set)
     added: set[str] = field(default_factory=set)
     early: set[str] = field(default_factory=set)
+    kept_in: set[str] = field(default_factory=set)
     is_compared: bool = False
     idle: int = 0
     per_token: float = 0.0
@@ -91,6 +93,10 @@ class SkipVerdict:
         """Note that an audit has passed."""
         self.is_compared = True
 
+    def note_kept_values(self, places: set[str]) -> None:
+        """Note that an audit has compared the values in these attributes."""
+        self.kept_in |= places
+
     def refuse(self, refusal: Refusal) -> None:
         """Skip nothing for as long as the refusal's scope says."""
         # If a compiled function was called, any error may come from running it uncompiled.
@@ -127,6 +133,7 @@ class SkipVerdict:
             "operators": sorted(self.operators),
             "added": sorted(self.added),
             "early": sorted(self.early),
+            "kept_in": sorted(self.kept_in),
             # The format has the norm and the loss of a comparison, or zeros before one.
             "norm": float(self.is_compared),
             "loss": 0.0,
@@ -150,6 +157,7 @@ class SkipVerdict:
             operators=set(state["operators"]),
             added=set(state["added"]),
             early=set(state.get("early", ())),
+            kept_in=set(state.get("kept_in", ())),
             is_compared=bool(state["norm"]),
             idle=state["idle"],
             per_token=state["per_token"],

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import NoReturn
 
 from torch import Tensor
@@ -12,7 +11,6 @@ from torch import Tensor
 from wavelet._utils._torch.collectives import has_other_ranks, noticing_collectives
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.attempts.assignment_verification import AssignmentVerification
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.inside.modules import ADDED_OPERATORS
 from wavelet.engine.synchronous.model import Model
@@ -39,11 +37,7 @@ class AttemptVerifier:
         self._new_program: Refusal | None = None
         self._leaf_ids: set[int] = set()  # of all forwards so far
         self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
-        make_verification: Callable[..., ForwardVerification] = ForwardVerification
-        fast = choice.fast
-        if fast is not None and fast.skips and choice.split.is_whole and not fast.sharded:  # FSDP assigns by itself
-            make_verification = partial(AssignmentVerification, fast.ledger)
-        self._verification = make_verification(
+        self._verification = ForwardVerification(
             model.tree,
             list(model.others.values()),
             choice.split.verdict,
@@ -70,8 +64,8 @@ class AttemptVerifier:
                 with fast.verifying():
                     self._verification.require_same_parameters()
                     self._verification.require_same_buffers(fast.ledger.note)
-                    if isinstance(self._verification, AssignmentVerification):
-                        self._verification.require_plain_attributes()
+                    if not fast.sharded:  # FSDP assigns by itself
+                        fast.ledger.note_kept_values(self._verification.places_of_kept_values())
             added = frozenset() if choice.inside is None else ADDED_OPERATORS
             fast.before_backward(graph, is_whole=choice.split.is_whole, added=added)
         if choice.is_overlapped:
@@ -91,8 +85,14 @@ class AttemptVerifier:
         if is_last and lacks_padding and not self._model.sharded_modules():  # FSDP's forward cannot be abandoned
             require_reached_experts(self._model.tree, graph.kinds, self._leaf_ids)
 
-    def compare_program(self) -> None:
-        """After a forward, raise `NewProgram` if it has called anything that no audit has seen.
+    def require_audited(self) -> None:
+        """After a forward, verify that an audit has seen all that it has called and kept."""
+        self._compare_program()
+        if self._choice.fast is not None:
+            self._choice.fast.require_compared_values()
+
+    def _compare_program(self) -> None:
+        """Raise `NewProgram` if it has called anything that no audit has seen.
 
         A batch that could not be repeated counts all the same, and the next one is audited.
         """
@@ -102,6 +102,8 @@ class AttemptVerifier:
         used = set() if fast is None else {part.value for part in fast.ledger.used}
         if fast is not None and fast.ledger.has_padding:  # the loss may have made it, so that the batch shows none
             used.add("skipped padding")
+        if fast is not None:
+            used.update(f"a value kept in {place!r}" for place in fast.ledger.kept_in)
         refusal = self._verification.add_to(choice.program, used)
         if refusal is None or not choice.refuses_new_program:
             return

@@ -122,7 +122,7 @@ class BatchGradient:
             if self._keeps_apart:
                 self._earlier.set_aside(graph.leaves.values())  # the loss may train tensors outside the model
         if self._verifier is not None:
-            self._verifier.compare_program()
+            self._verifier.require_audited()
         factor = self.shares.add(result, weight)
 
         # A check would have refused a backward inside the loss, but any other forward may have run one.

@@ -198,6 +198,8 @@ class BatchAudit:
         self._passed = Audit(self._context.number, error, self._comparison.share)
         if choice.fast is not None and choice.skips and self._suspect is None:  # or features are yet to come back
             choice.fast.verdict.note_compared()
+        if (compared := candidate.choice.fast) is not None:
+            compared.verdict.note_kept_values(compared.ledger.kept_in)
         self._settle(choice)
 
     def watching(self, choice: BatchChoice) -> BatchChoice:

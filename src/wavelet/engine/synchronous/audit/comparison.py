@@ -301,7 +301,7 @@ class BatchComparison:
         """Raise `Inconclusive` if the plain loop's results differ even without other rounding."""
         with _inconclusive_if_it_raises():
             again = self._run_plainly(self._batch)
-        errors = self._errors_of(again.outcome._replace(state={}))
+        errors = self._errors_of(again.outcome._replace(state={}, attributes=None))
         if any(error > self._tolerance(name) for name, error in errors.items()):
             raise Unrepeatable("the plain loop's own result changes from one run to the next")
 

@@ -13,7 +13,9 @@ from torch import Tensor, nn
 
 from wavelet.devices import tensors_in
 from wavelet.engine.synchronous.audit.spilling import Spill
+from wavelet.waves.checks.kept_values import kept_values
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of
+from wavelet.waves.module_contents import Change
 from wavelet.waves.outputs import leaves_of, needs_padding, without_caches
 
 GRADIENT = "gradient"
@@ -45,7 +47,9 @@ class BatchOutcome(NamedTuple):
         gradient: of the parameters, and of any other tensor that the loss trains, such as an input.
         buffers: the model's, after the forward.
         state: the numbers that the forward has left in the user's variables and objects, by their names.
+        attributes: likewise, the values that it has kept on modules; None if they are not to be compared.
         has_outliers: whether any skipped token has held them.
+        paddings: those that the forward has skipped, and that the batch does not show.
     """
 
     loss: float
@@ -53,7 +57,9 @@ class BatchOutcome(NamedTuple):
     gradient: Projection
     buffers: Sequence[Kept]
     state: Mapping[str, Sequence[Kept]]
+    attributes: Mapping[str, Sequence[Kept]] | None
     has_outliers: bool = False
+    paddings: Sequence[Tensor] = ()
 
     @property
     def is_finite(self) -> bool:
@@ -73,6 +79,11 @@ def kept_outputs(outputs: Mapping[str, Any], spill: Spill | None) -> dict[str, l
     return {name: kept(_numbers_in(output), spill) for name, output in without_caches(outputs).items()}
 
 
+def kept_attributes(changes: Iterable[Change], spill: Spill | None) -> dict[str, list[Kept]]:
+    """Keep the numbers that a forward has left on modules."""
+    return {place: kept(_numbers_in(values), spill) for place, values in kept_values(changes).items()}
+
+
 def differences(
     model: nn.Module, found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]
 ) -> dict[str, float]:
@@ -82,6 +93,7 @@ def differences(
         LOSS: abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),
         "buffers": _largest_error(found.buffers, wanted.buffers, (), has_outliers=False),
     }
+    paddings = [*paddings, *found.paddings]
     if found.has_outliers and needs_padding(wanted.outputs):
         paddings = ()
     for name, output in wanted.outputs.items():
@@ -90,6 +102,11 @@ def differences(
     for name in found.state.keys() & wanted.state.keys():
         error = _largest_error(found.state[name], wanted.state[name], paddings, has_outliers=found.has_outliers)
         errors[f"{STATE}{name!r}"] = error / _NOT_AVERAGED
+    if found.attributes is not None and wanted.attributes is not None:
+        for name in found.attributes.keys() | wanted.attributes.keys():
+            # A later forward may read any part of it, so even its padding counts.
+            ours, plain = found.attributes.get(name, ()), wanted.attributes.get(name, ())
+            errors[f"attribute {name!r}"] = _largest_error(ours, plain, (), has_outliers=True) / _NOT_AVERAGED
     # NaN is the worst error of all, but compares as false with any.
     return {name: math.inf if math.isnan(error) else error for name, error in errors.items()}
 

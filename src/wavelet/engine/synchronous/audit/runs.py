@@ -21,7 +21,7 @@ from wavelet.devices import Device, move
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit.dropout import WithoutMasks
 from wavelet.engine.synchronous.audit.logits import reusing_gradients
-from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_outputs
+from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_attributes, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.loss import run_loss
@@ -102,7 +102,9 @@ def run_plainly(
                 gradient = projection_of(trained)
             else:
                 gradient = projector(model.module, graph)(scaled)
-        outcome = BatchOutcome(loss.item(), outputs, gradient, buffers, kept_state)
+        attributes = kept_attributes(state.changes(), results)  # a recomputation may have added some
+        results.require_complete()
+        outcome = BatchOutcome(loss.item(), outputs, gradient, buffers, kept_state, attributes)
     return Reference(outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded)
 
 
@@ -127,7 +129,7 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
     with ExitStack() as stack:
         # The attempt watches the calls of modules itself, and only one can.
         isolation = traceless(attempt.workspace, device, reference.others, watches=False)
-        sandbox, _, loss_state = stack.enter_context(isolation)
+        sandbox, modules, loss_state = stack.enter_context(isolation)
         sandbox.end_forward()  # the attempt has backwards of its own
         sandbox.ignore_gradients_of(reference.trained)
         stack.enter_context(_without_gradients(reference.trained))
@@ -137,12 +139,17 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
         shares = attempt.gradient.shares
         outputs = kept_outputs(shares.outputs, None)
         buffers = kept(buffers_of(model), None)
-        has_outliers = attempt.choice.fast is not None and attempt.choice.fast.ledger.has_padding
+        fast = attempt.choice.fast
+        has_outliers = fast is not None and fast.ledger.has_padding
+        paddings = () if fast is None else fast.ledger.paddings
         is_one_call = attempt.choice.split.is_whole and attempt.choice.inside is None
         skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
         state = kept_outputs(loss_state.new_values(), None) if skips_in_one_call else {}
+        may_keep_values = attempt.choice.split.is_whole and attempt.choice.skips and not model.sharded_modules()
+        attributes = kept_attributes(modules.changes(), None) if may_keep_values else None
         gradient = projection_of(reference.trained)
-        outcome = BatchOutcome(shares.loss().item(), outputs, gradient, buffers, state, has_outliers)
+        loss = shares.loss().item()
+        outcome = BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_outliers, paddings)
         if has_outliers and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
             text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
             raise NotFinite(Code.DIFFERENT_RESULT, text, Feature.TOKENS)

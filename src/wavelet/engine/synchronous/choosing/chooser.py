@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from wavelet._utils._torch import self_tests
-from wavelet._utils.text.warnings import ScheduleWarning, warn
+from wavelet._utils._torch import processor, self_tests
+from wavelet._utils.text.warnings import ScheduleWarning, WaveletWarning, warn
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
@@ -77,8 +77,9 @@ class Chooser:
         self._is_cpu = isinstance(device, Cpu)
         self._shortcuts = Shortcuts()
         self._has_warned_of_calls = False
+        self._has_warned_of_16_bits = False
         self.verdicts = {} if verdicts is None else verdicts
-        self.splitter = Splitter(model.module, options.loss, device, model.others)
+        self.splitter = Splitter(model.module, options.loss, device, model.others, options.autocast)
         self.fast_paths = FastPaths(model, device, options)
 
         tuning = options.tuning
@@ -201,7 +202,10 @@ class Chooser:
         if verdict is None:
             fast, unskipped = None, retry.refusals.get(Feature.TOKENS)
         else:
-            fast, unskipped = self.fast_paths.choose(context, split, retry)
+            has_16_bits = self._casts_weights(verdict) or self._model.has_16_bit_weights()
+            if has_16_bits:
+                self._warn_if_16_bits_are_slower()
+            fast, unskipped = self.fast_paths.choose(context, split, retry, has_16_bits=has_16_bits)
         if unskipped is not None and not unskipped.repeats(split.refusal):
             consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
             split = split.with_note(f"{consequence} because {unskipped.text}")
@@ -291,6 +295,17 @@ class Chooser:
             self._has_warned_of_calls = True
             warn(f"{text}. {consequence}. {remedy}.", ScheduleWarning)
         return None if needs_calls else Refusal(Code.CHANGES_STATE, text)
+
+    def _warn_if_16_bits_are_slower(self) -> None:
+        """Say so once, and before the first audit, whose plain loop is what takes so long."""
+        if self._is_cpu and processor.lacks_16_bit_units() and not self._has_warned_of_16_bits:
+            self._has_warned_of_16_bits = True
+            warn(
+                "this processor has no units for bfloat16 or float16, so torch computes several times faster in "
+                "float32. Set bf16=False in the trainer's arguments (TRL's default is True), or leave out autocast, "
+                "and load the weights in float32.",
+                WaveletWarning,
+            )
 
     def _against_splitting(self, request: SplitRequest, verdict: Verdict, retry: Retry) -> Refusal | None:
         """Return why the batch is not split whatever a check would show, if it is not."""

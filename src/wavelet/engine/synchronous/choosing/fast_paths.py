@@ -12,7 +12,9 @@ from wavelet.engine.synchronous.loss import is_autocast
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch import cost, sharing
 from wavelet.waves.batch.cost import elements_of
+from wavelet.waves.batch.features import unmarked_padding
 from wavelet.waves.batch.layouts import Padding
+from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.registry import KERNELS
@@ -57,12 +59,12 @@ class FastPaths:
         self._options = options
         self._is_cpu = isinstance(device, Cpu)
         self._has_budget = options.request is not None
-        self.skipper = Skipper(model.module, options.loss, device, model.others, allows_bookkeeping=True)
+        self.skipper = Skipper(model.module, options.loss, device, model.others, options.autocast, has_one_forward=True)
         self.verdicts: dict[str, SkipVerdict] = {}
 
-    def wants_skipping(self) -> bool:
-        """Whether the options allow skipping, and the model has tokens that it can skip."""
-        if not (self._options.tuning.skip and self._model.has_tokens):
+    def wants_skipping(self, context: BatchContext) -> bool:
+        """Whether the options allow skipping, and there are tokens or features that can be skipped."""
+        if not (self._options.tuning.skip and (self._model.has_tokens or self._skips_features(context))):
             return False
         return self._model.batch_norm() is None  # its statistics would include the skipped tokens
 
@@ -73,9 +75,9 @@ class FastPaths:
     def time_per_token(self, context: BatchContext, retry: Retry) -> float | None:
         """Return the relative time of a real token under skipping; None unless a check has allowed that."""
         verdict = self.verdicts.get(context.kind)
-        if verdict is None or verdict.refusal or not self.wants_skipping() or self.obstacle(context, retry):
+        if verdict is None or verdict.refusal or not self.wants_skipping(context):
             return None
-        return verdict.per_token
+        return None if self.obstacle(context, retry) else verdict.per_token
 
     def time_per_skipped_token(self, context: BatchContext) -> float:
         """Return it relative to that of a real token. It is lower if a check has seen the fast attention at work."""
@@ -97,7 +99,7 @@ class FastPaths:
 
     def check_if_due(self, context: BatchContext, retry: Retry) -> cost.Cost | None:
         """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
-        if not self.wants_skipping() or self.obstacle(context, retry):
+        if not self.wants_skipping(context) or self.obstacle(context, retry):
             return None
         request = self.request(context, retry)
         if not self.skipper.is_due(request):
@@ -105,18 +107,20 @@ class FastPaths:
         with self._model.without_ddp():
             return self.skipper.check(request)
 
-    def choose(self, context: BatchContext, split: Split, retry: Retry) -> tuple[FastPath | None, Refusal | None]:
+    def choose(
+        self, context: BatchContext, split: Split, retry: Retry, *, has_16_bits: bool
+    ) -> tuple[FastPath | None, Refusal | None]:
         """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
         if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
             return None, None
-        if not self.wants_skipping():
-            return self._without_skipping(context, split, retry), None
+        if not self.wants_skipping(context):
+            return self._without_skipping(context, split, retry, has_16_bits=has_16_bits), self._unmarked(context)
         outcome = self.obstacle(context, retry) or self._skipping(context, split, retry)
         if isinstance(outcome, FastPath):
             return outcome, None
         if is_lasting(outcome):  # the same causes speak against the other parts
             return None, outcome
-        return self._without_skipping(context, split, retry), outcome
+        return self._without_skipping(context, split, retry, has_16_bits=has_16_bits), outcome
 
     def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
         """Describe a batch that would skip."""
@@ -136,6 +140,8 @@ class FastPaths:
                 parts.add(PACKED_ATTENTION)
         # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
         may_hook = not sharded and not self._has_budget
+        has_features = self._skips_features(context)
+        before_sequences = self._model.all_modules() if has_features else self._model.above_embeddings()
         verdict = self._verdict_on(context)
         path = FastPath(
             verdict,
@@ -144,8 +150,10 @@ class FastPaths:
             sharded,
             is_bounded=self._has_budget,
             is_on_gpu=not self._is_cpu,
-            masked=list(filter(takes_mask, self._model.above_embeddings())) if may_hook else (),
+            masked=list(filter(takes_mask, before_sequences)) if may_hook else (),
             early={id(weight) for name, weight in self._model.tree.named_parameters if name in verdict.early},
+            is_audited=tuning.audit is not None,
+            has_features=has_features,
         )
         return SkipRequest(context.batch, context.rows, path, context.number)
 
@@ -156,6 +164,20 @@ class FastPaths:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self.verdicts = {kind: SkipVerdict.from_state(stored) for kind, stored in state.items()}
+
+    def _skips_features(self, context: BatchContext) -> bool:
+        """A budget has not measured that, FSDP's ranks would not agree on it, and a failed batch must be repeatable."""
+        is_possible = self._is_cpu and not self._has_budget and not self._model.is_sharded and context.can_repeat
+        return is_possible and context.has_padded_features
+
+    def _unmarked(self, context: BatchContext) -> Refusal | None:
+        """Return why a model without tokens computes what looks like padding, if the batch has any."""
+        if not self._options.tuning.skip or self._model.has_tokens or context.has_padded_features:
+            return None
+        if name := unmarked_padding(fields_of(context.batch)):
+            text = f"no mask or lengths hide the zeros at the ends of {name!r}, so the result may depend on the padding"
+            return Refusal(Code.NOT_PADDING, text, TOKENS)
+        return None
 
     def _skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | Refusal:
         """Return how the batch skips or why it does not, after a check if one is due."""
@@ -208,7 +230,9 @@ class FastPaths:
             gpu=self._model.device,
         )
 
-    def _without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
+    def _without_skipping(
+        self, context: BatchContext, split: Split, retry: Retry, *, has_16_bits: bool
+    ) -> FastPath | None:
         """Return the fast dropout and the fast kernels alone, if the batch may gain from any."""
         verdict = self._verdict_on(context)
         if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
@@ -220,6 +244,8 @@ class FastPaths:
         if context.elements < _LARGER_THAN_IDLE * verdict.idle:
             return None
         parts = self._kernels(beside_skipping=False)
+        if not has_16_bits:  # or every model would have its operators intercepted, and be audited for that
+            parts.discard(Feature.WIDENED_PRODUCTS)
         if self._options.tuning.fast_dropout and any(module.training for module in self._model.modules):
             parts.add(DROPOUT)
         parts = verdict.allowed(parts) - retry.refusals.keys()

@@ -79,7 +79,7 @@ def _outcome(
             raise work.failure
         loss = sum(attempt.gradient.shares.loss().item() for attempt in work.attempts)
         # Any other leaf may be made anew by each forward, so that it has no counterpart in the other run.
-        return BatchOutcome(loss, {}, projection_of(model.parameters), kept(buffers_of(model), None), {})
+        return BatchOutcome(loss, {}, projection_of(model.parameters), kept(buffers_of(model), None), {}, None)
 
 
 def _tolerance(workspace: Workspace, device: Device) -> float:

@@ -210,7 +210,7 @@ class ShardedPeers(Peers):
         stays_whole = self._context.tuning.microbatches in ("auto", 1) or self._runner.planner is not None
         if not stays_whole or self._runner.released is not None or self._model.wrappers:
             return False
-        return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping()
+        return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping(self._context)
 
     def _vote_on_skipping(self, retry: Retry) -> None:
         """Find how the batch skips, if all ranks' do."""

@@ -1,0 +1,61 @@
+"""Products of 16-bit matrices, computed in float32.
+
+A processor with 16-bit units multiplies exactly, adds in float32 and rounds once. So does this, with torch's float32
+kernel. On a processor without such units, torch's own 16-bit kernel takes several times as long for the same result.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet._utils._torch.autograd import SelfContainedFunction
+
+
+class WidenedProduct(SelfContainedFunction):
+    """Multiplies a 16-bit matrix of tokens with a weight, or with its transpose, and adds a bias.
+
+    The weight and the bias are rounded to the tokens' dtype, as autocast does. But no rounded weight is kept.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, bias: Tensor | None, inputs: Tensor, weight: Tensor, transposes: bool) -> Tensor:
+        _, needs_inputs, needs_weight, _ = ctx.needs_input_grad
+        ctx.save_for_backward(inputs if needs_weight else None, weight if needs_inputs else None)
+        ctx.transposes = transposes
+        ctx.set_materialize_grads(False)
+        factor = _widened(weight, inputs.dtype)
+        result = _multiply(inputs.float(), factor.t() if transposes else factor)
+        if bias is not None:
+            result += _widened(bias, inputs.dtype)
+        return result.to(inputs.dtype)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
+        """The gradients have 16 bits, as torch's do. Autograd casts them to the dtypes of the parameters."""
+        if gradient is None:  # zeros would let weight decay reach a layer that gets no gradient from torch
+            return None, None, None, None
+        needs_bias, needs_inputs, needs_weight, _ = ctx.needs_input_grad
+        inputs, weight = ctx.saved_tensors
+        dtype, wide = gradient.dtype, gradient.float()
+        of_bias = of_inputs = of_weight = None
+        if needs_bias:
+            of_bias = gradient.sum(0)
+        if needs_inputs:
+            factor = _widened(weight, dtype)
+            of_inputs = _multiply(wide, factor if ctx.transposes else factor.t()).to(dtype)
+        if needs_weight:
+            left, right = (wide.t(), inputs.float()) if ctx.transposes else (inputs.float().t(), wide)
+            of_weight = _multiply(left, right).to(dtype)
+        return of_bias, of_inputs, of_weight, None
+
+
+def _widened(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    return tensor.to(dtype).float()
+
+
+def _multiply(left: Tensor, right: Tensor) -> Tensor:
+    with torch.autocast("cpu", enabled=False):
+        return left @ right

@@ -1,0 +1,58 @@
+"""Mutants of the guards on what a forward that skips may keep on its modules."""
+
+from ..mutant import Mutant
+
+TESTS = "tests/waves/skipping/test_kept_values.py"
+DEPENDS = f"{TESTS}::test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops"
+
+MUTANTS = [
+    Mutant(
+        "kept-compared",
+        "engine/synchronous/audit/outcome.py",
+        "if found.attributes is not None and wanted.attributes is not None:",
+        "if False:",
+        DEPENDS,
+    ),
+    Mutant(
+        "kept-padding-counts",
+        "engine/synchronous/audit/outcome.py",
+        "_largest_error(ours, plain, (), has_outliers=True)",
+        "_largest_error(ours, plain, paddings, has_outliers=True)",
+        DEPENDS,
+    ),
+    Mutant(
+        "kept-comparable",
+        "waves/checks/kept_values.py",
+        "return isinstance(leaf, _SIMPLE)",
+        "return True",
+        DEPENDS,
+    ),
+    Mutant(
+        "kept-other-changes",
+        "waves/microbatches/forward_verification.py",
+        "if name := first_other_change(changes):",
+        'if name := "":',
+        DEPENDS,
+    ),
+    Mutant(
+        "kept-covered",
+        "waves/skipping/fast_path.py",
+        "self.ledger.stop(Code.CHANGES_STATE, f",
+        "print(Code.CHANGES_STATE, f",
+        f"{TESTS}::test_a_value_that_is_kept_only_outside_of_audits_is_the_plain_loops",
+    ),
+    Mutant(
+        "kept-without-audits",
+        "engine/synchronous/choosing/fast_paths.py",
+        "is_audited=tuning.audit is not None",
+        "is_audited=True",
+        f"{TESTS}::test_without_audits_no_value_may_be_kept",
+    ),
+    Mutant(
+        "kept-undone",
+        "waves/checks/probe.py",
+        "if may_keep_values:\n            self.state.restore()",
+        "if False:\n            self.state.restore()",
+        f"{TESTS}::test_each_call_of_the_loss_finds_the_bookkeeping_undone",
+    ),
+]

@@ -1,0 +1,22 @@
+"""The guards of padding in sequences of floats."""
+
+from ..mutant import Mutant
+
+TESTS = "tests/waves/skipping/test_features.py"
+
+MUTANTS = [
+    Mutant(
+        "lengths-keep-silence",
+        "waves/batch/padding.py",
+        "if self.length_field:\n            real |=",
+        "if False:\n            real |=",
+        f"{TESTS}::test_silence_at_the_end_of_a_sequence_is_no_padding",
+    ),
+    Mutant(
+        "lengths-repeatable",
+        "engine/synchronous/choosing/fast_paths.py",
+        " and context.can_repeat",
+        "",
+        f"{TESTS}::test_features_are_skipped_only_in_a_batch_that_can_be_repeated",
+    ),
+]

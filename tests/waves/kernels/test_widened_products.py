@@ -1,0 +1,119 @@
+"""Training in 16 bits: the widened products, the warning, and models that run only under autocast."""
+
+import warnings
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import wavelet
+from tests.support.texts import Text, assert_close, classify, gradients, path_of, texts
+from wavelet._utils._torch import processor
+from wavelet.waves.kernels.widened_products import WidenedProducts, widened_product
+from wavelet.waves.ledger import Ledger
+
+pytestmark = pytest.mark.filterwarnings("ignore:this processor has no units")
+IN_16_BITS = 2e-2
+
+
+@pytest.fixture(autouse=True)
+def _without_units(monkeypatch):
+    monkeypatch.setattr(processor, "lacks_16_bit_units", lambda: True)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("is_cast", [False, True])
+@pytest.mark.parametrize("func", [F.linear, torch.addmm, torch.mm])
+def test_a_product_and_its_gradients_are_torchs(func, is_cast, dtype):
+    torch.manual_seed(0)
+    shapes = {
+        F.linear: [(2, 5, 64), (96, 64), (96,)],
+        torch.addmm: [(96,), (10, 64), (64, 96)],
+        torch.mm: [(10, 64), (64, 96)],
+    }
+    args = [torch.randn(shape, dtype=torch.float32 if is_cast else dtype, requires_grad=True) for shape in shapes[func]]
+    with torch.autocast("cpu", dtype, enabled=is_cast):
+        found, wanted = widened_product(Ledger({WidenedProducts.feature}), func, args, {}), func(*args)
+    gradient = torch.randn_like(wanted)
+    pairs = zip(*(torch.autograd.grad(result, args, gradient) for result in (found, wanted)), strict=True)
+    for ours, torchs in ((found, wanted), *pairs):
+        assert (ours.dtype, ours.shape) == (torchs.dtype, torchs.shape)
+        # Operands that were not rounded would change far more than the few sums that end between two values.
+        assert (ours != torchs).float().mean() < 0.02
+        torch.testing.assert_close(ours, torchs, rtol=1e-2, atol=1e-2)
+
+
+@pytest.mark.parametrize(
+    ("inputs", "weight", "bias"),
+    [
+        (torch.ones(4, 64), torch.ones(64, 64), None),
+        (torch.ones(4, 64), torch.ones(64, 64).bfloat16(), None),
+        (torch.ones(4, 60).bfloat16(), torch.ones(64, 64).bfloat16(), None),
+        (torch.ones(64).bfloat16(), torch.ones(64, 64).bfloat16(), None),
+        (torch.ones(4, 64).bfloat16(), torch.ones(64, 64).bfloat16(), torch.ones(4, 64).bfloat16()),
+    ],
+)
+def test_other_calls_are_left_to_torch(inputs, weight, bias):
+    assert widened_product(Ledger({WidenedProducts.feature}), F.linear, (inputs, weight, bias), {}) is None
+
+
+@pytest.mark.parametrize("reentrant", [None, False, True])
+@pytest.mark.parametrize("skip", [False, True])
+def test_training_under_autocast_has_the_plain_loops_gradient(skip, reentrant):
+    model = Text(width=64, reentrant=reentrant)
+    options = {"microbatches": 1, "skip": skip, "fast_products": True}
+    with wavelet.Wavelet(model, None, classify, autocast=torch.bfloat16, **options) as engine:
+        engine.backward(texts())
+    found = gradients(model)
+    with torch.autocast("cpu", torch.bfloat16):
+        loss = classify(model, texts())
+    loss.backward()
+    assert_close(found, gradients(model), IN_16_BITS)
+    assert "widened products" in engine.schedule.rewritten
+    assert path_of(engine.schedule) == ("whole skipping" if skip else "whole")
+
+
+@pytest.mark.parametrize("lacks_units", [False, True])
+@pytest.mark.parametrize("precision", ["float32", "option", "inside the loss", "weights"])
+def test_slow_16_bits_are_named_once(precision, lacks_units, monkeypatch):
+    def loss(model, batch):
+        with torch.autocast("cpu", torch.bfloat16) if precision == "inside the loss" else nullcontext():
+            return classify(model, batch)
+
+    monkeypatch.setattr(processor, "lacks_16_bit_units", lambda: lacks_units)
+    model = Text(width=64).to(torch.bfloat16 if precision == "weights" else torch.float32)
+    autocast = torch.bfloat16 if precision == "option" else None
+    with (
+        warnings.catch_warnings(record=True) as caught,
+        wavelet.Wavelet(model, None, loss, autocast=autocast) as engine,
+    ):
+        warnings.simplefilter("always")
+        for seed in range(2):
+            engine.backward(texts(seed))
+    is_slow = lacks_units and precision != "float32"
+    assert sum("bf16=False" in str(warning.message) for warning in caught) == is_slow
+    assert ("widened products" in engine.schedule.rewritten) == is_slow
+
+
+@pytest.mark.parametrize("is_callers", [False, True])
+@pytest.mark.parametrize(
+    ("options", "path"), [({"microbatches": 1, "skip": True}, "whole skipping"), ({"skip": False}, "split trimmed")]
+)
+def test_a_model_that_runs_only_under_autocast_is_checked_under_it(options, path, is_callers):
+    def loss(model, batch):
+        return F.cross_entropy(model(batch["ids"]).flatten(0, 1).float(), batch["labels"].flatten())
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Sequential(nn.Embedding(30, 32), nn.Linear(32, 32)).bfloat16(), nn.Linear(32, 30))
+    autocast = None if is_callers else torch.bfloat16
+    with wavelet.Wavelet(model, None, loss, autocast=autocast, **options) as engine:
+        with torch.autocast("cpu", torch.bfloat16, enabled=is_callers):
+            engine.backward(texts())
+        found = gradients(model)
+    with torch.autocast("cpu", torch.bfloat16):
+        plain = loss(model, texts())
+    plain.backward()
+    assert_close(found, gradients(model), IN_16_BITS)
+    assert path_of(engine.schedule) == path, engine.schedule
