@@ -47,7 +47,8 @@ def check(done):
 def test_two_processes_build_at_once(tmp_path):
     """Neither sees a library that is half there, and nothing else is left."""
     code = "from wavelet.devices import allocator; allocator.install_pool(); print(allocator.pool_in_use())"
-    with started((run_code, code), (run_code, code), env={**os.environ, "XDG_CACHE_HOME": str(tmp_path)}) as both:
+    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    with started((run_code, code), (run_code, code), env=environment) as both:
         assert [process.communicate()[0] for process in both] == [b"True\n"] * 2
     (library,) = (tmp_path / "wavelet").iterdir()
     assert library.suffix == ".so"
@@ -281,13 +282,14 @@ def test_a_device_installs_what_the_environment_says(run):
 
 def test_a_build_that_fails_leaves_the_systems_allocator(run, tmp_path):
     """One warning, that says why; and nothing half-built in the cache."""
-    done = run(MAKE_TWO, WAVELET_CPU_ALLOCATOR="pool", CXX="false", XDG_CACHE_HOME=str(tmp_path))
+    bare = {"PATH": "/nowhere", "XDG_CACHE_HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    done = run(MAKE_TWO, WAVELET_CPU_ALLOCATOR="pool", CXX="/bin/false", **bare)
     assert (done.returncode, done.stdout) == (0, "false\n")
     assert done.stderr.count("AllocatorWarning") == 1
-    assert "WAVELET_CPU_ALLOCATOR=pool: false failed" in done.stderr
+    assert "WAVELET_CPU_ALLOCATOR=pool: /bin/false failed" in done.stderr
     assert "the system's allocator stays." in done.stderr
-    assert list((tmp_path / "wavelet").iterdir()) == []
-    done = run(MAKE_TWO, WAVELET_CPU_ALLOCATOR="pool", CXX="", PATH="/nowhere", XDG_CACHE_HOME=str(tmp_path))
+    assert list(tmp_path.rglob("*.so")) == []
+    done = run(MAKE_TWO, WAVELET_CPU_ALLOCATOR="pool", CXX="", **bare)
     assert "there is no C++ compiler: install g++" in done.stderr
 
 

@@ -24,8 +24,9 @@ from typing import NamedTuple
 import torch
 
 from wavelet._utils.text.warnings import AllocatorWarning, warn
-from wavelet.devices.building import BuildFailed, cached_library
-from wavelet.devices.building import find_compiler as find_compiler  # noqa: PLC0414  (released under this module)
+from wavelet.devices.building import BuildFailed, load_library
+from wavelet.devices.compilers import find_compiler as find_compiler  # noqa: PLC0414  (released under this module)
+from wavelet.devices.compilers import system_compilers
 
 VARIABLE = "WAVELET_CPU_ALLOCATOR"
 
@@ -201,7 +202,14 @@ def find_or_build() -> Path:
     if built is not None:
         return built
     try:
-        return cached_library(_FOLDER / "pool.cpp", _flags(), headers=[_FOLDER / "pool.hpp"])
+        return load_library(
+            _FOLDER / "pool.cpp",
+            _flags(),
+            _if_loadable,
+            compilers=system_compilers(),  # it shares exceptions with torch, so it needs the system's C++ library
+            how_to_install="install g++",
+            headers=[_FOLDER / "pool.hpp"],
+        )
     except BuildFailed as error:
         raise PoolUnavailable(str(error)) from error
 
@@ -222,6 +230,11 @@ def _prebuilt() -> Iterator[Path]:
                 yield path
 
 
+def _if_loadable(path: Path) -> Path:
+    ctypes.CDLL(str(path))
+    return path
+
+
 def _load(path: Path) -> ctypes.CDLL:
     try:
         library = ctypes.CDLL(str(path))
@@ -237,7 +250,7 @@ def _flags() -> list[str]:
     # torch.utils.cpp_extension would say the same, but needs setuptools.
     torch_folder = Path(torch.__file__).parent
     return [
-        *(f"-std=c++{17 if torch.__version__ < '2.12' else 20}", "-O2", "-fPIC", "-shared"),
+        *(f"-std=c++{17 if torch.__version__ < '2.12' else 20}", "-O2", "-fno-fast-math"),
         f"-D_GLIBCXX_USE_CXX11_ABI={int(torch.compiled_with_cxx11_abi())}",
         f'-DWAVELET_TORCH="{_torch_version()}"',
         *("-isystem", str(torch_folder / "include")),

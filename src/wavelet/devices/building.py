@@ -1,34 +1,33 @@
-"""Compiling Wavelet's C++ sources when they are first wanted, into a cache that all processes share."""
+"""Loading Wavelet's C++ sources when they are first wanted: from the cache, or else built into it."""
 
 from __future__ import annotations
 
 import ctypes
-import hashlib
-import os
 import platform
-import shlex
-import shutil
-import subprocess
 import sys
-import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import torch
+from torch import Tensor
 
 from wavelet._utils._torch.threads import openmp_entry
+from wavelet.devices import library_cache
+from wavelet.devices.compilers import BuildFailed as BuildFailed  # noqa: PLC0414  (released under this module)
+from wavelet.devices.compilers import Compiler, packaged_compilers, system_compilers
+from wavelet.devices.compilers import find_compiler as find_compiler  # noqa: PLC0414  (likewise)
 
-_COMPILER_LIMIT = 120.0
-"""In seconds. A build takes a few, so only a compiler that hangs reaches it."""
-_KERNEL_FLAGS = ("-std=c++17", "-O3", "-ffp-contract=fast", "-fPIC", "-shared")
+_Loaded = TypeVar("_Loaded")
+
+_KERNEL_FLAGS = ("-std=c++17", "-O3", "-fno-fast-math", "-ffp-contract=fast")
+"""The exponential rounds by adding and subtracting a constant, which a compiler must not simplify."""
 _INSTRUCTIONS = {"AVX2": ("-mavx2", "-mfma"), "AVX512": ("-mavx512f", "-mavx512dq", "-mfma")}
 """By torch's name for what the processor offers; NEON needs no flag. Unlike ``-march=native``, these flags tell apart
 the libraries of different machines that share a cache."""
-
-
-class BuildFailed(Exception):
-    """A library cannot be had; the message is a sentence without its full stop."""
+_TOLERANCE = 1e-5
+"""Of a kernel's relative error in its trial. Rounding gives a few times 1e-7, and a simplified exponential 0.1."""
 
 
 class LoadedKernel(NamedTuple):
@@ -39,8 +38,12 @@ class LoadedKernel(NamedTuple):
     run_on_threads: int
 
 
-def load_kernel(source: Path, name: str, flags: Sequence[str] = ()) -> LoadedKernel:
-    """Build a source for this processor, and load its functions ``name`` and ``name_workspace``.
+Trial = Callable[[LoadedKernel], Iterable[tuple[Tensor, Tensor]]]
+"""Makes a small call of a kernel, and returns each of its results together with torch's."""
+
+
+def load_kernel(source: Path, name: str, trial: Trial, flags: Sequence[str] = ()) -> LoadedKernel:
+    """Load the functions ``name`` and ``name_workspace`` of a source, built for this processor and compared with torch.
 
     Raises:
         BuildFailed: it cannot be had on this machine.
@@ -50,68 +53,85 @@ def load_kernel(source: Path, name: str, flags: Sequence[str] = ()) -> LoadedKer
     run_on_threads = openmp_entry()
     if run_on_threads is None:
         raise BuildFailed("this build of torch has no OpenMP threads that it could use")
-    instructions = _INSTRUCTIONS.get(torch.backends.cpu.get_cpu_capability(), ())
-    path = cached_library(source, [*_KERNEL_FLAGS, *instructions, *flags])
-    try:
+
+    def load(path: Path) -> LoadedKernel:
         library = ctypes.CDLL(str(path))
         run, workspace_size = library[name], library[f"{name}_workspace"]
-    except (OSError, AttributeError) as error:
-        raise BuildFailed(f"it cannot be loaded: {error}") from error
-    run.restype = None
-    workspace_size.restype = ctypes.c_int64
-    return LoadedKernel(run, workspace_size, run_on_threads)
+        run.restype = None
+        workspace_size.restype = ctypes.c_int64
+        kernel = LoadedKernel(run, workspace_size, run_on_threads)
+        # A new thread has none of the caller's modes, hooks, autocast or default device, and shows nothing to them.
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(_compare_with_torch, kernel, trial).result()
+        return kernel
+
+    instructions = _INSTRUCTIONS.get(torch.backends.cpu.get_cpu_capability(), ())
+    return load_library(
+        source,
+        [*_KERNEL_FLAGS, *instructions, *flags],
+        load,
+        compilers=[*system_compilers(), *packaged_compilers()],
+        how_to_install="install g++, or the extra wavelet-train[compiler]",
+    )
 
 
-def find_compiler() -> list[str] | None:
-    """The command of a C++ compiler: ``$CXX`` (with its arguments), g++ or clang++."""
-    candidates = (shlex.split(os.environ.get("CXX", "")), ["g++"], ["clang++"])
-    return next((command for command in candidates if command and shutil.which(command[0])), None)
+def load_library(
+    source: Path,
+    flags: Sequence[str],
+    load: Callable[[Path], _Loaded],
+    *,
+    compilers: Sequence[Compiler],
+    how_to_install: str,
+    headers: Sequence[Path] = (),
+) -> _Loaded:
+    """Return what ``load`` makes of the first library of a source that it accepts.
 
-
-def cached_library(source: Path, flags: Sequence[str], headers: Sequence[Path] = ()) -> Path:
-    """Return the shared library of a source file, and build it unless the cache has it.
+    Args:
+        source, flags: for the compiler.
+        load: refuses a library by raising `BuildFailed`, or what ``ctypes`` raises.
+        compilers: in the order of preference. What one has left in the cache is used even if it is not installed.
+        how_to_install: the remedy if none is installed.
+        headers: those of Wavelet's that the source includes.
 
     Raises:
-        BuildFailed: there is no compiler, the source does not compile, or the cache cannot be used.
+        BuildFailed: with the first thing that went wrong.
     """
-    compiler = find_compiler()
-    if compiler is None:
-        raise BuildFailed("there is no C++ compiler: install g++")
-    command = [*compiler, str(source), *flags]
+    failures: list[str] = []
+    for compiler in compilers:
+        try:
+            for path in _libraries(compiler, source, flags, headers):
+                try:
+                    return load(path)
+                except (BuildFailed, OSError, AttributeError) as error:
+                    failures.append(f"its library cannot be used: {error}")
+        except BuildFailed as error:
+            failures.append(str(error))
+    if not any(compiler.is_installed for compiler in compilers):
+        raise BuildFailed(f"there is no C++ compiler: {how_to_install}")
+    raise BuildFailed(failures[0])
+
+
+def _libraries(compiler: Compiler, source: Path, flags: Sequence[str], headers: Sequence[Path]) -> Iterator[Path]:
+    """Yield those in the cache, and then a new one in each of its folders, since one may forbid running code."""
+    name = f"{source.stem}-{_fingerprint([*compiler.options, *flags], [source, *headers])}"
+    yield from library_cache.find(name)
+    if not compiler.is_installed:
+        return
+    yield from library_cache.store(name, compiler.build(source, flags))
+    raise BuildFailed("it has no cache: set XDG_CACHE_HOME to a folder that only you may write to")
+
+
+def _fingerprint(flags: Sequence[str], sources: Sequence[Path]) -> str:
+    """Changes with the sources, the torch, the architecture and the flags, but not with the compiler's name."""
     try:
-        target = _cache() / f"{source.stem}-{_fingerprint(command, [source, *headers])}.so"
-        exists = target.exists()
-    except (OSError, RuntimeError) as error:
-        raise BuildFailed(f"its cache folder cannot be read: {error}") from error
-    if not exists:
-        _build(command, target)
-    return target
+        texts = [source.read_bytes() for source in sources]
+    except OSError as error:
+        raise BuildFailed(f"its source cannot be read: {error}") from error
+    return library_cache.digest_of(repr([torch.__version__, platform.machine(), flags, texts]).encode())
 
 
-def _fingerprint(command: list[str], sources: Sequence[Path]) -> str:
-    """Changes with the sources, the torch, the architecture, the compiler and its flags."""
-    digest = hashlib.sha256("\0".join([torch.__version__, platform.machine(), *command]).encode())
-    for source in sources:
-        digest.update(source.read_bytes())
-    return digest.hexdigest()[:16]
-
-
-def _cache() -> Path:
-    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(base, "wavelet")
-
-
-def _build(command: list[str], target: Path) -> None:
-    """Under a name of its own first: other processes may build too, and a build may be interrupted."""
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=target.parent, prefix="build-") as folder:
-            output = Path(folder, target.name)
-            full = [*command, "-o", str(output)]
-            done = subprocess.run(full, capture_output=True, text=True, timeout=_COMPILER_LIMIT, check=False)
-            if done.returncode != 0:
-                errors = [line.strip() for line in done.stderr.splitlines() if "error" in line] or [done.stderr.strip()]
-                raise BuildFailed(f"{command[0]} failed: {errors[0]}")
-            output.replace(target)
-    except (OSError, RuntimeError, subprocess.TimeoutExpired) as error:  # RuntimeError: no home folder
-        raise BuildFailed(f"it could not be built: {error}") from error
+def _compare_with_torch(kernel: LoadedKernel, trial: Trial) -> None:
+    for found, wanted in trial(kernel):
+        error = float((found - wanted).detach().norm() / wanted.detach().norm())
+        if not error <= _TOLERANCE:  # NaN fails too
+            raise BuildFailed(f"it differs from torch by {error:.2g}, so set CXX to another compiler")

@@ -71,6 +71,7 @@ def test_short_help(wavelet):
 def test_doctor_says_why_the_pool_cannot_be_built(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "file"))
     monkeypatch.delenv(allocator.VARIABLE, raising=False)
     monkeypatch.setattr(allocator, "_prebuilt", lambda: iter(()))
     monkeypatch.setattr(doctor, "allocator_in_use", allocator.standard_allocator)

@@ -1,6 +1,6 @@
 """The fast attention inside the engine, beside each of the other features."""
 
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import torch
@@ -12,6 +12,7 @@ from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selectiv
 import wavelet
 from tests.engine.synchronous.budget.test_choices import MIB, peak  # noqa: F401
 from tests.exchange.ranks import run
+from tests.support.compilers import hide_compilers, use_empty_cache
 from tests.support.texts import (
     WORDS,
     assert_close,
@@ -163,14 +164,16 @@ def test_under_autocast():
     assert engine.schedule.rewritten == (FAST,)
 
 
-def test_without_a_compiler_plain_torch_leaves_out_the_padding(monkeypatch):
+def test_without_a_compiler_plain_torch_leaves_out_the_padding(monkeypatch, tmp_path):
     assert "compiled kernel" in doctor._attention().sentence
-    monkeypatch.setenv("PATH", "/nowhere")
-    monkeypatch.delenv("CXX", raising=False)
-    monkeypatch.setattr("wavelet.waves.kernels.attention.native_attention", native_attention.__wrapped__)
+    use_empty_cache(monkeypatch, tmp_path)
+    hide_compilers(monkeypatch)
+    monkeypatch.setattr("wavelet.waves.kernels.attention.native_attention", cache(native_attention.__wrapped__))
     model = Transformer(learned)
-    with wavelet.Wavelet(model, None, next_token, **WHOLE) as engine:
+    with wavelet.Wavelet(model, None, next_token, **WHOLE) as engine, pytest.warns(wavelet.KernelWarning) as caught:
         assert_plain(engine, model, next_token, long_texts(), path="whole skipping")
+    (warning,) = caught
+    assert "install g++, or the extra wavelet-train[compiler]" in str(warning.message)
     assert engine.schedule.rewritten == (FAST,)
     assert "plain torch" in doctor._attention().sentence
     assert "install g++" in doctor._attention().sentence

@@ -26,6 +26,10 @@ class AllocatorWarning(WaveletWarning, RuntimeWarning):
     """The requested CPU allocator is unavailable."""
 
 
+class KernelWarning(WaveletWarning):
+    """A compiled CPU kernel is unavailable, so training is slower."""
+
+
 class ExchangeWarning(WaveletWarning):
     """A distributed strategy may not train as intended."""
 

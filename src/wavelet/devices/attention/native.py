@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
+from wavelet._utils.text.warnings import KernelWarning, warn
+from wavelet.devices.attention.dropout import Dropout
 from wavelet.devices.attention.problem import Gradients, Output, PackedRows, Problem
-from wavelet.devices.building import BuildFailed, load_kernel
+from wavelet.devices.attention.ranges import Ranges
+from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
 
 _SOURCE = Path(__file__).with_name("attention.cpp")
 _VIEWS = (
@@ -27,6 +29,8 @@ _MAX_PART = 2**15
 """The most numbers in the keys of one task. With the values and the gradients of both, they take 512 KiB of a cache."""
 _MAX_KEYS_PER_PART = 512
 """The same for small heads, whose weights take more room than their keys. Long texts then have tasks for 64 threads."""
+_TRIAL_SHAPE = (2, 2, 41, 19)
+"""Samples, heads, tokens and features. The last two fill a block and a vector, and leave a remainder."""
 
 
 class _View(ctypes.Structure):
@@ -61,8 +65,8 @@ class NativeAttention:
     """
 
     def __init__(self, flags: Sequence[str] = (), *, max_keys_per_part: int = _MAX_KEYS_PER_PART) -> None:
-        self._kernel = load_kernel(_SOURCE, "wavelet_attention", flags)
         self._max_keys_per_part = max_keys_per_part
+        self._kernel = load_kernel(_SOURCE, "wavelet_attention", self._try, flags)
 
     def forward(self, problem: Problem) -> Output:
         """Return the output. The backward needs it too, if no task sees all keys."""
@@ -91,6 +95,23 @@ class NativeAttention:
             bias_gradient=mask,
         )
         return Gradients(query, key, value, mask)
+
+    def _try(self, kernel: LoadedKernel) -> Iterable[tuple[Tensor, Tensor]]:
+        """Return the output and the gradients of a causal call, each with those of the formula in float64."""
+        self._kernel = kernel
+        _, _, num_tokens, size = _TRIAL_SHAPE
+        tensors = torch.randn(4, *_TRIAL_SHAPE, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
+        query, key, value, output_gradient = tensors
+        ranges = Ranges.without_mask(num_tokens, num_tokens, is_causal=True)
+        problem = Problem(query, key, value, None, ranges, size**-0.5, Dropout())
+        output, kept = self.forward(problem)
+        gradients = self.backward(problem, kept, output_gradient, of_mask=False)
+
+        query, key, value = (tensor.double().requires_grad_() for tensor in (query, key, value))
+        causal_bias = query.new_full((num_tokens, num_tokens), -math.inf).triu(1)
+        wanted = (query @ key.mT * problem.scale + causal_bias).softmax(-1) @ value
+        wanted_gradients = torch.autograd.grad(wanted, (query, key, value), output_gradient.double())
+        return [(output, wanted), *zip(gradients[:3], wanted_gradients, strict=True)]
 
     def _keys_per_part(self, problem: Problem) -> int:
         size = max(problem.key.size(3), problem.value.size(3))
@@ -132,11 +153,11 @@ class NativeAttention:
 
 @functools.cache
 def native_attention() -> NativeAttention | None:
-    """Return the kernel, which the first call builds; None if it cannot be had."""
+    """Return the kernel, which the first call loads. If it cannot be had, warn once and return None."""
     try:
         return NativeAttention()
     except BuildFailed as error:
-        logging.getLogger("wavelet").info("Attention runs in plain torch, because %s.", str(error))
+        warn(f"attention runs without Wavelet's kernel, which is slower, because {error}.", KernelWarning)
         return None
 
 

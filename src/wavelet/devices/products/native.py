@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import logging
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from wavelet.devices.building import BuildFailed, load_kernel
+from wavelet._utils.text.warnings import KernelWarning, warn
+from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
 
 _SOURCE = Path(__file__).with_name("products.cpp")
+_TRIAL_SIZE = 71
+"""Of square matrices. It fills a tile in each direction, and leaves a remainder."""
 
 
 class _Call(ctypes.Structure):
@@ -33,7 +36,7 @@ class NativeProduct:
     """
 
     def __init__(self) -> None:
-        self._kernel = load_kernel(_SOURCE, "wavelet_product")
+        self._kernel = load_kernel(_SOURCE, "wavelet_product", self._try)
 
     def multiply(self, left: Tensor, right: Tensor, bias: Tensor | None = None) -> Tensor:
         """Return ``left @ right + bias`` without a graph, for float32 matrices in main memory that are not empty."""
@@ -47,6 +50,15 @@ class NativeProduct:
         assert (total.is_contiguous(), total.shape) == (True, (len(left), right.size(1))), "it would write beyond it"
         self._run(left, right, total, total)
         increment_version(total)
+
+    def _try(self, kernel: LoadedKernel) -> Iterable[tuple[Tensor, Tensor]]:
+        """Return a product in each of the two layouts, with torch's in float64."""
+        self._kernel = kernel
+        generator = torch.Generator().manual_seed(0)
+        left, right = torch.randn(2, _TRIAL_SIZE, _TRIAL_SIZE, dtype=torch.float32, generator=generator)
+        wanted = left.double() @ right.double()
+        bias = right[0]
+        return [(self.multiply(left, right, bias), wanted + bias), (self.multiply(right.t(), left.t()), wanted.t())]
 
     def _run(self, left: Tensor, right: Tensor, addend: Tensor | None, result: Tensor) -> None:
         rows, depth = left.shape
@@ -75,11 +87,11 @@ def _without_gaps(matrix: Tensor) -> tuple[Tensor, bool]:
 
 @functools.cache
 def native_product() -> NativeProduct | None:
-    """Return the kernel, which the first call builds; None if it cannot be had."""
+    """Return the kernel, which the first call loads. If it cannot be had, warn once and return None."""
     try:
         return NativeProduct()
     except BuildFailed as error:
-        logging.getLogger("wavelet").info("Linear layers use torch's products, because %s.", str(error))
+        warn(f"linear layers run without Wavelet's kernel, which is slower, because {error}.", KernelWarning)
         return None
 
 

@@ -1,0 +1,91 @@
+"""The cache of compiled libraries, which all processes of one user share, also across machines.
+
+1. A file's name ends in the digest of its contents. A damaged file is never loaded, which could kill the process.
+2. Only what no other user can write is loaded, since it runs as this user's code.
+3. An intact file is never replaced. Over NFS that would kill the processes that have loaded it on other machines.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+_ROOT = 0
+_DIGEST_LENGTH = 16
+"""In hexadecimal digits. It guards against accidents only, and the permissions against other users."""
+
+
+def digest_of(contents: bytes) -> str:
+    """Return a checksum that is short enough for a file's name."""
+    return hashlib.sha256(contents).hexdigest()[:_DIGEST_LENGTH]
+
+
+def folders() -> list[Path]:
+    """Return the user's cache folder, and a temporary one for a home that cannot be used."""
+    found = []
+    with suppress(OSError, RuntimeError):  # the user has no home
+        found.append(Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "wavelet").resolve())
+    with suppress(OSError, RuntimeError):
+        found.append(Path(tempfile.gettempdir(), f"wavelet-{os.geteuid()}").resolve())
+    return found
+
+
+def find(name: str) -> list[Path]:
+    """Return the libraries of this name that are safe to load. Each compiler may have left another."""
+    found: list[Path] = []
+    for folder in folders():
+        with suppress(OSError):
+            if _is_private(folder):
+                found += filter(_is_intact, sorted(folder.glob(f"{name}-*.so")))
+    return found
+
+
+def store(name: str, contents: bytes) -> Iterator[Path]:
+    """Put a library into one folder after another, and yield its path in each that takes it."""
+    for folder in folders():
+        target = folder / f"{name}-{digest_of(contents)}.so"
+        with suppress(OSError):
+            _make_private(folder)
+            _publish(contents, target)
+            yield target
+
+
+def _is_private(path: Path) -> bool:
+    status = path.stat()
+    return status.st_uid in (os.geteuid(), _ROOT) and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+
+
+def _is_intact(library: Path) -> bool:
+    try:
+        return _is_private(library) and library.stem.endswith(digest_of(library.read_bytes()))
+    except OSError:
+        return False
+
+
+def _make_private(folder: Path) -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not _is_private(folder) and folder.stat().st_uid == os.geteuid():
+        folder.chmod(0o700)  # earlier releases left the mode to the umask
+    if not _is_private(folder):
+        raise PermissionError(f"other users may write to {folder}")
+
+
+def _publish(contents: bytes, target: Path) -> None:
+    """Write under another name first, so that no process sees a part of the file."""
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix="build-") as folder:
+        draft = Path(folder, target.name)
+        with draft.open("wb") as file:
+            file.write(contents)
+            file.flush()
+            os.fsync(file.fileno())
+        draft.chmod(0o644)
+        try:
+            os.link(draft, target)
+        except OSError:  # the name is taken, or the file system has no hard links
+            if not _is_intact(target):
+                draft.replace(target)
