@@ -164,6 +164,17 @@ def test_under_autocast():
     assert engine.schedule.rewritten == (FAST,)
 
 
+def test_a_kernel_that_is_first_missed_in_a_measurement_still_warns(monkeypatch, tmp_path):
+    use_empty_cache(monkeypatch, tmp_path)
+    hide_compilers(monkeypatch)
+    monkeypatch.setattr("wavelet.waves.kernels.attention.native_attention", cache(native_attention.__wrapped__))
+    model = Transformer(learned)
+    engine = wavelet.Wavelet(model, None, next_token, budget="1GiB", **WHOLE)
+    with engine, pytest.warns(wavelet.KernelWarning) as caught:
+        assert_plain(engine, model, next_token, long_texts(), path="whole skipping")
+    assert [warning.category for warning in caught].count(wavelet.KernelWarning) == 1
+
+
 def test_without_a_compiler_plain_torch_leaves_out_the_padding(monkeypatch, tmp_path):
     assert "compiled kernel" in doctor._attention().sentence
     use_empty_cache(monkeypatch, tmp_path)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from types import FrameType
@@ -21,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from wavelet._utils._torch.autograd import clear_cached_weights, next_hook_number, remove_users_hooks
 from wavelet._utils._torch.modules import watching_modules
 from wavelet._utils._torch.tensors import storage_id
+from wavelet._utils.text.warnings import without_recurring_warnings
 from wavelet.devices.device import Device, RandomState
 from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.exchange.transport.fsdp import is_sharded
@@ -212,8 +212,7 @@ def rehearsal(
     random_state = RandomState(device)
     gradients = take_gradients(parameters)
     try:
-        with warnings.catch_warnings(), state.watching() if watches else nullcontext():
-            warnings.simplefilter("ignore")  # the real forward will give them
+        with without_recurring_warnings(), state.watching() if watches else nullcontext():
             yield state
     finally:
         state.restore()
