@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from wavelet import _moved, exchange, testing
+from typing import TYPE_CHECKING
+
+from wavelet import _moved
+from wavelet._utils.lazy import export_lazily
 from wavelet._utils.text.warnings import (
     AllocatorWarning,
     BudgetWarning,
@@ -15,19 +18,22 @@ from wavelet._utils.text.warnings import (
     WaveletWarning,
 )
 from wavelet._version import __version__
-from wavelet.checkpoints import CheckpointError, Checkpoints
-from wavelet.engine import Wavelet
-from wavelet.engine.common.step import LostBatchError, Step
-from wavelet.engine.measure import profile
-from wavelet.exchange import ExchangeError
-from wavelet.jobs.balanced import BalancedBatches
-from wavelet.jobs.job import Job
-from wavelet.jobs.position import LoaderPosition
-from wavelet.waves.memory.plan import BudgetError, Plan
-from wavelet.waves.memory.plan import make_plan as plan
-from wavelet.waves.memory.profile import Profile
-from wavelet.waves.schedules import Schedule
-from wavelet.waves.turns import NoProgressError
+
+if TYPE_CHECKING:
+    from wavelet import exchange, testing
+    from wavelet.checkpoints import CheckpointError, Checkpoints
+    from wavelet.engine import Wavelet
+    from wavelet.engine.common.step import LostBatchError, Step
+    from wavelet.engine.measure import profile
+    from wavelet.exchange import ExchangeError
+    from wavelet.jobs.balanced import BalancedBatches
+    from wavelet.jobs.job import Job
+    from wavelet.jobs.position import LoaderPosition
+    from wavelet.waves.memory.plan import BudgetError, Plan
+    from wavelet.waves.memory.plan import make_plan as plan
+    from wavelet.waves.memory.profile import Profile
+    from wavelet.waves.schedules import Schedule
+    from wavelet.waves.turns import NoProgressError
 
 __all__ = [
     "AllocatorWarning",
@@ -61,3 +67,22 @@ __all__ = [
 ]
 
 _moved.install()
+export_lazily(
+    __name__,
+    BalancedBatches="jobs.balanced:BalancedBatches",
+    BudgetError="waves.memory.plan:BudgetError",
+    CheckpointError="checkpoints:CheckpointError",
+    Checkpoints="checkpoints:Checkpoints",
+    ExchangeError="exchange:ExchangeError",
+    Job="jobs.job:Job",
+    LoaderPosition="jobs.position:LoaderPosition",
+    LostBatchError="engine.common.step:LostBatchError",
+    NoProgressError="waves.turns:NoProgressError",
+    Plan="waves.memory.plan:Plan",
+    Profile="waves.memory.profile:Profile",
+    Schedule="waves.schedules:Schedule",
+    Step="engine.common.step:Step",
+    Wavelet="engine:Wavelet",
+    plan="waves.memory.plan:make_plan",
+    profile="engine.measure:profile",
+)

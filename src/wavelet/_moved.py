@@ -7,10 +7,13 @@ import importlib
 import importlib.util
 import sys
 import warnings
+from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+from wavelet._utils.lazy import export_lazily
 
 PATHS: dict[str, str] = {
     "_torch": "_utils._torch",
@@ -196,7 +199,7 @@ def current_path(path: str) -> str:
     return path
 
 
-def moved(module: str, name: str) -> Any:
+def moved(module: str, name: str, *, stacklevel: int = 2) -> Any:
     """Look up a name that ``module`` used to have; this serves as the module's ``__getattr__``."""
     path = f"{module}.{name}".removeprefix("wavelet.")
     if path in MODULES or path in PATHS:
@@ -207,13 +210,56 @@ def moved(module: str, name: str) -> Any:
         found = importlib.import_module(f"wavelet.{home}")
         if (renamed or name) in vars(found):
             where = f"wavelet.{home}{'.' * bool(renamed)}{renamed}"
-            warnings.warn(f"{module}.{name} has moved to {where}.", DeprecationWarning, stacklevel=2)
+            warnings.warn(f"{module}.{name} has moved to {where}.", DeprecationWarning, stacklevel=stacklevel)
             return getattr(found, renamed or name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
+def _give_old_names(module: ModuleType) -> None:
+    """Let a module find the names that it had under any of its paths."""
+
+    def look_up(name: str) -> Any:
+        old_paths = (f"{owner}.{name}".removeprefix("wavelet.") for owner in _OWNERS[module.__name__])
+        path = next((path for path in old_paths if path in _OLD_NAMES), None)
+        return moved(module.__name__ if path is None else f"wavelet.{path}".rpartition(".")[0], name, stacklevel=3)
+
+    vars(module)["__getattr__"] = look_up
+    if hasattr(module, "__path__"):  # ``import wavelet`` used to import its submodules
+        export_lazily(module.__name__)
+
+
+def _owners() -> dict[str, list[str]]:
+    """The modules that have lost a name or a submodule, by their present names, with the old names of each."""
+    owners: dict[str, list[str]] = {}
+    for old in sorted({path.rpartition(".")[0] for path in _OLD_NAMES} - MODULES.keys()):
+        owners.setdefault(f"wavelet.{current_path(old)}".rstrip("."), []).append(f"wavelet.{old}".rstrip("."))
+    return owners
+
+
+_OLD_NAMES = {*PATHS, *MODULES, *NAMES}
+_OWNERS = _owners()
+
+
+class _OwnerLoader(Loader):
+    """Loads one of `_OWNERS` with its own loader, and then gives it its old names."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _give_old_names(module)
+
+
 class _Importer(MetaPathFinder, Loader):
-    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(self, fullname: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        if fullname in _OWNERS:
+            return self._spec_of_owner(fullname, path)
         package, _, rest = fullname.partition(".")
         if package != "wavelet" or (rest not in MODULES and current_path(rest) == rest):
             return None
@@ -227,11 +273,17 @@ class _Importer(MetaPathFinder, Loader):
         else:
             sys.modules[module.__name__] = importlib.import_module(f"wavelet.{current_path(path)}")
 
+    def _spec_of_owner(self, fullname: str, path: Sequence[str] | None) -> ModuleSpec | None:
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec = finder.find_spec(fullname, path) if hasattr(finder, "find_spec") else None
+            if spec is not None and spec.loader is not None:
+                spec.loader = _OwnerLoader(spec.loader)
+                return spec
+        return None
+
 
 def install() -> None:
     """Make the old paths available, both to ``import`` and as attributes of their packages."""
     sys.meta_path.insert(0, _Importer())  # first, or Python would load a moved package's modules a second time
-    for owner in {f"wavelet.{path}".rpartition(".")[0] for path in (*PATHS, *MODULES, *NAMES)}:
-        if owner.removeprefix("wavelet.") not in MODULES:
-            module = importlib.import_module(f"wavelet.{current_path(owner[8:])}" if "." in owner else owner)
-            vars(module)["__getattr__"] = functools.partial(moved, owner)
+    for name in _OWNERS.keys() & sys.modules.keys():
+        _give_old_names(sys.modules[name])

@@ -11,7 +11,7 @@ from tests.support.texts import Text, assert_plain, next_token, texts
 from tests.support.torch_versions import IS_OLDEST
 from wavelet._utils._torch import interception, resizing, self_tests
 from wavelet._utils._torch.patches import Patch, wrap_attribute
-from wavelet.tools.cli import doctor
+from wavelet.tools.cli import diagnoses
 
 pytestmark = pytest.mark.usefixtures("fresh_self_tests", "large_models")
 VERSION = f"torch {torch.__version__} does not let Wavelet"
@@ -66,7 +66,7 @@ def test_a_feature_stays_off_if_its_interface_has_changed(change, purpose, path,
         assert_plain(engine, model, next_token, texts(), path=path)
     assert f"{VERSION} {purpose}" in engine.schedule.reason
     assert not engine.schedule.rewritten
-    found = {diagnosis.name: diagnosis for diagnosis in doctor._interfaces()}
+    found = {diagnosis.name: diagnosis for diagnosis in diagnoses._interfaces()}
     assert f"{VERSION} {purpose}" in found["skipping and faster kernels"].sentence
     assert found["microbatches"].status == ("missing" if path == "whole" else "good")
 

@@ -6,6 +6,7 @@ Nothing here may start a thread or a process group: a forked process would have 
 import atexit
 import contextlib
 import gc
+import importlib
 import os
 import pickle
 import select
@@ -26,6 +27,10 @@ import transformers.models.gpt2.modeling_gpt2  # noqa: F401  (with it, all that 
 from huggingface_hub import constants
 
 import wavelet.tools.cli.app  # noqa: F401
+
+# The package and the commands import these only when they need them.
+for name in ("bench_paired", "bench_paper", "bench_systems", "diagnoses", "saving", "simulation", "train_results"):
+    importlib.import_module(f"wavelet.tools.cli.{name}")
 
 from . import models  # noqa: F401
 

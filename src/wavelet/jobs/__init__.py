@@ -1,8 +1,15 @@
 """Provides the built-in training jobs, and loads jobs from the user's own files."""
 
-from wavelet.jobs.job import Evaluation, Job, kept_random_state, set_seeds
-from wavelet.jobs.loading import JobFileError, describe, load, names
-from wavelet.jobs.pretrained import FineTuning
+from typing import TYPE_CHECKING
+
+from wavelet._utils.lazy import export_lazily
+from wavelet.jobs.catalogue import describe, names
+from wavelet.jobs.errors import JobFileError
+from wavelet.jobs.settings import FineTuning
+
+if TYPE_CHECKING:
+    from wavelet.jobs.job import Evaluation, Job, kept_random_state, set_seeds
+    from wavelet.jobs.loading import load
 
 __all__ = [
     "Evaluation",
@@ -15,3 +22,12 @@ __all__ = [
     "names",
     "set_seeds",
 ]
+
+export_lazily(
+    __name__,
+    Evaluation="job:Evaluation",
+    Job="job:Job",
+    kept_random_state="job:kept_random_state",
+    load="loading:load",
+    set_seeds="job:set_seeds",
+)

@@ -14,37 +14,19 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
+from wavelet._utils.phases import Phase, in_phase
+from wavelet.jobs.catalogue import JOBS, is_named_job, names
+from wavelet.jobs.errors import JobFileError
 from wavelet.jobs.job import Job, set_seeds
-from wavelet.jobs.pretrained import FineTuning, text_job
-from wavelet.jobs.suite import JOBS, named_job
-
-_DESCRIPTIONS = {
-    "char-lstm": "two-layer LSTM on the characters of Python's standard library",
-    "char-gpt": "small transformer with dropout on the characters of Python's standard library",
-    "digits-cnn": "residual convolutions with BatchNorm on scikit-learn's handwritten digits",
-    "digits-mobile": "depthwise convolutions with BatchNorm on scikit-learn's handwritten digits",
-    "mlp-small-ops": "deep perceptron of many tiny operators, bound by the interpreter: the hard case",
-}
-
-
-def names() -> tuple[str, ...]:
-    """The names of the built-in jobs."""
-    return tuple(_DESCRIPTIONS)
-
-
-def describe(name: str) -> str:
-    """What the built-in job `name` trains on what, in one line."""
-    return _DESCRIPTIONS[name]
+from wavelet.jobs.pretrained import text_job
+from wavelet.jobs.settings import FineTuning, TrainingData
+from wavelet.jobs.suite import named_job
 
 
 def built_in(name: str) -> Callable[..., Job]:
     """The function ``job(*, seed, batch_size)`` that makes the built-in job `name`."""
     module = import_module(f"wavelet.jobs.{'characters' if name.startswith('char') else 'digits'}")
     return cast("Callable[..., Job]", getattr(module, name.replace("-", "_")))
-
-
-class JobFileError(RuntimeError):
-    """The user's job file raised an exception, which is this one's ``__cause__``."""
 
 
 def load(
@@ -54,6 +36,7 @@ def load(
     batch_size: int | None = None,
     device: str = "cpu",
     fine_tuning: FineTuning | None = None,
+    data: TrainingData | None = None,
 ) -> Job:
     """Make the job that `spec` names.
 
@@ -69,6 +52,7 @@ def load(
         batch_size: samples in one batch of one rank, for a function that takes ``batch_size``; None: the job's own.
         device: where to move the model and the optimizer's state; ``"cpu"`` leaves them where the job has put them.
         fine_tuning: the data and settings for a pretrained model.
+        data: what ``fine_tuning.read_data()`` has returned, so that it is not read again.
 
     Raises:
         ValueError: no such job, file or function; a function that takes or returns something else; an argument out
@@ -78,7 +62,7 @@ def load(
     if batch_size is not None and (not isinstance(batch_size, int) or isinstance(batch_size, bool) or batch_size < 1):
         raise ValueError(f"batch_size={batch_size!r} is not possible: give a whole number from 1.")
     set_seeds(seed)
-    if spec in JOBS and not (fine_tuning and Path(spec).is_dir() and Path(fine_tuning.data or "").is_file()):
+    if is_named_job(spec, fine_tuning):
         if fine_tuning and fine_tuning.more_data:
             raise ValueError(f"The job {spec} takes one --data folder. If it is your model's folder, write ./{spec}.")
         return _on(device, named_job(spec, fine_tuning, seed=seed, batch_size=batch_size))
@@ -87,11 +71,16 @@ def load(
             raise ValueError(f"{spec} has its own data and settings: --data and its options need a Hugging Face model.")
         if fine_tuning.data is None:
             raise ValueError(f"The model {spec} needs texts to train on: give --data FILE.")
-        examples = fine_tuning.read(fine_tuning.data)
-        return _on(device, text_job(spec, examples, fine_tuning, seed=seed, batch_size=batch_size))
+        data = data or fine_tuning.read_data()
+        return _on(device, text_job(spec, data, fine_tuning, seed=seed, batch_size=batch_size))
+    return _on(device, _from_code(spec, seed, batch_size))
+
+
+@in_phase(Phase.LOADING)
+def _from_code(spec: str, seed: int, batch_size: int | None) -> Job:
     if spec in names():
         function = built_in(spec)
-        return _on(device, function(**_arguments(function, spec, seed, batch_size)))
+        return function(**_arguments(function, spec, seed, batch_size))
     path, name = _split(spec)
     function, what = _find(path, name), f"{name}() in {path}"
     arguments = _arguments(function, what, seed, batch_size)
@@ -100,7 +89,7 @@ def load(
         job = function(**arguments)
     if not isinstance(job, Job):
         raise ValueError(f"{what} returned an object of type {type(job).__name__}: let it return a wavelet.Job.")
-    return _on(device, replace(job, seed=seed, name=job.name or path.stem))
+    return replace(job, seed=seed, name=job.name or path.stem)
 
 
 def _on(device: str, job: Job) -> Job:

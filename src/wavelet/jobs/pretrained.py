@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import json
 import math
 import random
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
@@ -18,94 +19,24 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.batches import num_ranks, own_rank
-from wavelet.jobs.data.rows import parse_condition
-from wavelet.jobs.datafile import Examples, read_examples
+from wavelet.jobs.datafile import Examples
 from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
-from wavelet.jobs.summary import summarize
-from wavelet.jobs.tokens import IGNORED, collate, describe, tokenize
+from wavelet.jobs.settings import FineTuning as FineTuning  # noqa: PLC0414  # released under this path too
+from wavelet.jobs.settings import TrainingData, num_held_out
+from wavelet.jobs.summary import part_lines
+from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
 
 _MAX_LENGTH = 512
-_MAX_HELD_OUT = 1000
+_LORA_DROPOUT = 0.05
+CLASSES_FILE = "classes.json"
+"""Lists a classifier's classes beside an adapter, which has no configuration of the model."""
 
 
 class ModelUnavailable(ValueError):
     """The model is neither a folder nor cached, and cannot be downloaded."""
-
-
-@dataclass(frozen=True)
-class FineTuning:
-    """The data and settings of a fine-tuning job. Most fields are command-line options of the same name.
-
-    Args:
-        data: the training data, as a file, a folder or a pattern; for a benchmark job, the folder that holds it.
-        validation: data like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
-        task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
-        lora: the rank of LoRA adapters; by default all weights train.
-        learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA.
-        max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
-        pair_column: the second text of a pair, or a text that is appended to the prompt.
-        answer_column: the text to generate, which is all that the loss covers.
-        reasoning_column: the column or message field to train on before each answer, between ``<think>`` tags.
-        ignore_column: the columns and message fields to treat as if they were not there.
-        drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
-        more_data: further sources after `data`, as a repeated ``--data`` gives them.
-        more_validation: further sources after `validation`.
-    """
-
-    data: str | None = None
-    validation: str | None = None
-    task: str | None = None
-    text_column: str | None = None
-    label_column: str | None = None
-    lora: int | None = None
-    learning_rate: float | None = None
-    max_length: int | None = None
-    pair_column: str | None = None
-    answer_column: str | None = None
-    reasoning_column: str | None = None
-    ignore_column: Sequence[str] | None = None
-    drop_rows: Sequence[str] | None = None
-    more_data: Sequence[str] | None = None
-    more_validation: Sequence[str] | None = None
-
-    def __post_init__(self) -> None:
-        if self.task not in (None, "classification", "regression", "lm"):
-            raise ValueError(f"--task {self.task} is not known: give classification, regression or lm.")
-        if self.task == "lm" and self.label_column:
-            raise ValueError("--task lm uses no labels: leave out --label-column.")
-        if self.answer_column and (self.label_column or self.task not in (None, "lm")):
-            other = "--label-column" if self.label_column else f"--task {self.task}"
-            raise ValueError(f"--answer-column trains a language model, and {other} does not: leave out one of them.")
-        if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
-            raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
-        for name in ("ignore_column", "drop_rows", "more_data", "more_validation"):
-            if isinstance(value := getattr(self, name), str):
-                raise ValueError(f"{name} takes a list: give [{value!r}].")
-        for condition in self.drop_rows or ():
-            parse_condition(condition)
-
-    def read(self, path: str | Path, like: Examples | None = None) -> Examples:
-        """Read the training data at `path` and in `more_data`; with `like`, validation data for its task instead."""
-        more = self.more_validation if like else self.more_data
-        return read_examples(
-            _paths(path, more),
-            task=self.task,
-            text_column=self.text_column,
-            pair_column=self.pair_column,
-            label_column=self.label_column,
-            answer_column=self.answer_column,
-            reasoning_column=self.reasoning_column,
-            ignore_columns=self.ignore_column or (),
-            drop_rows=self.drop_rows or (),
-            held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
-            like=like,
-        )
-
-
-def _paths(first: str | Path, more: Sequence[str] | None) -> list[Path]:
-    return [Path(path).expanduser() for path in (first, *(more or ()))]
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -114,12 +45,18 @@ class PretrainedJob(Job):
 
     Keyword Args:
         summary: lines that say what was read, for the user to check before training.
+        tokenized: lines that say what the tokenizer has made of it.
         has_answers: whether the loss covers only answers.
+        has_pairs: whether the model reads pairs of texts.
+        frozen_at_random: the parameters that are neither pretrained nor trained, which an adapter would lack.
     """
 
     tokenizer: Any = None
     summary: Sequence[str] = ()
+    tokenized: Sequence[str] = ()
     has_answers: bool = False
+    has_pairs: bool = False
+    frozen_at_random: Sequence[str] = ()
 
     def evaluate(self) -> Evaluation:
         """Return the validation loss and accuracy. With answers, the loss is the mean over all their tokens."""
@@ -137,9 +74,24 @@ class PretrainedJob(Job):
             if self.tokenizer is not None:
                 self.tokenizer.save_pretrained(folder)
 
+    def save_adapter(self, folder: Path) -> None:
+        """Write the LoRA adapters, a new head and the tokenizer, without the pretrained weights."""
+        model: Any = self.model
+        with _quiet_transformers():
+            model.save_pretrained(folder, save_embedding_layers=False)  # to decide that, PEFT would ask the hub
+            self.tokenizer.save_pretrained(folder)
+        if model.config.problem_type:
+            classes = [name for _, name in sorted(model.config.id2label.items())]
+            (folder / CLASSES_FILE).write_text(json.dumps(classes, indent=1) + "\n", encoding="utf-8")
+
 
 def text_job(
-    source: str, examples: Examples, settings: FineTuning, *, seed: int = 0, batch_size: int | None = None
+    source: str,
+    examples: Examples | TrainingData,
+    settings: FineTuning,
+    *,
+    seed: int = 0,
+    batch_size: int | None = None,
 ) -> PretrainedJob:
     """Fine-tune the model `source` on shuffled batches that are padded to their longest text.
 
@@ -147,30 +99,27 @@ def text_job(
         ValueError: the model cannot be loaded, or does not suit the examples.
         ImportError: transformers or PEFT is not installed.
     """
-    classes = examples.classes
-    if len(classes) == 1:
-        raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
-    held_out = settings.read(settings.validation, like=examples) if settings.validation else None
+    if settings.lora_dropout is not None and not settings.lora:
+        raise ValueError("--lora-dropout is for LoRA adapters: give their rank too, as in --lora 8.")
+    data = examples if isinstance(examples, TrainingData) else settings.with_validation(examples)
+    examples = data.examples
     has_head = examples.task != "lm"
-    config = _configuration(source, examples.task, classes)
-    tokenizer = _tokenizer(source, config, settings.max_length)
-    samples = tokenize(examples, tokenizer, config.label2id)
-    limit, first = tokenizer.model_max_length, samples[0]
-    num_cut = sum(len(sample.tokens) == limit for sample in samples)
-    if num_cut and settings.max_length is None:
-        warn(f"{num_cut} of {len(samples)} texts are cut off at {limit} tokens (--max-length).", DataWarning)
-    if held_out:
-        validation = tokenize(held_out, tokenizer, config.label2id)
-    else:
+    with in_phase(Phase.TOKENIZING):
+        config = _configuration(source, examples.task, examples.classes)
+        tokenizer = _tokenizer(source, config, settings.max_length)
+        samples = tokenize(examples, tokenizer, config.label2id)
+        validation = tokenize(data.validation, tokenizer, config.label2id) if data.validation else []
+    tokenized = _about_tokens(samples, tokenizer, is_length_chosen=settings.max_length is not None)
+    if not data.validation:
         random.Random(0).shuffle(samples)  # every seed holds out the same examples
-        count = min(len(samples) // 10, _MAX_HELD_OUT)
+        count = num_held_out(len(samples))
         validation, samples = samples[:count], samples[count:]
     validation.sort(key=lambda sample: len(sample.tokens))
 
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
-    model = load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
+    model, new = _load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     if settings.lora:
-        model = with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM")
+        model = with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM", dropout=settings.lora_dropout)
     size = min(batch_size or (32 if has_head else 8), len(samples))
     loader: Any = functools.partial(
         DataLoader, batch_size=size, collate_fn=functools.partial(collate, pad=tokenizer.pad_token_id)
@@ -182,26 +131,52 @@ def text_job(
         classification_loss if has_head else _next_token_loss,
         loader(dataset, sampler=DistributedSampler(dataset, num_ranks(), own_rank(), seed=seed)),
         validation=loader(validation) if validation else None,
-        metric=_accuracy if classes else None,
+        metric=_accuracy if examples.labels else None,
         clip_grad_norm=1.0,
         seed=seed,
         name=Path(source).name or source,
         tokenizer=tokenizer,
-        summary=summarize(
-            examples, len(samples), len(validation), num_cut, describe(first, tokenizer, config.id2label)
-        ),
+        summary=data.summary(),
+        tokenized=tokenized,
         has_answers=bool(examples.chats),
+        has_pairs=bool(examples.pairs),
+        frozen_at_random=_frozen_among(new, model),
     )
+
+
+def _about_tokens(samples: Sequence[Sample], tokenizer: Any, *, is_length_chosen: bool) -> list[str]:
+    limit = tokenizer.model_max_length
+    lines = ["The first example, as the model sees it:", *part_lines(describe(samples[0], tokenizer))]
+    if num_cut := sum(len(sample.tokens) == limit for sample in samples):
+        sentence = f"{num_cut:,} of {len(samples):,} texts are cut off at {limit} tokens (--max-length)."
+        if is_length_chosen:
+            lines.append(sentence)
+        else:
+            warn(sentence, DataWarning)
+    return lines
+
+
+def _frozen_among(names: Collection[str], model: nn.Module) -> list[str]:
+    """PEFT wraps the model, and trains a head as a copy under another name."""
+    parameters = {name.replace(".base_layer", ""): parameter for name, parameter in model.named_parameters()}
+    wrapped = {name: parameters.get(f"base_model.model.{name}") for name in sorted(names)}
+    return [name for name, parameter in wrapped.items() if parameter is not None and not parameter.requires_grad]
 
 
 def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
     """Load a model with the auto class `kind`, in float32 and training mode. `seed` initializes a new head."""
+    return _load_model(kind, source, seed, **options)[0]
+
+
+@in_phase(Phase.LOADING)
+def _load_model(kind: str, source: str, seed: int, **options: Any) -> tuple[nn.Module, Collection[str]]:
+    """Also return the names of the parameters that `source` has no values for."""
     set_seeds(seed)
-    model: nn.Module = _from_pretrained(kind, source, dtype=torch.float32, **options)
+    model, report = _from_pretrained(kind, source, dtype=torch.float32, output_loading_info=True, **options)
     for parameter in model.parameters():
         # Weights that stay mapped from their file would count as resident memory only once they are touched.
         parameter.data = parameter.data.clone()
-    return model.train()
+    return model.train(), report["missing_keys"]
 
 
 def load_tokenizer(source: str, max_length: int | None) -> Any:
@@ -269,11 +244,14 @@ def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
     return tokenizer
 
 
-def with_lora(model: Any, rank: int, task: str) -> Any:
+def with_lora(model: Any, rank: int, task: str, *, dropout: float | None = None) -> Any:
     """Add LoRA adapters for one of PEFT's task types."""
     peft = _require("peft")
     targets = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, "all-linear")
-    config = peft.LoraConfig(r=rank, task_type=task, target_modules=targets, lora_dropout=0.05)
+    if Path(model.name_or_path).is_dir():  # an adapter that is saved alone must find its model from any folder
+        model.name_or_path = str(Path(model.name_or_path).resolve())
+    dropout = _LORA_DROPOUT if dropout is None else dropout
+    config = peft.LoraConfig(r=rank, task_type=task, target_modules=targets, lora_dropout=dropout)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself for GPT-2
         return peft.get_peft_model(model, config).train()

@@ -1,98 +1,30 @@
-"""The named jobs on pretrained models: eleven for the benchmark, four on long texts, and one for the demo."""
+"""Builds the named jobs on pretrained models, which `wavelet.jobs.catalogue` lists."""
 
 from __future__ import annotations
 
 import ast
 import sysconfig
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
 from wavelet.jobs.batches import RandomBatches
+from wavelet.jobs.catalogue import BANKING, BENCHMARK, DEMO, GSM8K, IN_MEAN, JOBS, LONG, MINILM, SUITES, Entry
 from wavelet.jobs.datafile import Examples
 from wavelet.jobs.job import Job
 from wavelet.jobs.long_texts import chat_job, document_lm_job, documents_job, retrieval_job
 from wavelet.jobs.objectives import contrastive_job, masked_job, preference_job
 from wavelet.jobs.pretrained import FineTuning, PretrainedJob, adamw, classification_loss, load_model, text_job
 
-_BANKING, _GSM8K = "banking77-train.csv", "gsm8k-test.jsonl"
+__all__ = ["BENCHMARK", "DEMO", "IN_MEAN", "JOBS", "LONG", "SUITES", "Entry", "data_file", "docstrings", "named_job"]
+
 _ORIGINS = {
-    _BANKING: "banking_data/train.csv of github.com/PolyAI-LDN/task-specific-datasets",
-    _GSM8K: "grade_school_math/data/test.jsonl of github.com/openai/grade-school-math",
+    BANKING: "banking_data/train.csv of github.com/PolyAI-LDN/task-specific-datasets",
+    GSM8K: "grade_school_math/data/test.jsonl of github.com/openai/grade-school-math",
 }
-_MINILM, _DISTILBERT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilbert-base-uncased"
 _PACKAGES = ("asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "urllib", "xml")
-_DEFAULTS = FineTuning()
-
-
-@dataclass(frozen=True)
-class Entry:
-    """A named job. `steps` is the number of batches in a benchmark round, enough for a second or more on two cores."""
-
-    what: str
-    model: str
-    file: str | None = None
-    settings: FineTuning = _DEFAULTS
-    steps: int = 1
-
-
-DEMO = "minilm-docstrings"
-JOBS = {
-    "minilm": Entry("MiniLM on Banking77", _MINILM, _BANKING, steps=3),
-    "distilbert": Entry("DistilBERT on Banking77", _DISTILBERT, _BANKING),
-    "distilgpt2": Entry(
-        "DistilGPT-2 on GSM8K questions", "distilbert/distilgpt2", _GSM8K, FineTuning(task="lm", text_column="question")
-    ),
-    "lora": Entry(
-        "SmolLM2-135M with LoRA on GSM8K questions",
-        "HuggingFaceTB/SmolLM2-135M-Instruct",
-        _GSM8K,
-        FineTuning(task="lm", text_column="question", lora=8),
-    ),
-    "resnet50": Entry("ResNet-50 on noise images of 128 pixels", "microsoft/resnet-50"),
-    "dinov2": Entry("DINOv2-small on noise images of 112 pixels", "facebook/dinov2-small"),
-    "distilbert-unpadded": Entry(
-        "DistilBERT on Banking77 texts joined to 32 tokens", _DISTILBERT, _BANKING, FineTuning(max_length=32)
-    ),
-    "completion": Entry("DistilGPT-2 on GSM8K, with the loss on the answers", "distilbert/distilgpt2", _GSM8K),
-    "masked": Entry(
-        "DistilBERT on masked GSM8K questions", _DISTILBERT, _GSM8K, FineTuning(task="lm", text_column="question")
-    ),
-    "contrastive": Entry("MiniLM on pairs of Banking77 texts, with in-batch negatives", _MINILM, _BANKING, steps=2),
-    "preference": Entry(
-        "SmolLM2-135M with LoRA on GSM8K, with a preference loss",
-        "HuggingFaceTB/SmolLM2-135M-Instruct",
-        _GSM8K,
-        FineTuning(lora=8),
-    ),
-    "documents": Entry("MiniLM classifies texts of up to 512 tokens", _MINILM, _GSM8K),
-    "retrieval": Entry("MiniLM matches GSM8K questions with passages of up to 384 tokens", _MINILM, _GSM8K),
-    "document-lm": Entry(
-        "DistilGPT-2 on texts of up to 1,024 tokens", "distilbert/distilgpt2", _GSM8K, FineTuning(max_length=1024)
-    ),
-    "chat": Entry(
-        "SmolLM2-135M with LoRA on chats of up to 1,024 tokens",
-        "HuggingFaceTB/SmolLM2-135M-Instruct",
-        _GSM8K,
-        FineTuning(lora=8, max_length=1024),
-    ),
-    DEMO: Entry(
-        "MiniLM on the standard library's docstrings",
-        _MINILM,
-        settings=FineTuning(learning_rate=2e-4, max_length=64),
-        steps=5,
-    ),
-}
-IN_MEAN = (
-    *("minilm", "distilbert", "distilgpt2", "lora", "resnet50"),
-    *("distilbert-unpadded", "masked", "contrastive", "preference"),
-)
-BENCHMARK = (*IN_MEAN, "completion", "dinov2")
-LONG = ("documents", "retrieval", "document-lm", "chat")
-SUITES = {"pretrained": BENCHMARK, "long": LONG}
-"""The names that ``wavelet bench`` takes for several jobs."""
 _PIXELS = {"resnet50": 128, "dinov2": 112}
 _OBJECTIVES = {
     "masked": masked_job,
@@ -123,10 +55,10 @@ def data_file(name: str, folder: str | None) -> Path | None:
 def named_job(name: str, given: FineTuning | None, *, seed: int, batch_size: int | None) -> Job:
     """Build a job of `JOBS`. Settings in `given` override its own."""
     entry = JOBS[name]
-    overrides = {key: value for key, value in asdict(given or _DEFAULTS).items() if value is not None}
+    overrides = {key: value for key, value in asdict(given or FineTuning()).items() if value is not None}
     settings = replace(entry.settings, **overrides)
     if entry.file is None and settings.data and not Path(settings.data).expanduser().is_dir():
-        raise ValueError(f"The job {name} has its own data: name a model, such as {_MINILM}, to train on yours.")
+        raise ValueError(f"The job {name} has its own data: name a model, such as {MINILM}, to train on yours.")
     if name in (*_PIXELS, *_OBJECTIVES) and (unused := overrides.keys() - {"data", "learning_rate"}):
         raise ValueError(f"The job {name} does not take --{min(unused).replace('_', '-')}: leave it out.")
     if name in _PIXELS:

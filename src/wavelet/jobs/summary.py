@@ -3,25 +3,47 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from wavelet.jobs.data.values import printable
 from wavelet.jobs.datafile import Examples
 
 _NUM_CLASSES_SHOWN = 10
 _NUM_FILES_SHOWN = 3
+_MAX_CHARACTERS_SHOWN = 400
+
+ExamplePart = tuple[str, str, bool]
+"""Its role, its text, and whether the loss covers it."""
 
 
-def summarize(
-    examples: Examples, num_training: int, num_validation: int, num_cut: int, first: Sequence[tuple[str, str]]
-) -> list[str]:
-    """Return the lines of the summary. `first` has the role and the text of each part of the first example."""
+def summarize(examples: Examples, num_training: int, num_validation: int) -> list[str]:
+    """Return the lines that say what was read, and what the model will learn from the first example."""
     counts = f"Examples: {num_training:,} for training, {num_validation:,} for validation"
-    if num_cut:
-        counts += f"; {num_cut:,} reach the length limit"
-    shown = [f"  {role}: {text}" for role, text in first]
-    lines = [*_reading(examples), counts, "The first example, as the model sees it:", *shown]
+    lines = [*_reading(examples), counts, "The first example:", *part_lines(_first_example(examples))]
     return [printable(line) for line in lines]
+
+
+def part_lines(parts: Iterable[ExamplePart]) -> list[str]:
+    """Return a line for each part of an example."""
+    lines = []
+    for role, text, is_learned in parts:
+        half = _MAX_CHARACTERS_SHOWN // 2
+        shown = text if len(text) <= _MAX_CHARACTERS_SHOWN else f"{text[:half]} […] {text[-half:]}"
+        lines.append(printable(f"  {role}{' (learned)' if is_learned else ''}: {shown!r}"))
+    return lines
+
+
+def _first_example(examples: Examples) -> Iterator[ExamplePart]:
+    if examples.chats:
+        yield from examples.chats[0]
+        return
+    yield "text", examples.texts[0], examples.task == "lm"
+    if examples.pairs:
+        yield "second text", examples.pairs[0], False
+    if examples.labels:
+        yield "class", examples.labels[0], True
+    if examples.scores:
+        yield "score", str(examples.scores[0]), True
 
 
 def _reading(examples: Examples) -> Iterator[str]:

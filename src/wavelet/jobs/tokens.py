@@ -13,6 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.chats import Chat
 from wavelet.jobs.datafile import Examples
+from wavelet.jobs.summary import ExamplePart
 
 IGNORED = -100
 """The label of a token that the loss leaves out."""
@@ -68,20 +69,16 @@ def collate(samples: Sequence[Sample], pad: int) -> dict[str, Tensor]:
     return {**batch, "labels": torch.tensor(targets)}
 
 
-def describe(sample: Sample, tokenizer: Any, classes: Mapping[int, str]) -> list[tuple[str, str]]:
-    """Return the parts of a sample as the model sees them, each with its role."""
-
-    def text(tokens: Sequence[int]) -> str:
-        decoded = tokenizer.decode(tokens)
-        return repr(decoded if len(decoded) <= 400 else f"{decoded[:200]} […] {decoded[-200:]}")
-
+def describe(sample: Sample, tokenizer: Any) -> list[ExamplePart]:
+    """Return the text of a sample as the model sees it, divided where the loss begins or ends."""
     tokens, target, _ = sample
-    if target is None:
-        return [("text", text(tokens))]
-    if isinstance(target, list):
-        runs = groupby(zip(tokens, target, strict=True), key=lambda pair: pair[1] != IGNORED)
-        return [("answer" if counts else "prompt", text([token for token, _ in run])) for counts, run in runs]
-    return [("text", text(tokens)), ("class", classes[target]) if isinstance(target, int) else ("score", str(target))]
+    if not isinstance(target, list):
+        return [("text", tokenizer.decode(tokens), target is None)]
+    runs = groupby(zip(tokens, target, strict=True), key=lambda pair: pair[1] != IGNORED)
+    return [
+        ("answer" if is_learned else "prompt", tokenizer.decode([token for token, _ in run]), is_learned)
+        for is_learned, run in runs
+    ]
 
 
 def _shortened(texts: Sequence[str], tokenizer: Any) -> list[str]:

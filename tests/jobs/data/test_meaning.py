@@ -193,7 +193,7 @@ def test_incomplete_rows_are_left_out_and_counted(read, content, suffix, first):
     with pytest.warns(DataWarning, match=f"left out 2 of 4 rows .* first {first}"):
         examples = read(content, suffix)
     assert len(examples.texts) == 2
-    assert any(line.startswith("Rows left out: 2 with no") for line in summarize(examples, 2, 0, 0, []))
+    assert any(line.startswith("Rows left out: 2 with no") for line in summarize(examples, 2, 0))
 
 
 @pytest.mark.filterwarnings("ignore:.*has the label -1")
@@ -275,7 +275,7 @@ def test_lists_of_classes_warn_under_any_task(read, task, message):
 def test_nothing_from_a_file_controls_the_terminal(read):
     red = "\x1b[31m"
     examples = read(lines(*reviews(f"{red}bad", "good", **{f"{red}_id": [1, 2]})))
-    summary = "".join(summarize(examples, 2, 0, 0, [("class", examples.labels[0])]))
+    summary = "".join(summarize(examples, 2, 0))
     with pytest.raises(ValueError, match="would be ignored") as refusal:
         read(lines({**PROMPT, f"{red}tone": "dry"}))
     assert (summary.count(r"\x1b"), "\x1b" in summary + str(refusal.value)) == (3, False)

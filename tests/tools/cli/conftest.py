@@ -48,6 +48,13 @@ def tokenizer_of(words, **special_tokens):
         return BertTokenizerFast.from_pretrained(folder, **special_tokens)
 
 
+def results_in(output):
+    """The lines of standard output that do not only say what the command is about to do."""
+    return [
+        line for line in output.splitlines() if not line.startswith(("Importing", "Loading", "The trained weights"))
+    ]
+
+
 def command_line(*arguments):
     """What ``python -m wavelet`` does."""
     sys.argv[1:] = arguments
@@ -70,7 +77,7 @@ def refused(wavelet):
 
     def run(*arguments):
         done = wavelet(*arguments)
-        assert (done.returncode, done.stdout) == (2, ""), done
+        assert (done.returncode, results_in(done.stdout)) == (2, []), done
         assert len(done.stderr.splitlines()) == 1, done.stderr
         return done.stderr
 

@@ -8,7 +8,7 @@ import pytest
 
 from wavelet.devices import allocator
 from wavelet.engine.optimizers import RULES
-from wavelet.tools.cli import doctor
+from wavelet.tools.cli import diagnoses
 from wavelet.tools.cli.options import RuleOption
 
 NAMES = ["char-lstm", "char-gpt", "digits-cnn", "digits-mobile", "mlp-small-ops"]
@@ -74,7 +74,7 @@ def test_doctor_says_why_the_pool_cannot_be_built(monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "file"))
     monkeypatch.delenv(allocator.VARIABLE, raising=False)
     monkeypatch.setattr(allocator, "_prebuilt", lambda: iter(()))
-    monkeypatch.setattr(doctor, "allocator_in_use", allocator.standard_allocator)
-    check = doctor._allocator()
+    monkeypatch.setattr(diagnoses, "allocator_in_use", allocator.standard_allocator)
+    check = diagnoses._allocator()
     assert check.status == "advice"
     assert ("XDG_CACHE_HOME" if allocator.find_compiler() else "install g++") in check.sentence

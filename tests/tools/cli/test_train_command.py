@@ -17,6 +17,8 @@ FIELDS = {
     *("compile", "waves", "update", "accumulate", "resync", "steps", "samples", "timed_steps", "timed_seconds"),
     *("samples_per_second", "training_loss", "validation_loss", "validation_accuracy", "peak_resident_bytes", "losses"),
     *("budget", "plan", "resumed_from", "ranks", "exchange", "microbatches", "trim", "schedule"),
+    *("bf16", "lr_schedule", "validations"),
+    *("startup_seconds", "phase_seconds", "training_seconds", "steady_samples_per_second"),
 }
 
 SAMPLED = """
@@ -131,13 +133,13 @@ def test_refusals(tiny, tmp_path, monkeypatch, capsys, arguments, sentence):
 def test_what_older_versions_of_typer_make_of_ctrl_c(tiny, monkeypatch, capsys):
     import typer
 
-    from wavelet.tools.cli import train
+    from wavelet.tools.cli import training
     from wavelet.tools.cli.app import run
 
     def interrupted(*arguments, **named):
         raise typer.Abort
 
-    monkeypatch.setattr(train, "run", interrupted)
+    monkeypatch.setattr(training, "run", interrupted)
     assert run(["train", tiny]) == 130
     assert capsys.readouterr().err == "wavelet: interrupted\n"
 

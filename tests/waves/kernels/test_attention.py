@@ -29,7 +29,7 @@ from wavelet.devices import allocator
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.building import find_compiler
-from wavelet.tools.cli import doctor
+from wavelet.tools.cli import diagnoses
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.graph import Graph
@@ -176,7 +176,7 @@ def test_a_kernel_that_is_first_missed_in_a_measurement_still_warns(monkeypatch,
 
 
 def test_without_a_compiler_plain_torch_leaves_out_the_padding(monkeypatch, tmp_path):
-    assert "compiled kernel" in doctor._attention().sentence
+    assert "compiled kernel" in diagnoses._attention().sentence
     use_empty_cache(monkeypatch, tmp_path)
     hide_compilers(monkeypatch)
     monkeypatch.setattr("wavelet.waves.kernels.attention.native_attention", cache(native_attention.__wrapped__))
@@ -186,8 +186,8 @@ def test_without_a_compiler_plain_torch_leaves_out_the_padding(monkeypatch, tmp_
     (warning,) = caught
     assert "install g++, or the extra wavelet-train[compiler]" in str(warning.message)
     assert engine.schedule.rewritten == (FAST,)
-    assert "plain torch" in doctor._attention().sentence
-    assert "install g++" in doctor._attention().sentence
+    assert "plain torch" in diagnoses._attention().sentence
+    assert "install g++" in diagnoses._attention().sentence
 
 
 @pytest.mark.without_audits("a loss with its own backward cannot be audited, so the kernel would stay off")

@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-import torch
-
-from wavelet.jobs import FineTuning, Job, load
+from wavelet import jobs
 
 
 @dataclass(frozen=True)
@@ -31,16 +29,18 @@ class WorkerTask:
 
     def set_up_process(self) -> None:
         """Flush denormal numbers and select the device. Call this before any thread starts."""
+        import torch
+
         torch.set_flush_denormal(True)
         if self.device != "cpu":
             torch.cuda.set_device(self.device)
 
-    def load_job(self) -> Job:
+    def load_job(self) -> jobs.Job:
         """Load the job onto the device."""
-        settings = FineTuning(**self.fine_tuning) if self.fine_tuning else None
-        return load(self.job, seed=self.seed, batch_size=self.batch_size, device=self.device, fine_tuning=settings)
+        settings = jobs.FineTuning(**self.fine_tuning) if self.fine_tuning else None
+        return jobs.load(self.job, seed=self.seed, batch_size=self.batch_size, device=self.device, fine_tuning=settings)
 
-    def validation(self, job: Job) -> dict[str, float | None]:
+    def validation(self, job: jobs.Job) -> dict[str, float | None]:
         """Return ``validation_loss`` and ``validation_accuracy``, which are None unless asked for and available."""
         found = job.evaluate() if self.evaluate and job.validation is not None else None
         return {

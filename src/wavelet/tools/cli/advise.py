@@ -60,9 +60,10 @@ def advise(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Time the plain loop, one wave and the default, and recommend one. Under torchrun, compare rules and strategies.
+    """Measure whether Wavelet makes your job faster, and recommend its settings.
 
-    Each system trains a copy of the job. If the default keeps batches whole, the command gives the reason. Where it
+    The plain loop, one wave and the default each train a copy of the job.
+    If the default keeps batches whole, the command gives the reason. Where it
     does not pay, batches up to eight times as large are tried too. Further tables show the speed under smaller memory
     budgets, and the largest stable learning rate of each update rule, which matters only for the asynchronous ones.
 

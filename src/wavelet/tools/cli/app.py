@@ -12,8 +12,10 @@ from types import TracebackType
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup
 
 from wavelet._utils.text.warnings import WaveletWarning
+from wavelet._version import __version__
 from wavelet.jobs import JobFileError
 from wavelet.tools.bench.launch import RunFailed
 from wavelet.tools.cli.advise import advise
@@ -27,18 +29,39 @@ from wavelet.tools.cli.ranks import leave, meet, num_ranks, recorded, say_once, 
 from wavelet.tools.cli.signals import Terminated
 from wavelet.tools.cli.simulate import simulate
 from wavelet.tools.cli.train import train
+from wavelet.tools.report.progress import tell
 
 # typer may carry a click of its own, so click's error for wrong usage is reached through typer.
 UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 
+
+def _without_types_of_switches(parameters: list[Any]) -> list[Any]:
+    """Some versions of typer show ``<bool>`` beside a switch, as if it took a value."""
+    for parameter in parameters:
+        if getattr(parameter, "is_flag", False):
+            parameter.metavar = ""
+    return parameters
+
+
+class _Command(TyperCommand):
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _without_types_of_switches(super().get_params(ctx))
+
+
+class _Group(TyperGroup):
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _without_types_of_switches(super().get_params(ctx))
+
+
 app = typer.Typer(
+    cls=_Group,
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode="markdown",  # which wraps the paragraphs of a command's help to the terminal
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-for command in (jobs, train, profile, plan, advise, simulate, bench, doctor):
-    app.command()(with_fine_tuning(command))
+for command in (train, doctor, advise, bench, profile, plan, simulate, jobs):
+    app.command(cls=_Command)(with_fine_tuning(command))
 
 
 @app.callback(invoke_without_command=True)
@@ -47,9 +70,7 @@ def wavelet(
 ) -> None:
     """Train a PyTorch model faster and in less memory, with the gradient of your plain loop."""
     if version:
-        from wavelet.tools.report.machine import versions
-
-        print(versions()["wavelet"])
+        print(__version__)
     elif context.invoked_subcommand is None:
         print(context.get_help())
     elif num_ranks() > 1 and context.invoked_subcommand not in ("train", "advise"):
@@ -61,7 +82,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
     Returns:
         0 when it is done, 1 when the run failed, 2 when what was asked makes no sense, 130 after Ctrl-C,
-        143 after a SIGTERM under ``--save`` or ``--model``.
+        143 after SIGTERM or 129 after SIGHUP under ``--save`` or ``--output``.
     """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -112,10 +133,12 @@ def _from_the_command_on(trace: TracebackType | None) -> TracebackType | None:
 
 
 def _with_hint(usage_error: str, arguments: Sequence[str] | None) -> str:
-    """Explain the extra arguments that a shell makes of ``--data *.jsonl``."""
+    """Explain the extra arguments that a shell makes of ``--data *.jsonl``, and ``--model`` in place of JOB."""
     typed = sys.argv if arguments is None else arguments
     if "extra argument" in usage_error and "--data" in typed:
         return f"{usage_error}. For several data files, put a pattern in quotes, or repeat --data"
+    if "Missing argument" in usage_error and "--model" in typed:
+        return f"{usage_error} Write the model to start from without --model, which is another name for --output"
     return usage_error
 
 
@@ -124,5 +147,5 @@ def _complain(code: int, sentence: str, *, is_common: bool = False) -> int:
     if is_common:
         say_once(f"wavelet: {sentence}")
     else:
-        print(f"{speaker()}: {sentence}", file=sys.stderr)
+        tell(f"{speaker()}: {sentence}", sys.stderr)
     return leave(code)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,21 +17,12 @@ from wavelet.tools.bench.paper.worker import DATA_PARALLEL, MODEL_PARALLEL, Pape
 from wavelet.tools.bench.provenance import provenance
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
-from wavelet.tools.cli.options import CommandError, choose_device
+from wavelet.tools.cli.options import CommandError, Experiment, choose_device
 from wavelet.tools.report.machine import available_cores
 from wavelet.tools.report.outputfile import JsonFile
 from wavelet.tools.report.progress import Bar, tell
 
 _ROUNDS = 6
-
-
-class Experiment(str, enum.Enum):
-    """The kinds of parallelism that the paper measures."""
-
-    data = "data"
-    model = "model"
-
-
 _EXPERIMENTS = {Experiment.data: DATA_PARALLEL, Experiment.model: MODEL_PARALLEL}
 
 

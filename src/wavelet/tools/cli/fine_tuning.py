@@ -9,10 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from wavelet.jobs import FineTuning, Job
-from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.jobs.catalogue import is_model
+from wavelet.jobs.settings import FineTuning, TrainingData
 from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
-from wavelet.tools.cli.ranks import is_first
 from wavelet.tools.report.progress import tell
 
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
@@ -45,8 +44,10 @@ _OPTIONS = {
         list[str] | None, _option(metavar="COLUMN=VALUE", help="Leave out the rows with this value. May be repeated.")
     ],
     "lora": Annotated[int | None, _option(min=1, max=4096, metavar="RANK", help="Train LoRA adapters of this rank.")],
+    "lora_dropout": Annotated[float | None, _option(help="Dropout before the LoRA adapters.", show_default="0.05")],
     "learning_rate": Annotated[
-        float | None, _option(help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA")
+        float | None,
+        _option("--learning-rate", "--lr", help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA"),
     ],
     "max_length": Annotated[int | None, _option(min=4, help="Truncate texts to this many tokens.", show_default="512")],
 }
@@ -88,7 +89,12 @@ def _settings(given: dict[str, Any]) -> FineTuning:
     return FineTuning(**(given | sources))
 
 
-def show_data(job: Job) -> None:
-    """Print what a pretrained model is about to train on."""
-    if isinstance(job, PretrainedJob) and job.summary and is_first():
-        tell("\n".join(job.summary))
+def read_and_show_data(job: str) -> TrainingData | None:
+    """Read the data for a Hugging Face model, and print what it holds. Any other job reads its own."""
+    settings = FINE_TUNING.get()
+    if settings is None or not is_model(job, settings):
+        return None
+    with refusing(ValueError):
+        data = settings.read_data()
+    tell("\n".join(data.summary()))
+    return data

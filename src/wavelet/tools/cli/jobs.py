@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from wavelet._utils.text.tables import Table, count, show
-from wavelet.jobs.suite import JOBS
+from wavelet.jobs.catalogue import JOBS
 from wavelet.tools.cli.options import Force, Json, json_file, load_job
 from wavelet.tools.report.machine import versions
 

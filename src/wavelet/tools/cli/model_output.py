@@ -4,35 +4,56 @@ from __future__ import annotations
 
 import io
 import itertools
+import json
 import os
 import tempfile
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
 
-import torch
-
-from wavelet.jobs import Job
-from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.cli.options import CommandError, is_pretrained, output_file
 from wavelet.tools.report.outputfile import OutputFile
+
+if TYPE_CHECKING:
+    from wavelet.jobs import Job
+    from wavelet.jobs.pretrained import PretrainedJob
 
 
 class ModelOutput:
     """A folder for a Hugging Face model, or a file for any other ``state_dict``. It is checked before training.
 
+    Args:
+        adapter_only: write the LoRA adapters without the pretrained weights.
+
     Raises:
         CommandError: it cannot be written, or it holds something and `force` is false.
     """
 
-    def __init__(self, job: str, path: Path, *, force: bool) -> None:
+    def __init__(self, job: str, path: Path, *, force: bool, adapter_only: bool = False) -> None:
         self.path = path
+        self._adapter_only = adapter_only
         self._file = None if is_pretrained(job) else output_file(path, force)
         if self._file is None:
             _check_folder(path, force)
+            _check_same_kind(path, adapter_only)
+
+    def loading_lines(self, job: Job) -> tuple[str, str]:
+        """Return two lines of Python that load what `write` has written."""
+        path = _quoted(self.path)
+        if self._file is not None:
+            return "import torch", f"model.load_state_dict(torch.load({path}))"
+        pretrained = cast("PretrainedJob", job)
+        if self._adapter_only:
+            return _loading_adapter(pretrained, self.path)
+        if pretrained.tokenizer is None:
+            kind = type(job.model).__name__
+            return f"from transformers import {kind}", f"model = {kind}.from_pretrained({path})"
+        task, example = _pipeline_for(pretrained)
+        return "from transformers import pipeline", f'print(pipeline("{task}", model={path})({example}))'
 
     def write(self, job: Job) -> None:
         """Write the model of a finished run."""
         if self._file is None:
-            _write_folder(job, self.path)
+            _write_folder(job, self.path, self._adapter_only)
         else:
             _write_file(job, self._file)
 
@@ -49,8 +70,20 @@ class ModelOutput:
             path = _unused(self.path, f"step-{step}")
         else:
             path = _unused(self.path.parent, f"{self.path.name}-step-{step}")
-        _write_folder(job, path)
+        _write_folder(job, path, self._adapter_only)
         return path
+
+
+def check_adapter_suffices(job: Job) -> None:
+    """Raise a CommandError unless the pretrained model and an adapter will be the whole result of training `job`."""
+    from wavelet.jobs.pretrained import PretrainedJob
+
+    if not (isinstance(job, PretrainedJob) and hasattr(job.model, "peft_config")):
+        raise CommandError("--adapter-only is for a Hugging Face model with LoRA: give a rank, as in --lora 8")
+    if missing := job.frozen_at_random:
+        raise CommandError(
+            f"the pretrained model lacks {missing[0]}, which an adapter would not hold: leave out --adapter-only"
+        )
 
 
 def _check_folder(path: Path, force: bool) -> None:
@@ -62,6 +95,13 @@ def _check_folder(path: Path, force: bool) -> None:
         raise CommandError(f"--model {path} must be a folder that can be written ({error.strerror})") from error
 
 
+def _check_same_kind(path: Path, adapter_only: bool) -> None:
+    """From a folder that holds both, transformers loads the model and applies the adapter to it."""
+    file, kind = ("config.json", "a whole model") if adapter_only else ("adapter_config.json", "an adapter")
+    if (path / file).exists():
+        raise CommandError(f"{path} holds {kind}, which would be loaded together with the result: give another folder")
+
+
 def _unused(folder: Path, stem: str, suffix: str = "") -> Path:
     stems = itertools.chain([stem], (f"{stem}-{number}" for number in itertools.count(2)))
     paths = (folder / f"{candidate}{suffix}" for candidate in stems)
@@ -69,16 +109,47 @@ def _unused(folder: Path, stem: str, suffix: str = "") -> Path:
 
 
 def _write_file(job: Job, file: OutputFile) -> None:
+    import torch
+
     data = io.BytesIO()
     torch.save(job.model.state_dict(), data)  # its own errors do not say that the disk is full
     file.write_with(lambda path: path.write_bytes(data.getbuffer()))
 
 
-def _write_folder(job: Job, folder: Path) -> None:
+def _write_folder(job: Job, folder: Path, adapter_only: bool) -> None:
     """Save what ``from_pretrained`` loads. Files in `folder` are replaced only once all new ones are complete."""
-    assert isinstance(job, PretrainedJob)
+    pretrained = cast("PretrainedJob", job)
     folder.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
-        job.save_pretrained(Path(staging))
+        save = pretrained.save_adapter if adapter_only else pretrained.save_pretrained
+        save(Path(staging))
         for file in list(Path(staging).iterdir()):
             file.replace(folder / file.name)
+
+
+def _quoted(path: Path) -> str:
+    return json.dumps(str(path), ensure_ascii=False)
+
+
+def _pipeline_for(job: PretrainedJob) -> tuple[str, str]:
+    """The task of transformers' pipeline, and an input of the form that the model was trained on."""
+    model: Any = job.model
+    if model.config.problem_type:
+        return "text-classification", '{"text": "A text", "text_pair": "Another"}' if job.has_pairs else '"A text"'
+    if not job.has_answers:
+        return "text-generation", '"A text"'
+    if job.tokenizer.chat_template:
+        return "text-generation", '[{"role": "user", "content": "A prompt"}]'
+    return "text-generation", r'"A prompt\n"'
+
+
+def _loading_adapter(job: PretrainedJob, folder: Path) -> tuple[str, str]:
+    from wavelet.jobs.pretrained import CLASSES_FILE
+
+    model: Any = job.model
+    arguments = f'{_quoted(folder)}, dtype="float32"'
+    if not model.config.problem_type:
+        return "import peft", f"model = peft.AutoPeftModelForCausalLM.from_pretrained({arguments})"
+    arguments += f", id2label=dict(enumerate(json.load(open({_quoted(folder / CLASSES_FILE)}))))"
+    arguments += f", pad_token_id={model.config.pad_token_id}, ignore_mismatched_sizes=True"
+    return "import json, peft", f"model = peft.AutoPeftModelForSequenceClassification.from_pretrained({arguments})"

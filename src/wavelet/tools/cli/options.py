@@ -7,19 +7,22 @@ import enum
 import itertools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from wavelet.jobs.catalogue import JOBS
 from wavelet.tools.cli.ranks import is_first, num_ranks
 from wavelet.tools.report.machine import machine, versions
 from wavelet.tools.report.outputfile import JsonFile, OutputFile
 
 if TYPE_CHECKING:
     from wavelet.jobs import FineTuning, Job
+    from wavelet.jobs.settings import TrainingData
 
 FINE_TUNING: ContextVar[FineTuning | None] = ContextVar("fine_tuning", default=None)
 """What the running command was given as ``--data`` and its companions."""
@@ -44,6 +47,13 @@ class StreamsOption(str, enum.Enum):
     auto = "auto"
     separate = "separate"
     shared = "shared"
+
+
+class Experiment(str, enum.Enum):
+    """The kinds of parallelism that the paper measures."""
+
+    data = "data"
+    model = "model"
 
 
 JobName = Annotated[
@@ -177,12 +187,12 @@ def given(context: typer.Context, *names: str) -> list[str]:
 
 def is_pretrained(spec: str) -> bool:
     """Whether the running command takes `spec` as a job on a pretrained model."""
-    from wavelet.jobs.suite import JOBS
-
     return spec in JOBS or FINE_TUNING.get() is not None
 
 
-def load_job(spec: str, *, seed: int, batch_size: int | None, device: str | None = "cpu") -> Job:
+def load_job(
+    spec: str, *, seed: int, batch_size: int | None, device: str | None = "cpu", data: TrainingData | None = None
+) -> Job:
     """A built-in job, one from a file, or a pretrained model, on the device that was asked for.
 
     Raises:
@@ -195,7 +205,28 @@ def load_job(spec: str, *, seed: int, batch_size: int | None, device: str | None
 
     chosen = choose_device(device)
     with refusing(ValueError, ImportError):
-        job = wavelet.jobs.load(spec, seed=seed, batch_size=batch_size, device=chosen, fine_tuning=FINE_TUNING.get())
+        job = wavelet.jobs.load(
+            spec, seed=seed, batch_size=batch_size, device=chosen, fine_tuning=FINE_TUNING.get(), data=data
+        )
     if device is None and torch.cuda.device_count() and next(job.model.parameters()).is_cpu and is_first():
         print("wavelet: this runs on the CPU, and there is a GPU: --device cuda uses it.", file=sys.stderr)
     return job
+
+
+def names_in(option: str, text: str, known: Sequence[str]) -> list[str]:
+    """The names in a comma-separated list, each once.
+
+    Raises:
+        CommandError: one is not among `known`.
+    """
+    names = list(dict.fromkeys(name.strip() for name in text.split(",")))
+    for name in names:
+        if name not in known:
+            raise CommandError(f"{option} {text}: {name!r} is not one of {', '.join(known)}")
+    return names
+
+
+def fine_tuning_fields() -> dict[str, Any] | None:
+    """The running command's `FineTuning`, in the form that a benchmark's workers receive."""
+    settings = FINE_TUNING.get()
+    return asdict(settings) if settings else None

@@ -9,9 +9,16 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from wavelet._utils._torch.distributed import default_store
+from wavelet.tools.report.progress import tell
 
 Result = TypeVar("Result")
+
+
+def default_store() -> Any:
+    """The store that the ranks share. Only a run on several ranks imports torch for it."""
+    from wavelet._utils._torch import distributed
+
+    return distributed.default_store()
 
 
 def num_ranks(environment: Mapping[str, str] = os.environ) -> int:
@@ -35,14 +42,17 @@ def say_once(sentence: str) -> None:
 
     The others wait for it: once one rank has ended, torchrun ends the rest, and the sentence would be lost.
     """
+    if num_ranks() == 1:
+        tell(sentence, sys.stderr)
+        return
     import torch.distributed as dist
 
     if not dist.is_initialized():
-        print(sentence, file=sys.stderr)
+        tell(sentence, sys.stderr)
         return
     store = default_store()
     if store.add(sentence, 1) == 1:
-        print(sentence, file=sys.stderr, flush=True)
+        tell(sentence, sys.stderr)
         store.set("said", sentence)
     else:
         with contextlib.suppress(dist.DistError):

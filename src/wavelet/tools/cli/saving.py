@@ -1,4 +1,4 @@
-"""Saves and resumes the checkpoints of `wavelet train`, and validates the options for them."""
+"""Saves and resumes the checkpoints of `wavelet train`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Annotated, Any
-
-import typer
+from typing import TYPE_CHECKING, Any
 
 from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.jobs.loops import WavesLoop
@@ -22,33 +20,7 @@ if TYPE_CHECKING:
     from wavelet.jobs import Job
 
 
-Save = Annotated[Path | None, typer.Option(metavar="FOLDER", help="Save checkpoints here.")]
-Every = Annotated[int | None, typer.Option(min=1, help="Batches between checkpoints.", show_default="only at the end")]
-Resume = Annotated[str, typer.Option(help="Checkpoint to resume: auto (the newest, if any), never, or a step.")]
-Keep = Annotated[int, typer.Option(min=1, help="Number of checkpoints to keep.")]
-
 _HOW_TO_RESUME = "To continue, repeat the command with --resume auto"
-
-
-def check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str:
-    """What to resume from: ``auto``, ``never`` or a step.
-
-    Args:
-        save: the folder, if any.
-        resume: as it was typed.
-        typed: those of the other options that were typed.
-
-    Raises:
-        CommandError: they make no sense.
-    """
-    if save is None and typed:
-        belong = "belongs" if len(typed) == 1 else "belong"
-        raise CommandError(f"{' and '.join(typed)} {belong} to --save: give it a folder for the checkpoints")
-    if resume.isdecimal():
-        return int(resume)
-    if resume not in ("auto", "never"):
-        raise CommandError(f"--resume {resume} makes no sense: give auto, never or the step of a checkpoint")
-    return resume
 
 
 def make_saver(
@@ -61,6 +33,8 @@ def make_saver(
     epochs: int | None,
     every: int | None,
     keep: int,
+    schedule: str | None,
+    data: str | None,
 ) -> Saver:
     """What saves this run.
 
@@ -73,6 +47,8 @@ def make_saver(
         epochs: passes over the data; None for no end.
         every: batches between checkpoints; None for one at the end alone.
         keep: checkpoints that stay.
+        schedule: the learning-rate schedule in words, if the options ask for one.
+        data: the fingerprint of the examples, if they come from ``--data``.
 
     Raises:
         CommandError: the folder cannot be written.
@@ -83,6 +59,8 @@ def make_saver(
         "samples per batch": job.samples_per_batch,
         "optimizer": type(job.optimizer).__name__,
         **{name: options[name] for name in ("update", "waves", "accumulate", "resync", "compile")},
+        "learning-rate schedule": schedule,
+        "data": data,
     }
     with refusing(ValueError):
         checkpoints = Checkpoints(folder, keep=keep)
@@ -126,11 +104,11 @@ class Saver:
         self._end: int | None = None  # where ranks end behind other batches: the last of all
         self._stop = stop
 
-    def begin(self, resume: int | str, *, force: bool) -> None:
-        """Go on from a checkpoint, or start afresh.
+    def begin(self, resume: int | str, *, force: bool) -> bool:
+        """Go on from a checkpoint, or start afresh, and return whether one was loaded.
 
         Args:
-            resume: see `check_saving`.
+            resume: ``auto``, ``never`` or a step.
             force: let a fresh start replace the checkpoints that are there.
 
         Raises:
@@ -140,7 +118,7 @@ class Saver:
             self._checkpoints._claim()
             if resume == "never" and force:
                 self._checkpoints.start_over()
-                return
+                return False
             newest = self._checkpoints.latest()
             if resume == "never" and newest is not None:
                 raise CommandError(
@@ -148,12 +126,18 @@ class Saver:
                     "--force to start afresh"
                 )
             if newest is None and not isinstance(resume, int):
-                return
+                return False
             parts: dict[str, Any]
             for parts in ({}, {"engine": self._loop.engine, "batches": self._position}):  # refusals first
                 found = self._checkpoints.load(resume if isinstance(resume, int) else None, **parts)
                 self._check(found.step, found.values.get("run", {}))
             self.num_batches = self._saved = found.step
+            return True
+
+    @property
+    def position(self) -> LoaderPosition[Any]:
+        """Where the run is in its loader."""
+        return self._position
 
     def batches(self) -> Iterator[Any]:
         """Yield the remaining batches. When one is requested, those before it have been given to the loop.
@@ -221,9 +205,14 @@ class Saver:
         self._saved = self.num_batches
 
     def _check(self, step: int, saved: dict[str, Any]) -> None:
+        if saved.get("data") not in (None, self._run["data"]):  # earlier releases have not stored it
+            raise CommandError(
+                f"the checkpoint of step {step} in {self._folder} was trained on other examples: give the same data "
+                "and the same options for reading it, or another folder to --save"
+            )
         for name, mine in self._run.items():
             theirs = saved.get(name)
-            if theirs != mine and (name, mine) not in (("waves", "auto"), ("update", None)):
+            if theirs != mine and name != "data" and (name, mine) not in (("waves", "auto"), ("update", None)):
                 raise CommandError(
                     f"the checkpoint of step {step} in {self._folder} was saved with {name} {theirs}, and this run has "
                     f"{name} {mine}: give the same, or another folder to --save"

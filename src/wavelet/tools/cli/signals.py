@@ -1,4 +1,4 @@
-"""Defers Ctrl-C and SIGTERM in `wavelet train`, so that all ranks stop after the same batch and can save there."""
+"""Defers Ctrl-C, SIGTERM and SIGHUP in `wavelet train`, so that all ranks stop after one batch and can save there."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from wavelet._utils._torch.distributed import default_store
-from wavelet.tools.cli.ranks import is_first, num_ranks
+from wavelet.tools.cli.ranks import default_store, is_first, num_ranks
 
 POLL_SECONDS = 0.5
 PATIENCE = 20.0
@@ -20,6 +19,7 @@ PATIENCE = 20.0
 ECHO_SECONDS = 0.2
 """A second SIGINT this soon is the same Ctrl-C, which a wrapper such as ``timeout`` or ``uv run`` has passed on."""
 
+_HANGUP: int | None = getattr(signal, "SIGHUP", None)  # Windows has none
 _ACKNOWLEDGEMENT = b"\nwavelet: saving before it stops; press Ctrl-C again to stop at once\n"
 
 
@@ -32,12 +32,13 @@ class Terminated(Exception):
     """
 
     def __init__(self, number: int, saved: str) -> None:
-        super().__init__(f"{'interrupted' if number == signal.SIGINT else 'ended by SIGTERM'}: {saved}")
+        cause = "interrupted" if number == signal.SIGINT else f"ended by {signal.Signals(number).name}"
+        super().__init__(f"{cause}: {saved}")
         self.exit_code = 128 + number
 
 
 class StopSignal:
-    """From `watch` to `leave`, SIGTERM and the first Ctrl-C do not end the process; they set `asked`.
+    """From `watch` to `leave`, SIGTERM, SIGHUP and the first Ctrl-C do not end the process; they set `asked`.
 
     Ranks are told at different moments and have come to different batches. None can wait for the others there: one
     that is ahead may be in the middle of a batch that needs a later one of theirs. So a thread of each rank says which
@@ -54,6 +55,7 @@ class StopSignal:
         self._has_cut_short = False
         self._process = os.getpid()
         self._before: dict[int, Any] = {}
+        self._terminals = [descriptor for descriptor in (1, 2) if os.isatty(descriptor)]
         self._interrupted_at: float | None = None
         self._lock = threading.Lock()
         self._begun = 0
@@ -64,8 +66,9 @@ class StopSignal:
         """Install the handlers."""
         if threading.current_thread() is threading.main_thread():
             self._before[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._ask)
-            if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # as a shell sets it for a job in the background
-                self._before[signal.SIGINT] = signal.signal(signal.SIGINT, self._ask)
+            for number in filter(None, (signal.SIGINT, _HANGUP)):
+                if signal.getsignal(number) != signal.SIG_IGN:  # as it is in a shell's background job, or under nohup
+                    self._before[number] = signal.signal(number, self._ask)
         if num_ranks() > 1:
             threading.Thread(target=self._say, name="stop", daemon=True).start()
 
@@ -146,6 +149,16 @@ class StopSignal:
             signal.signal(signal.SIGCHLD, _pass_over)
         if number == signal.SIGINT:
             self._count_interrupt()
+        elif number == _HANGUP:
+            self._leave_closed_terminal()
+
+    def _leave_closed_terminal(self) -> None:
+        """Discard further output to it, since any print in the rest of the batch would raise."""
+        for descriptor in self._terminals:
+            if not os.isatty(descriptor):
+                discarding = os.open(os.devnull, os.O_WRONLY)
+                os.dup2(discarding, descriptor)
+                os.close(discarding)
 
     def _count_interrupt(self) -> None:
         """Acknowledge the first Ctrl-C, and let the second one through."""

@@ -2,63 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import shlex
-import sys
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import typer
 
-from wavelet._utils.text.files import read_text
-from wavelet._utils.text.quantities import bits_per_second
-from wavelet._utils.text.tables import show
-from wavelet.exchange.parsing import complete_choice_of
-from wavelet.planning.simulation.strategies import DEFAULT, MAX_PERIOD
-from wavelet.planning.simulation.workload import Workload
-from wavelet.tools.cli.options import (
-    BatchSize,
-    CommandError,
-    Force,
-    Json,
-    Report,
-    Seed,
-    Threads,
-    first_batches,
-    json_file,
-    load_job,
-    output_file,
-    refusing,
-    set_threads,
-    waves_to_measure,
-)
-from wavelet.tools.report.machine import versions
-from wavelet.tools.report.progress import Bar
-from wavelet.tools.report.simulation import (
-    areas_sentence,
-    bandwidth_table,
-    divided_table,
-    efficiency_table,
-    epochs_sentence,
-    outcome_table,
-    rate_text,
-    verdict,
-)
-
-if TYPE_CHECKING:
-    from wavelet.planning.simulation.cluster import Cluster
-    from wavelet.planning.simulation.cluster_file import ClusterFile
-    from wavelet.planning.simulation.comparison import LayersFor, Outcome
-    from wavelet.planning.simulation.layers import Layers
-    from wavelet.planning.simulation.strategies import SimulatedStrategy
-    from wavelet.waves.memory.profile import Profile
-
-_AT_ONCE = 5
-"""Bandwidths in a table, so that it fits a terminal."""
-_RATES = tuple(2.0**exponent for exponent in range(-6, 7))
-"""Of the picture over bandwidths, relative to the cluster's."""
+from wavelet.tools.cli.options import BatchSize, Force, Json, Report, Seed, Threads
 
 
 def simulate(
@@ -68,9 +17,7 @@ def simulate(
         typer.Argument(metavar="[JOB]", help="A job to profile, or the JSON of wavelet profile.", show_default=False),
     ] = None,
     *,
-    period: Annotated[
-        int, typer.Option(min=1, max=MAX_PERIOD, help="Updates between averages in local SGD and DreamDDP.")
-    ] = 8,
+    period: Annotated[int, typer.Option(min=1, help="Updates between averages in local SGD and DreamDDP.")] = 8,
     waves: Annotated[str, typer.Option(help="Numbers of asynchronous waves to simulate.")] = "2",
     budget: Annotated[
         str | None, typer.Option(help="Memory budget for the asynchronous waves.", show_default="free")
@@ -95,7 +42,7 @@ def simulate(
     report: Report = None,
     force: Force = False,
 ) -> None:
-    """Simulate DDP, the default, asynchronous waves, local SGD and DreamDDP on a cluster.
+    """Predict the speed of DDP, Wavelet and other ways to train on a cluster.
 
     A job, or its profile, gives the times of six batches under the plain loop and under the default, measured without
     a network. Each simulated rank draws from these times, so uneven batches make ranks wait.
@@ -109,290 +56,22 @@ def simulate(
     The row predicted (K=2) runs whole batches in K waves under that asynchronous rule, and only it uses --waves and
     --budget. The JSON calls it Wavelet (K=2).
     """
-    target, page = json_file(json, force), output_file(report, force)
-    counts = waves_to_measure(waves)
-    numbers, bandwidths = _numbers(ranks), _bandwidths(rates)
-    from wavelet.planning.simulation.cluster_file import read_cluster
-    from wavelet.planning.simulation.comparison import areas, compare, over_bandwidths, over_ranks
+    from wavelet.tools.cli.simulation import run_simulation
 
-    with refusing(ValueError):
-        described = read_cluster(cluster)
-        for number in numbers:
-            described.cluster.resized(number)
-    with refusing(TypeError, ValueError):
-        requested = [_strategy(text) for text in exchange or ()]
-    if job is None:
-        model = model_of_file(cluster, described, counts, budget)
-    else:
-        found, workloads = (
-            read_profile(Path(job), counts)
-            if job.lower().endswith(".json")
-            else measure_profile(job, counts, seed=seed, batch_size=batch_size, threads=threads)
-        )
-        model = replace(model_of_profile(Path(job).stem, found, counts, budget), workloads=workloads)
-    with refusing(ValueError):
-        strategies = [*_strategies(model, described.bucket_bytes, period), *requested]
-    setting = (strategies, model.layers_for)
-    alone = model.layers_for(strategies[0]).alone
-    with Bar("simulating", None):
-        outcomes = compare(*setting, described.cluster, alone)
-        if not numbers and page:
-            numbers = _powers(described.cluster)
-        by_ranks = over_ranks(*setting, described.cluster, alone, numbers)
-        if not bandwidths and page:
-            bandwidths = [share * described.cluster.inter.bytes_per_second for share in _RATES]
-        by_rate = over_bandwidths(*setting, described.cluster, alone, bandwidths)
-        rows = list(zip(bandwidths, by_rate, strict=True))
-    with refusing(ValueError):
-        divided = _divided(model.layers[1], described.cluster, numbers, stages, setting, alone) if stages else None
-    if target:
-        target.write({**_about(described, model), **_fields(outcomes, by_ranks, rows), "divided": divided})
-    title, sentences = _title(model.name, described.cluster), [*verdict(outcomes), _legend(model)]
-    if page:
-        from wavelet.tools.report.simulation import SimulationPage, render_simulation
-
-        about = {
-            "command": shlex.join(["wavelet", *sys.argv[1:]]),
-            "cluster": str(cluster),
-            "versions": f"wavelet {versions()['wavelet']}",
-        }
-        shown = SimulationPage(title, described.cluster, outcomes, by_ranks, rows, sentences, about)
-        page.write_text(render_simulation(shown))
-    show(outcome_table(title, outcomes))
-    if ranks:
-        show(efficiency_table(by_ranks))
-    if rates:
-        for first in range(0, len(rows), _AT_ONCE):
-            show(bandwidth_table(rows[first : first + _AT_ONCE]))
-        print(areas_sentence(areas(rows)))
-    print("\n".join(sentences))
-    if divided:
-        assert stages is not None
-        show(divided_table(divided["samples_per_second"], stages))
-        print(epochs_sentence(divided["epochs_to_pay"], described.cluster.num_ranks, stages))
-
-
-def _legend(model: SimulatedModel) -> str:
-    rules = 'Rows with K simulate K waves under the optional asynchronous rule update="predicted", on whole batches.'
-    if model.workloads:
-        return f"The default runs {model.workloads['default'].schedule}. {rules}"
-    return (
-        f"{rules} Wavelet's default has no row, because its schedule depends on the model and its data. "
-        "To add it, name a JOB after the cluster file."
+    run_simulation(
+        cluster,
+        job,
+        period=period,
+        waves=waves,
+        budget=budget,
+        ranks=ranks,
+        rates=rates,
+        exchange=exchange,
+        stages=stages,
+        batch_size=batch_size,
+        seed=seed,
+        threads=threads,
+        json=json,
+        report=report,
+        force=force,
     )
-
-
-def _divided(
-    layers: Layers,
-    cluster: Cluster,
-    numbers: Sequence[int],
-    stages: int,
-    setting: tuple[Sequence[SimulatedStrategy], LayersFor],
-    alone: float,
-) -> dict[str, Any]:
-    """What a model gives that must be divided in ``stages``: samples a second over ranks, and whether it pays anyway.
-
-    Raises:
-        ValueError: the ranks are no whole pipelines, or there are too few layers.
-    """
-    from wavelet.planning.simulation.comparison import over_ranks
-    from wavelet.planning.simulation.divided import epochs_to_pay, rates
-
-    for number in (cluster.num_ranks, *numbers):
-        if number % stages:
-            raise ValueError(f"--stages {stages}: {number} ranks are no whole pipelines, give a multiple of {stages}")
-    found = {number: rates(layers, cluster.resized(number), stages) for number in numbers or [cluster.num_ranks]}
-    few, everyone = (
-        next(outcome.efficiency for outcome in outcomes if outcome.strategy == "DDP")
-        for outcomes in over_ranks(*setting, cluster, alone, [cluster.num_ranks // stages, cluster.num_ranks])
-    )
-    return {"samples_per_second": found, "epochs_to_pay": epochs_to_pay(layers, cluster, stages, everyone, few)}
-
-
-def _numbers(text: str | None) -> list[int]:
-    """The numbers of ranks in a list such as ``2,4,8``.
-
-    Raises:
-        CommandError: one is no number of ranks.
-    """
-    from wavelet.planning.simulation.cluster import MOST_RANKS
-
-    parts = [part.strip() for part in text.split(",")] if text is not None else []
-    for part in parts:
-        if not part.isdecimal() or not 1 <= int(part) <= MOST_RANKS:
-            raise CommandError(f"--ranks {text} makes no sense: give numbers from 1 to {MOST_RANKS:,}, such as 2,4,8")
-    return sorted({int(part) for part in parts})
-
-
-def _bandwidths(text: str | None) -> list[float]:
-    """The bytes a second in a list of rates such as ``10mbit,1gbit``, ascending.
-
-    Raises:
-        CommandError: one is no rate.
-    """
-    if text is None:
-        return []
-    try:
-        return sorted({bits_per_second(part.strip()) / 8 for part in text.split(",")})
-    except ValueError as error:
-        raise CommandError(f"--rates {text}: {error}") from error
-
-
-def _powers(cluster: Cluster) -> list[int]:
-    """Hosts doubled until there are as many as the cluster has, and twice more."""
-    counts = [cluster.ranks_per_host]
-    while counts[-1] < 4 * cluster.num_ranks and counts[-1] * 2 <= 2**15:
-        counts.append(2 * counts[-1])
-    return counts
-
-
-def _strategies(model: SimulatedModel, bucket_bytes: float, period: int) -> list[SimulatedStrategy]:
-    from wavelet.planning.simulation.strategies import default, dream, local, naive, wait_free, waves
-
-    several = [waves(count, bucket_bytes, interlock) for count, interlock in model.interlocks.items()]
-    in_place = [default(model.workloads["default"], bucket_bytes)] if model.workloads else []
-    return [naive(), wait_free(bucket_bytes), *in_place, *several, local(period), dream(period)]
-
-
-def _strategy(text: str) -> SimulatedStrategy:
-    """The one of `wavelet.exchange` that ``text`` makes.
-
-    Raises:
-        ValueError: there is none, it exchanges no weights, or it cannot be simulated.
-    """
-    import torch.distributed as dist
-    from torch.distributed import HashStore  # type: ignore[attr-defined]
-
-    from wavelet import exchange
-    from wavelet.planning.simulation.strategies import of_exchange
-
-    dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)  # without which there is none
-    try:
-        chosen = complete_choice_of(text)()
-        if not isinstance(chosen, exchange.Strategy):
-            raise ValueError(f"{text} exchanges gradients, as DDP and Wavelet do in this table")
-        return of_exchange(chosen, text)
-    finally:
-        dist.destroy_process_group()
-
-
-def _about(described: ClusterFile, model: SimulatedModel) -> dict[str, Any]:
-    """The fields that say what was simulated."""
-    return {
-        "command": "simulate",
-        "versions": versions(),
-        "cluster": asdict(described.cluster) | {"bucket_bytes": described.bucket_bytes},
-        "model": {"name": model.name, "layers": [{"waves": k, **asdict(v)} for k, v in model.layers.items()]},
-        "workloads": {name: each.to_json() for name, each in model.workloads.items()} or None,
-    }
-
-
-def _fields(
-    outcomes: Sequence[Outcome],
-    by_ranks: Sequence[Sequence[Outcome]],
-    rows: Sequence[tuple[float, Sequence[Outcome]]],
-) -> dict[str, Any]:
-    """The fields that say what came of it."""
-    over_bandwidths = [{"bytes_per_second": rate, **asdict(outcome)} for rate, row in rows for outcome in row]
-    return {
-        "outcomes": list(map(asdict, outcomes)),
-        "over_ranks": [asdict(outcome) for row in by_ranks for outcome in row] or None,
-        "over_bandwidths": over_bandwidths or None,
-    }
-
-
-def _title(name: str, cluster: Cluster) -> str:
-    hosts = f"{cluster.hosts} host" + "s" * (cluster.hosts > 1)
-    per = f" of {cluster.ranks_per_host} ranks" if cluster.ranks_per_host > 1 else ""
-    return f"{name} on {hosts}{per}, {rate_text(cluster.inter.bytes_per_second)}, {cluster.all_reduce}"
-
-
-@dataclass(frozen=True)
-class SimulatedModel:
-    """What is trained: for each number of waves its seconds, and an interlock or None."""
-
-    name: str
-    layers: dict[int, Layers]
-    interlocks: dict[int, Any]
-    workloads: dict[str, Workload] = field(default_factory=dict)
-
-    def layers_for(self, strategy: SimulatedStrategy) -> Layers:
-        """What a strategy computes. A profile times one batch, so it is scaled to the workloads' several."""
-        if not self.workloads:
-            return self.layers[strategy.waves]
-        timed = self.workloads["default" if strategy.name == DEFAULT or strategy.of_weights else "plain"].layers
-        if strategy.name in (DEFAULT, "DDP"):
-            return timed
-        return self.layers[strategy.waves].scaled(timed.compute / self.layers[1].compute, timed.variation)
-
-
-def model_of_file(path: Path, described: ClusterFile, counts: Sequence[int], budget: str | None) -> SimulatedModel:
-    """The layers that the file gives.
-
-    Raises:
-        CommandError: it gives none, or a budget is asked for.
-    """
-    if described.model is None:
-        raise CommandError(f"{path} has no [model]: give one, or a JOB, or the JSON of wavelet profile")
-    if budget is not None:
-        raise CommandError("--budget needs the memory of each layer: give a JOB, or the JSON of wavelet profile")
-    return SimulatedModel(described.name, dict.fromkeys((1, *counts), described.model), dict.fromkeys(counts))
-
-
-def measure_profile(
-    job: str, counts: Sequence[int], *, seed: int, batch_size: int | None, threads: int | None
-) -> tuple[Profile, dict[str, Workload]]:
-    """Of one wave and of so many, measured now."""
-    from wavelet.tools.cli.reports import profile_job, workloads_of
-
-    set_threads(threads)
-    loaded = load_job(job, seed=seed, batch_size=batch_size)
-    with Bar(f"profiling {loaded.name}", None):
-        return profile_job(loaded, first_batches(loaded, 1)[0], waves=tuple(sorted({1, *counts}))), workloads_of(loaded)
-
-
-def read_profile(path: Path, counts: Sequence[int]) -> tuple[Profile, dict[str, Workload]]:
-    """From a file of `wavelet profile`.
-
-    Raises:
-        CommandError: the file is none, or the profile lacks a number of waves.
-    """
-    from wavelet.waves.memory.profile import Profile
-
-    with refusing(ValueError):
-        text = read_text(path)
-    try:
-        document = json.loads(text)
-    except ValueError as error:
-        raise CommandError(f"{path} is no JSON: give what wavelet profile JOB --json FILE has written") from error
-    if isinstance(document, dict) and isinstance(document.get("plan"), dict):  # a plan contains its profile
-        document = document["plan"]
-    if not isinstance(document, dict) or "profile" not in document:
-        raise CommandError(f"{path} has no profile in it: give what wavelet profile JOB --json FILE has written")
-    try:
-        found = Profile.from_json(document["profile"])
-    except ValueError as error:
-        raise CommandError(f"{path}: {error}") from error
-    missing = sorted({1, *counts} - found.timings.keys())
-    if missing:
-        wanted = ",".join(map(str, sorted({1, *counts})))
-        raise CommandError(f"{path} was not measured with waves={missing[0]}: profile the job with --waves {wanted}")
-    try:
-        stored = document.get("workloads")
-        return found, {name: Workload.from_json(stored[name]) for name in ("plain", "default") if stored}
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise CommandError(f"{path} has damaged workloads ({error}): profile the job again") from error
-
-
-def model_of_profile(name: str, found: Profile, counts: Sequence[int], budget: str | None) -> SimulatedModel:
-    """The layers of a profile; with a budget, the interlocks that keep it."""
-    from wavelet.planning.simulation.layers import layers_of
-    from wavelet.waves.memory.plan import make_plan
-
-    interlocks: dict[int, Any] = dict.fromkeys(counts)
-    with refusing(ValueError):
-        if budget is not None:
-            wanted = int(budget) if budget.isdecimal() else budget
-            interlocks = {count: make_plan(found, wanted, count).interlock for count in counts}
-        layers = {count: layers_of(found, count, interlocks.get(count)) for count in {1, *counts}}
-    return SimulatedModel(name, layers, interlocks)

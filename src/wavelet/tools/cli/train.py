@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import json as json_format
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from wavelet._utils.text.tables import Table, mebibytes, show, significant
+from wavelet._utils.phases import Phase, in_phase, listening
 from wavelet._utils.text.warnings import WaveletWarning, warn
-from wavelet.engine.common.validation import MAX_WAVES
-from wavelet.exchange.parsing import complete_choice_of
-from wavelet.jobs.loops import Loop, PlainLoop, WavesLoop
-from wavelet.tools.cli.fine_tuning import show_data
-from wavelet.tools.cli.model_output import ModelOutput
+from wavelet.tools.cli.fine_tuning import read_and_show_data
+from wavelet.tools.cli.model_output import ModelOutput, check_adapter_suffices
 from wavelet.tools.cli.options import (
+    FINE_TUNING,
     Accumulate,
     BatchSize,
     CommandError,
@@ -29,9 +26,8 @@ from wavelet.tools.cli.options import (
     Seed,
     StreamsOption,
     Threads,
-    about,
-    first_batches,
     given,
+    is_pretrained,
     json_file,
     load_job,
     output_file,
@@ -39,17 +35,26 @@ from wavelet.tools.cli.options import (
     set_threads,
 )
 from wavelet.tools.cli.ranks import is_first, num_ranks, seed_rank
-from wavelet.tools.cli.saving import Every, Keep, Resume, Save, Saver, check_saving, make_saver
+from wavelet.tools.cli.recipe import (
+    Bf16,
+    LrSchedule,
+    LrWarmup,
+    Recipe,
+    ScheduleOption,
+    Validate,
+    ValidateOption,
+    resume_learning_rate,
+)
 from wavelet.tools.cli.signals import StopSignal, Terminated
-from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay, run, validate
 from wavelet.tools.report.outputfile import OutputFile
+from wavelet.tools.report.phase_log import PhaseLog
 from wavelet.tools.report.progress import tell
-from wavelet.waves.memory.plan import BudgetError
 
 if TYPE_CHECKING:
-    from wavelet import Wavelet
     from wavelet.exchange import Choice
     from wavelet.jobs import Job
+    from wavelet.jobs.loops import Loop
+    from wavelet.tools.cli.saving import Saver
 
 MAX_MICROBATCHES = 65_536
 _ENGINE = "How the engine runs a batch"
@@ -58,8 +63,13 @@ _NOT_PLAIN = (
     *("resync", "budget", "report", "trace", "save"),
 )
 
+Save = Annotated[Path | None, typer.Option(metavar="FOLDER", help="Save checkpoints here.")]
+Every = Annotated[int | None, typer.Option(min=1, help="Batches between checkpoints.", show_default="only at the end")]
+Resume = Annotated[str, typer.Option(help="Checkpoint to resume: auto (the newest, if any), never, or a step.")]
+Keep = Annotated[int, typer.Option(min=1, help="Number of checkpoints to keep.")]
 
-def train(
+
+def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     context: typer.Context,
     job: JobName,
     *,
@@ -102,6 +112,11 @@ def train(
     ] = "auto",
     steps: Annotated[int | None, typer.Option(min=1, help="Batches to train.")] = None,
     epochs: Annotated[int | None, typer.Option(min=1, help="Passes over the data.", show_default="1")] = None,
+    lr_schedule: LrSchedule = ScheduleOption.constant,
+    lr_warmup: LrWarmup = "0",
+    bf16: Bf16 = False,
+    validate: Validate = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what was read, and train nothing.")] = False,
     batch_size: BatchSize = None,
     seed: Seed = 0,
     threads: Threads = None,
@@ -124,8 +139,13 @@ def train(
     trace: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a Perfetto trace here.")] = None,
     model: Annotated[
         Path | None,
-        typer.Option(metavar="PATH", help="Save the trained weights: a file, or a folder for a Hugging Face model."),
+        typer.Option(
+            "--output", "--model", metavar="PATH", help="Save the result: a file, or a folder for a Hugging Face model."
+        ),
     ] = None,
+    adapter_only: Annotated[
+        bool, typer.Option("--adapter-only", help="Save the LoRA adapters without the pretrained weights.")
+    ] = False,
     save: Save = None,
     every: Every = None,
     resume: Resume = "never",
@@ -133,21 +153,24 @@ def train(
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Train a job, and report its speed, loss and peak memory. Use torchrun for several ranks.
+    """Fine-tune a Hugging Face model on a data file, or train a job of your own.
 
-    For example: `wavelet train distilbert/distilbert-base-uncased --data reviews.csv --model tuned`
+    For example: `wavelet train distilbert/distilbert-base-uncased --data reviews.csv --output tuned`
+
+    Use torchrun for several ranks.
     """
     keeps_weights = model is not None or save is not None
+    _check_adapter_only(adapter_only, model)
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
     target = json_file(json, force)
-    output = None if model is None else ModelOutput(job, model, force=force)
+    output = None if model is None else ModelOutput(job, model, force=force, adapter_only=adapter_only)
     page, traced = output_file(report, force), output_file(trace, force)
     _check_distinct(target, page, traced, output)
     if update is None and given(context, "resync"):
         update = RuleOption.neighbour  # the only rule that has it
     options: dict[str, Any] = {
-        "waves": _count("--waves", waves, MAX_WAVES),
+        "waves": waves,
         "update": None if update is None else update.value,
         "accumulate": accumulate,
         "resync": _resync(resync),
@@ -156,11 +179,28 @@ def train(
         **({"skip": False} if no_skip else {}),
         **({} if streams is StreamsOption.auto else {"streams": streams.value}),
     }
+    _check(given(context, *_NOT_PLAIN), options, plain, steps, epochs)
+    at = _check_saving(save, resume, given(context, "every", "resume", "keep"))
+    recipe = Recipe(lr_schedule, lr_warmup, bf16=bf16, update=update)
+    if not (keeps_weights or dry_run):
+        tell("The trained weights will be discarded. To keep them, give --output PATH.")
+
+    phases = PhaseLog()
+    context.with_resource(listening(phases.surround))
+    data = read_and_show_data(job)
+    if dry_run and data:
+        return
+    with in_phase(Phase.IMPORTING):  # only now, since it takes seconds
+        from wavelet.engine.common.validation import MAX_WAVES
+        from wavelet.jobs.loops import WavesLoop
+        from wavelet.tools.cli import train_results, training
+        from wavelet.tools.cli.saving import make_saver
+        from wavelet.waves.memory.plan import BudgetError
+
+    options["waves"] = _count("--waves", waves, MAX_WAVES)
     options["budget"] = _budget(
         budget, options["waves"], pictures=bool(page or traced) and update not in (None, RuleOption.synchronous)
     )
-    typed = given(context, *_NOT_PLAIN)
-    _check(typed, options, plain, steps, epochs)
     choice = _exchange(
         exchange,
         period=period,
@@ -170,64 +210,114 @@ def train(
         block_momentum=block_momentum,
         nesterov=nesterov or None,
     )
-    at = check_saving(save, resume, given(context, "every", "resume", "keep"))
     set_threads(threads)
-    loaded = load_job(job, seed=seed, batch_size=batch_size, device=device)
-    show_data(loaded)
+    loaded = load_job(job, seed=seed, batch_size=batch_size, device=device, data=data)
+    _show_loaded(loaded, has_shown_data=data is not None)
+    if adapter_only:
+        check_adapter_suffices(loaded)
+    loaded, schedule = recipe.applied_to(loaded, training.num_steps(loaded, steps, epochs), accumulate)
+    if dry_run:
+        tell(f"The job {loaded.name} loads, with {loaded.samples_per_batch} samples per batch.")
+        return
+
     seed_rank(seed)
     if plain:
         options |= {"waves": 1, "update": "plain", "resync": None, "trim": False}
     agreement = str(choice or "AllReduce()") if num_ranks() > 1 else None
     loop = _loop(loaded, options, compile, choice)
-    stop = StopSignal()
-    saver: Saver | None = None
+    stop, saver = StopSignal(), None
     if save is not None:
         assert isinstance(loop, WavesLoop)  # --plain does not know --save
-        settings, num_epochs = {"compile": compile, **options}, None if steps else epochs or 1
-        saver = make_saver(save, loaded, loop, settings, stop=stop, epochs=num_epochs, every=every, keep=keep)
-        saver.begin(at, force=force)
-    waves_of_warmup = 2 if options["waves"] == "auto" else options["waves"]
-    if not keeps_weights:
-        tell("The trained weights will be discarded. To keep them, give --model PATH.")
+        saver = make_saver(
+            save,
+            loaded,
+            loop,
+            {"compile": compile, **options},
+            stop=stop,
+            epochs=None if steps else epochs or 1,
+            every=every,
+            keep=keep,
+            schedule=schedule,
+            data=data.fingerprint() if data else None,
+        )
+        _begin(saver, loaded, at, force=force)
+    validates_epochs = is_pretrained(job) if validate is None else validate is ValidateOption.epochs
     with stop if keeps_weights else contextlib.nullcontext():
         with refusing(BudgetError), saver or contextlib.nullcontext():
-            outcome = run(
-                loaded, loop, waves_of_warmup, steps, epochs, record=bool(page or traced), stop=stop, saver=saver
+            outcome = training.run(
+                loaded,
+                loop,
+                2 if options["waves"] == "auto" else options["waves"],
+                steps,
+                epochs,
+                record=bool(page or traced),
+                validates_epochs=validates_epochs,
+                stop=stop,
+                phases=phases,
+                saver=saver,
             )
         if output is not None:
             _write_model(loaded, output, outcome.fields["steps"], stop)
-    outcome = validate(loaded, outcome, stop)
-    options |= _decided(loop, outcome)
+    outcome = training.validate(loaded, outcome, stop)
+
+    options |= train_results.decided(loop, outcome)
     if target:  # all files before anything is printed, which can fail
-        target.write(_document(loaded, seed, loop, {"compile": compile, **options, "exchange": agreement}, outcome))
+        settings = {"compile": compile, **options, "exchange": agreement, "bf16": bf16, "lr_schedule": schedule}
+        target.write(train_results.document(loaded, seed, loop, settings, outcome))
     if page or traced:
         assert isinstance(loop, WavesLoop)  # --plain knows neither
-        _draw(loaded, loop.engine, outcome, page, traced)
-    _show(loaded, loop, options, outcome, agreement)
+        train_results.draw(loaded, loop.engine, outcome, page, traced)
+    train_results.show_result(loaded, loop, options, outcome, agreement)
+    if output is not None:
+        tell("\n".join(["To load the result in Python:\n", *output.loading_lines(loaded)]))
     if outcome.failure:
         raise outcome.failure
+
+
+def _begin(saver: Saver, job: Job, resume: int | str, *, force: bool) -> None:
+    if saver.begin(resume, force=force):
+        tell(f"Resuming after step {saver.num_batches}.")
+        resume_learning_rate(job, FINE_TUNING.get())
+
+
+def _show_loaded(job: Job, *, has_shown_data: bool) -> None:
+    from wavelet.jobs.pretrained import PretrainedJob
+
+    if isinstance(job, PretrainedJob):
+        for line in job.tokenized if has_shown_data else (*job.summary, *job.tokenized):
+            tell(line)
+
+
+def _check_saving(save: Path | None, resume: str, typed: list[str]) -> int | str:
+    """What to resume from: ``auto``, ``never`` or a step.
+
+    Args:
+        save: the folder, if any.
+        resume: as it was typed.
+        typed: those of the other options that were typed.
+
+    Raises:
+        CommandError: they make no sense.
+    """
+    if save is None and typed:
+        belong = "belongs" if len(typed) == 1 else "belong"
+        raise CommandError(f"{' and '.join(typed)} {belong} to --save: give it a folder for the checkpoints")
+    if resume.isdecimal():
+        return int(resume)
+    if resume not in ("auto", "never"):
+        raise CommandError(f"--resume {resume} makes no sense: give auto, never or the step of a checkpoint")
+    return resume
+
+
+def _check_adapter_only(adapter_only: bool, output: Path | None) -> None:
+    if adapter_only and output is None:
+        raise CommandError("--adapter-only says what --output holds: give --output FOLDER too")
 
 
 def _check_distinct(*outputs: OutputFile | ModelOutput | None) -> None:
     paths = [output.path.resolve() for output in outputs if output]
     if len(set(paths)) < len(paths):
-        raise CommandError("--json, --report, --trace and --model need a file each")
-
-
-def _document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:
-    """Return what ``--json`` writes."""
-    plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
-    results = {**outcome.fields, "plan": plan.to_json() if plan else None}
-    return {"command": "train", **about(job, seed), **settings, **results}
-
-
-def _decided(loop: Loop, outcome: TrainingResult) -> dict[str, Any]:
-    """Return the settings that the engine, its plan or a checkpoint decided."""
-    if not isinstance(loop, WavesLoop):
-        return {"schedule": None}
-    engine = loop.engine
-    schedule = str(outcome.schedule) if outcome.schedule else None
-    return {"waves": (engine.plan or engine).waves, "update": engine.update, "schedule": schedule}
+        raise CommandError("--json, --report, --trace and --output need a file each")
 
 
 def _write_model(job: Job, output: ModelOutput, num_steps: int, stop: StopSignal) -> None:
@@ -246,37 +336,6 @@ def _write_model(job: Job, output: ModelOutput, num_steps: int, stop: StopSignal
     raise Terminated(
         stop.number, f"the model after step {num_steps} is written to {path}. Only a run with --save can be resumed"
     )
-
-
-def _draw(
-    job: Job, engine: Wavelet, outcome: TrainingResult, page: OutputFile | None, traced: OutputFile | None
-) -> None:
-    from wavelet.tools.cli.reports import page_of_run
-    from wavelet.tools.report.page import RunSummary
-    from wavelet.tools.report.trace import trace_events
-
-    plan, spans, fields, schedule = engine.plan, outcome.spans, outcome.fields, outcome.schedule
-    (batch,) = first_batches(job, 1)
-    if plan is None and schedule and engine.update == "synchronous":
-        try:
-            plan, spans = replay(job, batch, schedule)
-        except ValueError as error:
-            raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
-        print("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
-    if plan is None or schedule is None or not spans:
-        remedy = "give more --steps" if plan or engine.update == "synchronous" else "give more --steps, and --budget 2x"
-        raise CommandError(f"the run recorded too little for a report or a trace: {remedy}")
-    if traced:
-        traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
-    if page:
-        ran = RunSummary(
-            fields["samples_per_second"],
-            fields["training_loss"],
-            fields["validation_loss"],
-            schedule,
-            is_replayed=engine.plan is None,
-        )
-        page.write_text(page_of_run(job, job.seed, plan, spans, batch, ran))
 
 
 def _count(option: str, text: str, limit: int) -> int | str:
@@ -311,6 +370,8 @@ def _resync(text: str) -> int | str | None:
 
 def _exchange(text: str | None, **flags: Any) -> Choice | None:
     """The engine's `exchange` from what was typed; ``flags`` are the deprecated ones, None unless they were given."""
+    from wavelet.exchange.parsing import complete_choice_of
+
     flags = {name: value for name, value in flags.items() if value is not None}
     typed = [f"--{name.replace('_', '-')}" for name in flags]
     if text is None and not flags:
@@ -355,47 +416,11 @@ def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | N
     Raises:
         CommandError: the engine does not take this job or these options.
     """
+    from wavelet.jobs.loops import PlainLoop, WavesLoop
+
     if options.get("streams") == "separate" and not next(job.model.parameters()).is_cuda:
         raise CommandError("--streams separate is for a GPU: add --device cuda, or leave it out")
     if options["update"] != "plain":
         with refusing(ValueError):
             return WavesLoop(job, **options, compile=compile, exchange=exchange)
     return PlainLoop(job, accumulate=options["accumulate"], compile=compile)
-
-
-def _show(job: Job, loop: Loop, options: dict[str, Any], outcome: TrainingResult, agreement: str | None) -> None:
-    engine = loop.engine if isinstance(loop, WavesLoop) else None
-    plan, fields = engine.plan if engine else None, outcome.fields
-    num_waves = outcome.schedule.waves if outcome.schedule else options["waves"]
-    ranks = f" on {num_ranks()} ranks, {agreement}" if agreement else ""
-    how = "plain loop" if options["update"] == "plain" else f"{num_waves} waves, {options['update']}"
-    table = Table(f"{job.name}: {how.replace('1 waves', '1 wave')}{ranks}", ("", "value"), numbers=("value",))
-    table.row("samples/s", significant(fields["samples_per_second"]))
-    if plan is not None and plan.samples_per_second:
-        table.row("samples/s, predicted", significant(plan.samples_per_second))
-    if plan is not None:
-        table.row("step memory bound, MiB", mebibytes(plan.peak_step_bytes))
-        table.row("step memory of one wave, MiB", mebibytes(plan.one_wave_step_bytes))
-    if fields["resumed_from"]:
-        table.row("resumed from step", str(fields["resumed_from"]))
-    complete = fields["resumed_from"] and not fields["steps"]
-    table.row("steps", "0: it had them all" if complete else str(fields["steps"]))
-    table.row(f"training loss, last {min(NUM_FINAL_LOSSES, fields['steps'])}", significant(fields["training_loss"]))
-    table.row("validation loss", significant(fields["validation_loss"]))
-    if fields["validation_accuracy"] is not None:
-        table.row("validation accuracy", significant(fields["validation_accuracy"]))
-    table.row("peak resident MiB", mebibytes(fields["peak_resident_bytes"]))
-    show(table)
-    if options["schedule"]:
-        print(f"Schedule: {options['schedule']}")
-    if engine:
-        _show_sending(engine)
-
-
-def _show_sending(engine: Wavelet) -> None:
-    """Which layer goes when, where layers go at different times."""
-    from wavelet.exchange.sync.streaming import Streaming
-
-    exchange = engine.runtime.exchange
-    if isinstance(exchange, Streaming) and exchange.plan is not None:
-        print(exchange.plan)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import signal
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterator, Sized
 from dataclasses import dataclass, replace
 from itertools import repeat
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.tables import significant
 from wavelet.engine.autotune import copies, untouched
 from wavelet.exchange import Alone
@@ -19,8 +19,10 @@ from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.tools.cli.signals import StopSignal, Terminated
+from wavelet.tools.cli.validating import EpochValidation
 from wavelet.tools.report.machine import peak_resident_bytes
-from wavelet.tools.report.progress import Bar, LossLog, tell
+from wavelet.tools.report.phase_log import PhaseLog, Stopwatch
+from wavelet.tools.report.progress import Bar, LossLog
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job
@@ -65,38 +67,41 @@ def run(
     epochs: int | None,
     *,
     record: bool,
+    validates_epochs: bool,
     stop: StopSignal,
+    phases: PhaseLog,
     saver: Saver | None = None,
 ) -> TrainingResult:
     """Train until the end or until `stop`. The clock starts after the warm-up and the batches that are recorded."""
-    if saver:
-        source = noted(saver.batches())
-    else:
-        check_ranks = loop.engine.runtime.check if isinstance(loop, WavesLoop) else lambda: None
-        source = noted(stop.until_stopped(LoaderPosition(job.loader, None if steps else epochs or 1), check_ranks))
+    position, source = _batches(job, loop, None if steps else epochs or 1, stop, saver)
     schedules: Counter[Schedule] = Counter()
     if isinstance(loop, WavesLoop):
         source = _counting(source, loop, schedules)
     before = saver.num_batches if saver else 0
+    validation = EpochValidation(job, loop, stop, phases)
+    if validates_epochs:
+        source = validation.between(source, position, before)
     left = max(0, steps - before) if steps else None
-    total = steps or ((epochs or 1) * len(job.loader) if isinstance(job.loader, Sized) else None)
+    total = num_steps(job, steps, epochs)
     losses: list[float] = []
-    log, start = LossLog(total), time.perf_counter()
+    log, whole_run = LossLog(total), phases.stopwatch()
+    startup_seconds = phases.age()
 
     def on_loss(_: int, loss: float) -> None:
         losses.append(loss)
-        rate = len(losses) * job.samples_per_batch / (time.perf_counter() - start)
+        rate = len(losses) * job.samples_per_batch / whole_run.outside_phases()
         bar.update(before + len(losses), f"loss {significant(loss)}  {significant(rate)} samples/s")
         log.add(before + len(losses), loss, rate * num_ranks())
 
-    with Bar(job.name, total) as bar, loop:
+    with Bar(job.name, total) as bar, phases.shown_on(bar), loop:
+        bar.update(before)
         warmup, behind = warmup_batches(waves), 0
         if isinstance(loop, WavesLoop) and loop.engine.update == "synchronous":
             # Neither the end of the warm-up nor reading a loss may part batches that could overlap.
             behind = loop.engine.accumulate - 1
             warmup += -(loop.engine.runtime.num_accumulated + warmup) % loop.engine.accumulate
         count = warmup if left is None else min(warmup, left)
-        done, seconds = drive(loop, source, count, behind=behind, on_loss=on_loss)
+        done, _ = drive(loop, source, count, behind=behind, on_loss=on_loss)
         if is_first() and all_began_alike():
             print(_ALIKE, file=sys.stderr)
         spans: list[TimelineSpan] = []
@@ -104,26 +109,30 @@ def run(
             spans, recorded = _record(loop, source, None if left is None else left - done, on_loss)
             done += recorded
         rest = None if left is None else left - done
-        timed, timed_seconds = drive(loop, source, rest, behind=max(behind, 2 * waves), on_loss=on_loss)
+        after_warmup = phases.stopwatch()
+        timed, _ = drive(loop, source, rest, behind=max(behind, 2 * waves), on_loss=on_loss)
+        speed = _speed(job, timed, after_warmup) if timed else _speed(job, done, whole_run)
+        times = {
+            "startup_seconds": startup_seconds,
+            "phase_seconds": {phase.value: seconds for phase, seconds in whole_run.by_phase().items()},
+            "training_seconds": whole_run.outside_phases(),
+        }
         log.flush()
         if saver:
             saver.finish()  # before the flush: a longer run goes on in the open round
         loop.flush()
-    if not timed:
-        timed, timed_seconds = done, seconds
     peak = peak_resident_bytes()
     final = losses[-NUM_FINAL_LOSSES:]
-    samples_per_step = job.samples_per_batch * num_ranks()
     fields = {
         "steps": len(losses),
         "ranks": num_ranks(),
-        "samples": len(losses) * samples_per_step,
-        "timed_steps": timed,
-        "timed_seconds": timed_seconds,
-        "samples_per_second": timed * samples_per_step / timed_seconds,
+        "samples": len(losses) * job.samples_per_batch * num_ranks(),
+        **speed,
+        **times,
         "training_loss": sum(final) / len(final) if final else None,
         "validation_loss": None,
         "validation_accuracy": None,
+        "validations": validation.results,
         "peak_resident_bytes": peak,
         "losses": losses,
         "resumed_from": before or None,
@@ -131,6 +140,39 @@ def run(
     if losses and isinstance(loop, WavesLoop) and len(losses) > schedules.total():
         schedules[loop.engine.schedule] += 1
     return TrainingResult(fields, spans, most_common(schedules))
+
+
+def _batches(
+    job: Job, loop: Loop, epochs: int | None, stop: StopSignal, saver: Saver | None
+) -> tuple[LoaderPosition[Any], Iterator[Any]]:
+    """The run's position in its loader, and its batches until a signal ends it."""
+    if saver:
+        return saver.position, noted(saver.batches())
+    position = LoaderPosition(job.loader, epochs)
+    check_ranks = loop.engine.runtime.check if isinstance(loop, WavesLoop) else lambda: None
+    return position, noted(stop.until_stopped(position, check_ranks))
+
+
+def num_steps(job: Job, steps: int | None, epochs: int | None) -> int | None:
+    """The batches of the whole run; None if its loader has no length."""
+    if steps:
+        return steps
+    try:
+        return (epochs or 1) * len(cast("Sized", job.loader))
+    except TypeError:  # a DataLoader has the method even if its data set has no length
+        return None
+
+
+def _speed(job: Job, num_timed: int, stopwatch: Stopwatch) -> dict[str, Any]:
+    """The steady speed also leaves out the checks and audits, which become rare in a long run."""
+    num_samples = num_timed * job.samples_per_batch * num_ranks()
+    seconds = stopwatch.seconds() - stopwatch.by_phase().get(Phase.VALIDATING, 0.0)
+    return {
+        "timed_steps": num_timed,
+        "timed_seconds": seconds,
+        "samples_per_second": num_samples / seconds,
+        "steady_samples_per_second": num_samples / stopwatch.outside_phases(),
+    }
 
 
 def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingResult:
@@ -141,8 +183,7 @@ def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingRes
     if stop.number:
         return replace(trained, failure=Terminated(stop.number, cancelled))
     try:
-        tell("Validating the model.")
-        with Bar("validating", None):
+        with in_phase(Phase.VALIDATING), Bar("validating", None):
             validation = job.evaluate()
     except KeyboardInterrupt:
         return replace(trained, failure=Terminated(signal.SIGINT, cancelled))

@@ -66,7 +66,7 @@ class Bar:
 
     def __init__(self, title: str, total: float | None) -> None:
         self._progress = _progress()
-        self._task = self._progress.add_task(title, total=total, note="")
+        self._task = self._progress.add_task(title, total=total, note="", phase="")
 
     @property
     def is_visible(self) -> bool:
@@ -77,6 +77,10 @@ class Bar:
         """Move to `done`, with `note` behind the bar and, if given, another title."""
         self._progress.update(self._task, completed=done, note=note, description=title)
 
+    def name_phase(self, phase: str) -> None:
+        """Show what the bar is waiting for, or nothing."""
+        self._progress.update(self._task, phase=phase)
+
     def say(self, sentence: str) -> None:
         """Print a line above the bar, also where the bar is silent."""
         self._progress.console.print(sentence)
@@ -84,20 +88,22 @@ class Bar:
     @contextlib.contextmanager
     def aside(self) -> Iterator[None]:
         """Inside, the bar is off the screen, so that standard output can be printed to."""
-        self._progress.stop()
+        self.__exit__(None, None, None)
         try:
             yield
         finally:
-            self._progress.start()
+            self.__enter__()
 
     def __enter__(self) -> Bar:
-        self._progress.start()
+        with contextlib.suppress(OSError):  # the terminal may have been closed
+            self._progress.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._progress.stop()
+        with contextlib.suppress(OSError):
+            self._progress.stop()
 
 
 def _progress() -> Progress:
@@ -111,6 +117,7 @@ def _progress() -> Progress:
         MofNCompleteColumn(),
         TimeRemainingColumn(compact=True),
         TextColumn("{task.fields[note]}", markup=False),
+        TextColumn("{task.fields[phase]}", markup=False),
         console=console,
         disable=not console.is_terminal,
         transient=True,

@@ -32,6 +32,8 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
+from wavelet._utils.phases import Phase, in_phase
+from wavelet.devices import Device
 from wavelet.devices.device import Device, RandomState, autocasting
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.kept_values import first_other_change
@@ -263,6 +265,7 @@ class Checker:
         self.checking = True
         try:
             with (
+                in_phase(Phase.CHECKING),
                 LossState(self._loss, self._model) as loss_state,
                 probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
                 without_autocast(self._device.device),

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
+from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
@@ -101,7 +102,8 @@ class Auditor:
         started = time.perf_counter()
         self.checking = True
         try:
-            yield
+            with in_phase(Phase.AUDITING):
+                yield
         finally:
             self.checking = False
             self.seconds += time.perf_counter() - started

@@ -24,6 +24,7 @@ from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.interception import current_mode
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.attributes import replaced_attributes
+from wavelet._utils.phases import Phase, in_phase
 from wavelet.devices import Device, bytes_of, move, tensors_in
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.budget.recompute import recomputing
@@ -241,7 +242,8 @@ class Meter:
         started = time.perf_counter()
         self.measuring = True
         try:
-            yield
+            with in_phase(Phase.MEASURING):
+                yield
         finally:
             self.measuring = False
             self.seconds += time.perf_counter() - started

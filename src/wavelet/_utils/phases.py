@@ -1,0 +1,44 @@
+"""Names the phases that take long without training, so that a program can say what it is waiting for."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+
+
+class Phase(enum.Enum):
+    """The values are what the command line and its JSON call them."""
+
+    READING = "reading"
+    IMPORTING = "importing"
+    TOKENIZING = "tokenizing"
+    LOADING = "loading"
+    BUILDING_KERNELS = "building kernels"
+    CHECKING = "checking"
+    MEASURING = "measuring"
+    AUDITING = "auditing"
+    VALIDATING = "validating"
+
+
+Listener = Callable[[Phase], AbstractContextManager[object]]
+_listeners: list[Listener] = []
+
+
+@contextmanager
+def in_phase(phase: Phase) -> Iterator[None]:
+    """Surround the work of a phase. This also serves as a decorator."""
+    with ExitStack() as stack:
+        for listener in _listeners:
+            stack.enter_context(listener(phase))
+        yield
+
+
+@contextmanager
+def listening(listener: Listener) -> Iterator[None]:
+    """Inside, each phase runs within the context that `listener` gives for it."""
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        _listeners.remove(listener)

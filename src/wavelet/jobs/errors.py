@@ -1,0 +1,5 @@
+"""The error with which a job file fails."""
+
+
+class JobFileError(RuntimeError):
+    """The user's job file raised an exception, which is this one's ``__cause__``."""

@@ -1,0 +1,61 @@
+"""Learning-rate schedules with a warm-up, and changing the rate of a run that is under way."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR
+
+from wavelet.jobs.job import Job
+
+
+@dataclass(frozen=True)
+class RateSchedule:
+    """Rises linearly from 0 to the full learning rate, and then stays there or falls to 0.
+
+    Args:
+        shape: ``"constant"``, ``"linear"`` or ``"cosine"``, after the warm-up.
+        num_warmup: the updates of the warm-up.
+        num_updates: those of the whole run; only a constant rate can do without.
+    """
+
+    shape: str
+    num_warmup: int
+    num_updates: int | None
+
+    def factor(self, num_done: int) -> float:
+        """The share of the full rate that the next update uses."""
+        if num_done < self.num_warmup:
+            return num_done / self.num_warmup
+        if self.shape == "constant":
+            return 1.0
+        assert self.num_updates is not None
+        progress = min(1.0, (num_done - self.num_warmup) / max(1, self.num_updates - self.num_warmup))
+        return 1 - progress if self.shape == "linear" else (1 + math.cos(math.pi * progress)) / 2
+
+    def scheduler(self, optimizer: Optimizer) -> LambdaLR:
+        """Return a scheduler whose state holds only its position and the full rates."""
+        return LambdaLR(optimizer, lambda num_done: self.factor(num_done))  # noqa: PLW0108  # torch saves other callables
+
+    def __str__(self) -> str:
+        length = "" if self.shape == "constant" else f" over {self.num_updates} updates"
+        return f"{self.shape}{length}, with {self.num_warmup} to warm up"
+
+
+def full_rate(job: Job) -> float:
+    """The learning rate of the job's first parameter group, before any schedule."""
+    group = job.optimizer.param_groups[0]
+    return float(group.get("initial_lr", group["lr"]))
+
+
+def set_full_rate(job: Job, rate: float) -> None:
+    """Change the learning rate of all groups. The job has no scheduler, or that of a `RateSchedule`."""
+    scheduler = job.scheduler
+    for index, group in enumerate(job.optimizer.param_groups):
+        if isinstance(scheduler, LambdaLR):
+            group["initial_lr"] = scheduler.base_lrs[index] = rate
+            group["lr"] = rate * scheduler.lr_lambdas[index](scheduler.last_epoch)
+        else:
+            group["lr"] = rate

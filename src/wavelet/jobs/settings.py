@@ -1,0 +1,140 @@
+"""The settings of a fine-tuning job, and the data that they name. Nothing here needs torch."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from wavelet._utils.phases import Phase, in_phase
+from wavelet.jobs.data.rows import parse_condition
+from wavelet.jobs.datafile import Examples, read_examples
+from wavelet.jobs.summary import summarize
+
+_MAX_HELD_OUT = 1000
+
+
+def num_held_out(num_examples: int) -> int:
+    """How many of the examples serve for validation if no other data does."""
+    return min(num_examples // 10, _MAX_HELD_OUT)
+
+
+@dataclass(frozen=True)
+class TrainingData:
+    """The examples of ``--data``, and those of ``--validation`` if it is given."""
+
+    examples: Examples
+    validation: Examples | None
+
+    def summary(self) -> list[str]:
+        """Return the lines that say what was read."""
+        total = len(self.examples.texts)
+        if self.validation:
+            return summarize(self.examples, total, len(self.validation.texts))
+        return summarize(self.examples, total - num_held_out(total), num_held_out(total))
+
+    def fingerprint(self) -> str:
+        """Return a text that changes with what is trained on, but not with the names of files or columns."""
+        examples = self.examples
+        digest = hashlib.sha256(ascii((examples.classes, self.validation is None)).encode())
+        for part in (examples.texts, examples.pairs, examples.labels, examples.scores, examples.chats):
+            for item in part or ():
+                digest.update(json.dumps(item).encode())
+        return digest.hexdigest()
+
+
+@dataclass(frozen=True)
+class FineTuning:
+    """The data and settings of a fine-tuning job. Most fields are command-line options of the same name.
+
+    Args:
+        data: the training data, as a file, a folder or a pattern; for a benchmark job, the folder that holds it.
+        validation: data like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
+        task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
+        lora: the rank of LoRA adapters; by default all weights train.
+        learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA.
+        max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
+        pair_column: the second text of a pair, or a text that is appended to the prompt.
+        answer_column: the text to generate, which is all that the loss covers.
+        reasoning_column: the column or message field to train on before each answer, between ``<think>`` tags.
+        ignore_column: the columns and message fields to treat as if they were not there.
+        drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
+        more_data: further sources after `data`, as a repeated ``--data`` gives them.
+        more_validation: further sources after `validation`.
+        lora_dropout: the dropout before the LoRA adapters; by default 0.05.
+    """
+
+    data: str | None = None
+    validation: str | None = None
+    task: str | None = None
+    text_column: str | None = None
+    label_column: str | None = None
+    lora: int | None = None
+    learning_rate: float | None = None
+    max_length: int | None = None
+    pair_column: str | None = None
+    answer_column: str | None = None
+    reasoning_column: str | None = None
+    ignore_column: Sequence[str] | None = None
+    drop_rows: Sequence[str] | None = None
+    more_data: Sequence[str] | None = None
+    more_validation: Sequence[str] | None = None
+    lora_dropout: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.task not in (None, "classification", "regression", "lm"):
+            raise ValueError(f"--task {self.task} is not known: give classification, regression or lm.")
+        if self.task == "lm" and self.label_column:
+            raise ValueError("--task lm uses no labels: leave out --label-column.")
+        if self.answer_column and (self.label_column or self.task not in (None, "lm")):
+            other = "--label-column" if self.label_column else f"--task {self.task}"
+            raise ValueError(f"--answer-column trains a language model, and {other} does not: leave out one of them.")
+        if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
+            raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
+        if self.lora_dropout is not None and not 0 <= self.lora_dropout < 1:
+            raise ValueError(f"--lora-dropout {self.lora_dropout} is not possible: give at least 0 and less than 1.")
+        for name in ("ignore_column", "drop_rows", "more_data", "more_validation"):
+            if isinstance(value := getattr(self, name), str):
+                raise ValueError(f"{name} takes a list: give [{value!r}].")
+        for condition in self.drop_rows or ():
+            parse_condition(condition)
+
+    @in_phase(Phase.READING)
+    def read_data(self) -> TrainingData:
+        """Read `data` and `validation`."""
+        assert self.data is not None
+        return self.with_validation(self.read(self.data))
+
+    def with_validation(self, examples: Examples) -> TrainingData:
+        """Read the validation data for these training examples, if any is named.
+
+        Raises:
+            ValueError: nothing could be learned from the examples, or the validation data does not suit them.
+        """
+        if len(classes := examples.classes) == 1:
+            raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
+        return TrainingData(examples, self.read(self.validation, like=examples) if self.validation else None)
+
+    def read(self, path: str | Path, like: Examples | None = None) -> Examples:
+        """Read the training data at `path` and in `more_data`; with `like`, validation data for its task instead."""
+        more = self.more_validation if like else self.more_data
+        return read_examples(
+            _paths(path, more),
+            task=self.task,
+            text_column=self.text_column,
+            pair_column=self.pair_column,
+            label_column=self.label_column,
+            answer_column=self.answer_column,
+            reasoning_column=self.reasoning_column,
+            ignore_columns=self.ignore_column or (),
+            drop_rows=self.drop_rows or (),
+            held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
+            like=like,
+        )
+
+
+def _paths(first: str | Path, more: Sequence[str] | None) -> list[Path]:
+    return [Path(path).expanduser() for path in (first, *(more or ()))]

@@ -1,0 +1,292 @@
+"""`wavelet bench` in fresh processes: compares the plain loop, DDP and Wavelet, on one rank or several."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+
+from wavelet._utils.text.tables import show
+from wavelet.devices.allocator import INSTALL_TCMALLOC, environment, find_tcmalloc, standard_allocator
+from wavelet.jobs.loops import warmup_batches
+from wavelet.tools.bench.hosts import Host, Hosts
+from wavelet.tools.bench.launch import RunFailed
+from wavelet.tools.bench.provenance import provenance
+from wavelet.tools.bench.rounds import BenchPlan, Results, calibrate, run_rounds
+from wavelet.tools.bench.systems import (
+    BUCKETS,
+    PRECISIONS,
+    System,
+    choose_strategies,
+    choose_systems,
+    choose_systems_over_ranks,
+    period_of,
+    round_up,
+)
+from wavelet.tools.bench.tables import BenchProgress, about_columns, document, results_table
+from wavelet.tools.bench.verdict import about_strategies, geometric_means, judge, judge_ranks, make_rows, sentences
+from wavelet.tools.cli.options import (
+    CommandError,
+    RuleOption,
+    choose_device,
+    fine_tuning_fields,
+    load_job,
+    names_in,
+    refusing,
+)
+from wavelet.tools.report.machine import available_cores
+from wavelet.tools.report.outputfile import JsonFile
+from wavelet.tools.report.progress import Bar
+
+_CALIBRATION_BATCHES = 10
+_SECONDS = 5.0
+_WARMUP_OF_A_RANK = 12
+
+
+@dataclass(frozen=True)
+class _Setting:
+    """What all jobs have in common.
+
+    Args:
+        systems: of all jobs; none where they are chosen for each, as DDP's best buckets over ranks are.
+        seconds: of a timed run, about; None: `steps` are given.
+        steps: timed batches, of each rank; None: `seconds` are given.
+        period: updates of the longest strategy's; 1 without any.
+    """
+
+    systems: Sequence[System]
+    allocators: Sequence[str]
+    seconds: float | None
+    steps: int | None
+    rounds: int
+    waves: int
+    ranks: int
+    rate: str | None
+    seed: int
+    batch_size: int | None
+    device: str | None
+    period: int = 1
+
+    @property
+    def threads(self) -> int:
+        """Of each rank."""
+        return _threads(self.ranks)
+
+
+def bench_systems(
+    jobs: Sequence[str],
+    target: JsonFile | None,
+    *,
+    against: str | None,
+    seconds: float | None,
+    steps: int | None,
+    rounds: int | None,
+    waves: int,
+    update: list[RuleOption] | None,
+    compile: bool | None,
+    allocators: str | None,
+    ranks: int | None,
+    rate: str | None,
+    exchange: list[str] | None,
+    batch_size: int | None,
+    device: str | None,
+    seed: int,
+    demo: bool,
+) -> None:
+    """Measure and print each job. The keyword arguments are the command's options."""
+    with refusing(ValueError):
+        period = max(map(period_of, exchange or ()), default=1)
+    systems: Sequence[System]
+    if ranks:
+        systems = choose_strategies(ranks, _threads(ranks), exchange, period) if exchange else []
+    else:
+        systems = _systems(against, waves, update, compile, device, demo=demo)
+    setting = _Setting(
+        systems=systems,
+        allocators=_allocators(allocators, demo),
+        seconds=None if steps else seconds or _SECONDS,
+        steps=steps,
+        rounds=rounds or (2 if demo else 3),
+        waves=waves,
+        ranks=ranks or 1,
+        rate=rate,
+        seed=seed,
+        batch_size=batch_size,
+        device=device,
+        period=period,
+    )
+    plans = [_plan(job, setting) for job in dict.fromkeys(jobs)]
+    systems = setting.systems or choose_systems_over_ranks(setting.ranks, setting.threads, dict.fromkeys(PRECISIONS, 1))
+    finished: list[Results] = []
+    num_runs = len(plans) * len(setting.allocators) * setting.rounds * len(systems)
+    with _hosts(setting) as hosts, Bar("starting", num_runs) as bar:
+        for results in _compare(plans, setting, hosts, BenchProgress(bar, announce=demo)):
+            finished.append(results)
+            if target:  # before anything is printed, which can fail
+                options = {**asdict(setting), "systems": [system.name for system in results.systems]}
+                where = {**provenance(), "options": options}
+                command = shlex.join(["wavelet", *sys.argv[1:]])
+                target.write({"command": "bench", "command_line": command, **where, **document(finished)})
+            with bar.aside():
+                _show(results)
+    if not ranks:
+        _conclude(finished)
+    for failure in (failure for results in finished for failure in results.failures if not failure.system.compile):
+        raise RunFailed(f"{failure.system.name}: {failure.reason}", failure.details)
+
+
+def _threads(ranks: int) -> int:
+    return max(1, available_cores() // ranks)
+
+
+def _systems(
+    against: str | None,
+    waves: int,
+    update: list[RuleOption] | None,
+    compile: bool | None,
+    device: str | None,
+    *,
+    demo: bool,
+) -> list[System]:
+    chosen = choose_device(device)
+    others = names_in("--against", against or ("plain,ddp" if chosen == "cpu" else "plain"), ("plain", "ddp"))
+    if chosen != "cpu" and "ddp" in others:
+        raise CommandError(f"--device {device} has one GPU, and DDP needs one for each process: give --against plain")
+    return choose_systems(
+        against=others,
+        waves=waves,
+        updates=list(dict.fromkeys(rule.value for rule in update or (list(RuleOption)[:1] if demo else RuleOption))),
+        threads=_thread_counts(),
+        compile=not demo if compile is None else compile,
+        extras=not demo,
+    )
+
+
+def _thread_counts() -> list[int]:
+    """The plain loop's: one, PyTorch's own choice, and every core."""
+    import torch
+
+    return sorted({1, torch.get_num_threads(), available_cores()})
+
+
+def _allocators(text: str | None, demo: bool) -> list[str]:
+    """The allocators to compare under: those asked for, or those installed; for a demo the standard one."""
+    if text is None:
+        return [standard_allocator(), *(["tcmalloc"] if find_tcmalloc() and not demo else [])]
+    names = names_in("--allocators", text, (standard_allocator(), "tcmalloc", "pool"))
+    for name in names:
+        with refusing(ValueError):
+            environment(name)
+    return names
+
+
+def _plan(spec: str, setting: _Setting) -> BenchPlan:
+    """The plan for a job that can be loaded, before it is known how long its steps take."""
+    job = load_job(spec, seed=setting.seed, batch_size=setting.batch_size, device=setting.device)
+    multiple = setting.waves * setting.ranks * setting.period
+    return BenchPlan(
+        job=job.name,
+        spec=spec,
+        batches=round_up((setting.steps or _CALIBRATION_BATCHES) * setting.ranks, multiple),
+        multiple=multiple,
+        rounds=setting.rounds,
+        warmup=warmup_batches(setting.waves)
+        if setting.ranks == 1
+        else round_up(_WARMUP_OF_A_RANK, setting.period) * setting.ranks,
+        seed=setting.seed,
+        batch_size=setting.batch_size,
+        device=choose_device(setting.device),
+        ranks=setting.ranks,
+        rate=setting.rate,
+        fine_tuning=fine_tuning_fields(),
+    )
+
+
+@contextlib.contextmanager
+def _hosts(setting: _Setting) -> Iterator[Sequence[Host] | None]:
+    """A host for each rank where links have a rate."""
+    with contextlib.ExitStack() as stack:
+        yield stack.enter_context(Hosts(setting.ranks, rate=setting.rate)) if setting.rate else None
+
+
+def _compare(
+    plans: Sequence[BenchPlan], setting: _Setting, hosts: Sequence[Host] | None, progress: BenchProgress
+) -> Iterator[Results]:
+    """The results of each job under each allocator, as they come."""
+    for draft in plans:
+        plan, systems = _calibrated(draft, setting, hosts, progress)
+        for allocator in setting.allocators:
+            results = Results(plan, allocator, systems)
+            run_rounds(results, hosts, functools.partial(progress.running, results))
+            yield results
+
+
+def _calibrated(
+    draft: BenchPlan, setting: _Setting, hosts: Sequence[Host] | None, progress: BenchProgress
+) -> tuple[BenchPlan, Sequence[System]]:
+    """The plan with batches for `setting.seconds`, the same for every system; over ranks DDP's best buckets too."""
+    if setting.steps and setting.systems:
+        return draft, setting.systems
+    alone = "plain" if setting.ranks == 1 else "ceiling"
+    tried = [system for system in setting.systems if system.kind == alone and not system.compile]
+    if not setting.systems:
+        ddp = functools.partial(System, "ddp", setting.threads, setting.ranks)
+        tried = [ddp(precision=precision, bucket_mb=size) for precision in PRECISIONS for size in BUCKETS]
+    plan, rates = calibrate(
+        draft,
+        tried,
+        seconds=setting.seconds,
+        allocator=setting.allocators[0],
+        hosts=hosts,
+        on_event=lambda event: progress.move(event, f"{draft.job}: how long is a step?"),
+    )
+    if setting.systems:
+        return plan, setting.systems
+    fastest_first = sorted(rates, key=lambda system: -rates[system])
+    tuned = {
+        precision: next((system.bucket_mb for system in fastest_first if system.precision == precision), None)
+        for precision in PRECISIONS
+    }
+    return plan, choose_systems_over_ranks(setting.ranks, setting.threads, tuned)
+
+
+def _show(results: Results) -> None:
+    """The table of one job under one allocator, and its verdict."""
+    plan = results.plan
+    over_ranks = plan.ranks > 1
+    where = f", {plan.ranks} ranks, {plan.rate or 'loopback'}" if over_ranks else ""
+    batches = f"{plan.batches // plan.ranks} batches" + " a rank" * over_ranks
+    title = f"{plan.job} under {results.allocator}{where}: {batches}, {plan.rounds} round" + "s" * (plan.rounds > 1)
+    show(results_table(title, make_rows(results), over_ranks=over_ranks))
+    for failure in results.failures:
+        print(f"{failure.system.name} {'does not compile' if failure.system.compile else 'fails'}: {failure.reason}")
+    verdicts = judge_ranks(results) if over_ranks else [judge(results)]
+    lines = about_columns(plan, apart=any(system.period for system in results.systems)) if over_ranks else []
+    lines += [line for verdict in verdicts for line in sentences(verdict)]
+    lines += about_strategies(results)
+    print(*lines, *([] if over_ranks else _about_losses(results)), sep="\n", end="\n\n")
+
+
+def _about_losses(results: Results) -> list[str]:
+    """Why losses at equal samples and one rate differ between systems."""
+    if not any(system.update == "neighbour" for system in results.systems):
+        return []
+    waves = max(system.waves for system in results.systems)
+    return [
+        "Losses are at equal samples and one learning rate, after a short run.",
+        f"neighbour and DDP update with the mean of {waves} batches:",
+        f"they learn as a plain loop with {waves} times the batch.",
+    ]
+
+
+def _conclude(finished: Sequence[Results]) -> None:
+    """What holds over all tables."""
+    for mean in geometric_means([judge(results) for results in finished]):
+        if len(mean["jobs"]) > 1:
+            over = f"{mean['over_ddp']:.2f} × DDP, geometric mean over {', '.join(mean['jobs'])}."
+            print(f"Under {mean['allocator']}: Wavelet is {over}")
+    if not find_tcmalloc():
+        print("tcmalloc is not installed, so it was not compared. To install it:", INSTALL_TCMALLOC, sep="\n")

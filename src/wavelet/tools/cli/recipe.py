@@ -1,0 +1,105 @@
+"""The options of `wavelet train` that change how any job trains: its learning rate, precision and validation."""
+
+from __future__ import annotations
+
+import enum
+import math
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from wavelet.tools.cli.options import CommandError, RuleOption
+from wavelet.tools.report.progress import tell
+
+if TYPE_CHECKING:
+    from wavelet.jobs import FineTuning, Job
+
+
+class ScheduleOption(str, enum.Enum):
+    """What the learning rate does after the warm-up."""
+
+    constant = "constant"
+    linear = "linear"
+    cosine = "cosine"
+
+
+class ValidateOption(str, enum.Enum):
+    """When the model is validated."""
+
+    epochs = "epochs"
+    end = "end"
+
+
+LrSchedule = Annotated[ScheduleOption, typer.Option(help="Keep the learning rate, or let it fall to 0 by the end.")]
+LrWarmup = Annotated[str, typer.Option(help="Updates in which the learning rate rises from 0: a number, or as 5%.")]
+Bf16 = Annotated[bool, typer.Option("--bf16", help="Compute in bfloat16 under autocast. The weights stay as they are.")]
+Validate = Annotated[
+    ValidateOption | None,
+    typer.Option(
+        help="Validate before training and after all epochs, or only at the end.",
+        show_default="epochs for a Hugging Face model",
+    ),
+]
+
+
+class Recipe:
+    """The learning-rate schedule and the precision that were asked for.
+
+    Raises:
+        CommandError: the options make no sense.
+    """
+
+    def __init__(self, shape: ScheduleOption, warmup: str, *, bf16: bool, update: RuleOption | None) -> None:
+        parsed = re.fullmatch(r"(\d{1,9})|(\d\d?(?:\.\d+)?) ?%", warmup.strip())
+        if parsed is None:
+            raise CommandError(f"--lr-warmup {warmup} makes no sense: give a number of updates, or a share such as 5%")
+        self._shape, self._bf16 = shape, bf16
+        self._num_warmup, self._percent_warmup = int(parsed[1] or 0), float(parsed[2] or 0)
+        self._needs_length = shape is not ScheduleOption.constant or self._percent_warmup > 0
+        self._has_schedule = self._needs_length or self._num_warmup > 0
+        if self._has_schedule and update not in (None, RuleOption.synchronous):
+            raise CommandError(
+                "--lr-schedule and --lr-warmup count the updates of the default rule: leave out --update and --resync, "
+                "or give the job a scheduler in a job file"
+            )
+
+    def applied_to(self, job: Job, num_steps: int | None, accumulate: int) -> tuple[Job, str | None]:
+        """Return the job for a run of `num_steps` batches, and its new schedule in words.
+
+        Raises:
+            CommandError: the schedule does not suit this job or this run.
+        """
+        import torch
+
+        from wavelet.jobs.learning_rate import RateSchedule
+
+        if self._bf16:
+            job = replace(job, autocast=torch.bfloat16)
+        if not self._has_schedule:
+            return job, None
+        if job.scheduler is not None:
+            raise CommandError(f"the job {job.name} has its own scheduler: leave out --lr-schedule and --lr-warmup")
+        if num_steps is None and self._needs_length:
+            raise CommandError("the schedule needs the run's length, and the job's loader has none: give --steps")
+        num_updates = None if num_steps is None else math.ceil(num_steps / accumulate)
+        num_warmup = self._num_warmup or math.ceil((num_updates or 0) * self._percent_warmup / 100)
+        if num_updates is not None and num_warmup >= num_updates and self._needs_length:
+            raise CommandError(f"the warm-up would take all {num_updates} updates of the run: give less to --lr-warmup")
+        schedule = RateSchedule(self._shape.value, num_warmup, num_updates)
+        return replace(job, scheduler=schedule.scheduler(job.optimizer)), str(schedule)
+
+
+def resume_learning_rate(job: Job, settings: FineTuning | None) -> None:
+    """Let ``--learning-rate`` replace the rate that a checkpoint has brought, and say which one holds."""
+    from wavelet.jobs.learning_rate import full_rate, set_full_rate
+
+    if settings is None:
+        return
+    saved = full_rate(job)
+    if settings.learning_rate is None or settings.learning_rate == saved:
+        tell(f"The learning rate stays {saved:g}, as in the checkpoint.")
+    else:
+        set_full_rate(job, settings.learning_rate)
+        tell(f"The learning rate changes from {saved:g} to {settings.learning_rate:g}.")

@@ -1,0 +1,110 @@
+"""Prints and writes the results of `wavelet train`."""
+
+from __future__ import annotations
+
+import json as json_format
+from typing import Any
+
+from wavelet._utils.text.tables import Table, mebibytes, show, significant
+from wavelet.engine import Wavelet
+from wavelet.jobs import Job
+from wavelet.jobs.loops import Loop, WavesLoop
+from wavelet.tools.cli.options import CommandError, about, first_batches
+from wavelet.tools.cli.ranks import num_ranks
+from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay
+from wavelet.tools.report.outputfile import OutputFile
+
+
+def document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:
+    """Return what ``--json`` writes."""
+    plan = loop.engine.plan if isinstance(loop, WavesLoop) else None
+    results = {**outcome.fields, "plan": plan.to_json() if plan else None}
+    return {"command": "train", **about(job, seed), **settings, **results}
+
+
+def decided(loop: Loop, outcome: TrainingResult) -> dict[str, Any]:
+    """Return the settings that the engine, its plan or a checkpoint decided."""
+    if not isinstance(loop, WavesLoop):
+        return {"schedule": None}
+    engine = loop.engine
+    schedule = str(outcome.schedule) if outcome.schedule else None
+    return {"waves": (engine.plan or engine).waves, "update": engine.update, "schedule": schedule}
+
+
+def draw(
+    job: Job, engine: Wavelet, outcome: TrainingResult, page: OutputFile | None, traced: OutputFile | None
+) -> None:
+    """Write the report and the trace."""
+    from wavelet.tools.cli.reports import page_of_run
+    from wavelet.tools.report.page import RunSummary
+    from wavelet.tools.report.trace import trace_events
+
+    plan, spans, fields, schedule = engine.plan, outcome.spans, outcome.fields, outcome.schedule
+    (batch,) = first_batches(job, 1)
+    if plan is None and schedule and engine.update == "synchronous":
+        try:
+            plan, spans = replay(job, batch, schedule)
+        except ValueError as error:
+            raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
+        print("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
+    if plan is None or schedule is None or not spans:
+        remedy = "give more --steps" if plan or engine.update == "synchronous" else "give more --steps, and --budget 2x"
+        raise CommandError(f"the run recorded too little for a report or a trace: {remedy}")
+    if traced:
+        traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
+    if page:
+        ran = RunSummary(
+            fields["samples_per_second"],
+            fields["training_loss"],
+            fields["validation_loss"],
+            schedule,
+            is_replayed=engine.plan is None,
+        )
+        page.write_text(page_of_run(job, job.seed, plan, spans, batch, ran))
+
+
+def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: TrainingResult, agreement: str | None) -> None:
+    """Print the final table."""
+    engine = loop.engine if isinstance(loop, WavesLoop) else None
+    plan, fields = engine.plan if engine else None, outcome.fields
+    num_waves = outcome.schedule.waves if outcome.schedule else options["waves"]
+    ranks = f" on {num_ranks()} ranks, {agreement}" if agreement else ""
+    how = "plain loop" if options["update"] == "plain" else f"{num_waves} waves, {options['update']}"
+    table = Table(f"{job.name}: {how.replace('1 waves', '1 wave')}{ranks}", ("", "value"), numbers=("value",))
+    table.row("samples/s, steady", significant(fields["steady_samples_per_second"]))
+    if plan is not None and plan.samples_per_second:
+        table.row("samples/s, predicted", significant(plan.samples_per_second))
+    if plan is not None:
+        table.row("step memory bound, MiB", mebibytes(plan.peak_step_bytes))
+        table.row("step memory of one wave, MiB", mebibytes(plan.one_wave_step_bytes))
+    if fields["resumed_from"]:
+        table.row("resumed from step", str(fields["resumed_from"]))
+    complete = fields["resumed_from"] and not fields["steps"]
+    table.row("steps", "0: it had them all" if complete else str(fields["steps"]))
+    table.row(f"training loss, last {min(NUM_FINAL_LOSSES, fields['steps'])}", significant(fields["training_loss"]))
+    for validation in fields["validations"][:1]:
+        if validation["step"] == 0:
+            table.row("validation loss before training", significant(validation["loss"]))
+    table.row("validation loss", significant(fields["validation_loss"]))
+    if fields["validation_accuracy"] is not None:
+        table.row("validation accuracy", significant(fields["validation_accuracy"]))
+    table.row("peak resident MiB", mebibytes(fields["peak_resident_bytes"]))
+    table.section()
+    table.row("seconds of start-up, before step 1", significant(fields["startup_seconds"], 3))
+    for phase, seconds in fields["phase_seconds"].items():
+        table.row(f"seconds {phase}, during the steps", significant(seconds, 3))
+    table.row("seconds training", significant(fields["training_seconds"], 3))
+    show(table)
+    if options["schedule"]:
+        print(f"Schedule: {options['schedule']}")
+    if engine:
+        _show_sending(engine)
+
+
+def _show_sending(engine: Wavelet) -> None:
+    """Which layer goes when, where layers go at different times."""
+    from wavelet.exchange.sync.streaming import Streaming
+
+    exchange = engine.runtime.exchange
+    if isinstance(exchange, Streaming) and exchange.plan is not None:
+        print(exchange.plan)
