@@ -241,7 +241,7 @@ _OWNERS = _owners()
 
 
 class _OwnerLoader(Loader):
-    """Loads one of `_OWNERS` with its own loader, and then gives it its old names."""
+    """Gives one of `_OWNERS` its old names, and lets its own loader run it."""
 
     def __init__(self, loader: Loader) -> None:
         self._loader = loader
@@ -252,8 +252,8 @@ class _OwnerLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
         module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
         _give_old_names(module)
+        self._loader.exec_module(module)
 
 
 class _Importer(MetaPathFinder, Loader):

@@ -66,7 +66,7 @@ def test_choosing_columns(read):
         (CLEAN + "x,c\n", "csv", "line 4 .* not in the training data"),
         (CLEAN.encode() + b"caf\xe9,a\n", "csv", "line 4 is not valid UTF-8"),
         ("text,label,Label\nx,a,b\n", "csv", "line 1 has two columns"),
-        ("text,team\nx,a\n", "csv", "--label-column"),
+        ("text,team\nx,a\n", "csv", "which is the label"),
         ("text,class,intent\nx,a,b\n", "csv", "could be class or intent"),
         ("x,a\n", "csv", "add a header"),
         ("text,label\n", "csv", "no examples"),

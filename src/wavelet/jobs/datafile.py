@@ -10,14 +10,18 @@ from pathlib import Path
 
 from wavelet.jobs.data import labels as label_checks
 from wavelet.jobs.data import unused
-from wavelet.jobs.data.chats import Chat, has_answer
+from wavelet.jobs.data.chats import Chat, has_answer, holds_chats
+from wavelet.jobs.data.class_folders import read_class_folders
 from wavelet.jobs.data.columns import choose_columns
 from wavelet.jobs.data.conversations import find_companions, read_conversations
-from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, normalize
+from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, normalize
+from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.records import FileContents, read_files
 from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.sources import find_files
-from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, strings_in
+from wavelet.jobs.data.tables import Wanted
+from wavelet.jobs.data.templates import Template, UnknownField
+from wavelet.jobs.data.values import Record, columns_of, filled, is_messages, parsed_cell, printable, strings_in
 
 _NO_COLUMNS = Columns()
 
@@ -96,6 +100,8 @@ class _Request:
     source: str
     task: str | None
     asked: Columns
+    templates: Sequence[Template]
+    system: str | None
     reasoning: str | None
     ignored: Sequence[str]
     conditions: Sequence[str]
@@ -115,6 +121,7 @@ def read_examples(
     label_column: str | None = None,
     answer_column: str | None = None,
     reasoning_column: str | None = None,
+    templates: Mapping[str, Template] | None = None,
     ignore_columns: Sequence[str] = (),
     drop_rows: Sequence[str] = (),
     held_out: Sequence[Path] = (),
@@ -128,6 +135,7 @@ def read_examples(
         task: ``"classification"``, ``"regression"`` or ``"lm"``; None decides by the columns.
         labelled: without a `task`, True for classification and False for language modelling.
         reasoning_column: the column or message field to train on before each answer.
+        templates: in place of the columns for the roles ``text``, ``pair``, ``label``, ``answer`` and ``system``.
         ignore_columns: columns and message fields to treat as if they were not there.
         drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
         held_out: the validation data, which is not read as part of a folder or a pattern.
@@ -143,10 +151,15 @@ def read_examples(
     elif task is None and labelled is not None:
         task = "classification" if labelled else "lm"
     named = (text_column, pair_column, label_column, answer_column)
+    asked = Columns(*(normalize(name) if name else None for name in named))
+    by_template = {role: template.column() for role, template in (templates or {}).items()}
+    system = by_template.pop("system", None)
     request = _Request(
         source=", ".join(map(str, sources)),
         task=task,
-        asked=Columns(*(normalize(name) if name else None for name in named)),
+        asked=asked._replace(**by_template),
+        templates=[template for template in (templates or {}).values() if template.column() is template.name],
+        system=system,
         reasoning=normalize(reasoning_column) if reasoning_column else None,
         ignored=[normalize(name) for name in ignore_columns],
         conditions=drop_rows,
@@ -157,16 +170,21 @@ def read_examples(
     try:
         validation_files = find_files(held_out, option="--validation")
         files = find_files(sources, option="--validation" if like else "--data", without=validation_files)
-        return _read(files, request)
+        return _read(files, request, are_listed=files == sources)
     except OSError as error:
         raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
-        raise ValueError(printable(str(error))) from error
+        raise ValueError("\n".join(map(printable, str(error).split("\n")))) from error
 
 
-def _read(files: Sequence[Path], request: _Request) -> Examples:
+def _read(files: Sequence[Path], request: _Request, *, are_listed: bool) -> Examples:
+    """The folders of files that `are_listed` one by one mean nothing."""
+    named = Columns(*(None if isinstance(name, TemplateName) else name for name in request.asked))
+    of_templates = [names for template in request.templates for names in template.needed_columns()]
+    wanted = Wanted(named, of_templates, whole_lines=request.task == "lm")
     try:
-        contents = read_files(files, request.asked, whole_lines=request.task == "lm")
+        by_class = None if are_listed else read_class_folders(files, wanted, request.task)
+        contents = by_class or read_files(files, wanted)
         return replace(_examples(contents, request), files=tuple(files))
     except ValueError as error:
         raise ValueError(f"{request.source}: {error}.") from error
@@ -180,15 +198,20 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
     for condition in request.conditions:
         rows.drop(condition, must_match=is_all_data)
     all_columns = columns_of(contents.records)
-    present = [name for name in all_columns if name not in request.ignored]
+    request = _with_fields_as_templates(request, all_columns)
+    in_templates = _fill_templates(rows.records, contents, request) & set(all_columns)
+    taken = {*request.ignored, *in_templates} - {*request.asked.names(), request.system}
+    present = [*(name for name in all_columns if name not in taken), *(each.name for each in request.templates)]
     columns = _choose(rows.records, present, request)
+    _unpack_cells(rows.records, columns)
     _leave_out_incomplete(rows, columns, contents)
 
     first_text = rows.records[0][1][columns.text or ""]
     is_chat = is_messages(first_text) or (isinstance(first_text, list) and columns.text in CHAT_COLUMNS)
     generates = bool(columns.answer) or (is_chat and not columns.label)
-    if request.reasoning and not generates:
-        raise ValueError("--reasoning-column needs prompts with answers, or chats: leave it out")
+    if (request.reasoning or request.system) and not generates:
+        option = "--reasoning-column" if request.reasoning else "--system"
+        raise ValueError(f"{option} needs prompts with answers, or chats: leave it out")
     if generates:
         examples = _conversations(rows, present, columns, contents, request)
     else:
@@ -198,18 +221,54 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
             f"it is for {examples.form}, and the training data for {request.like.form}: give the same columns"
         )
 
-    used = {*columns.names(), *examples.companions.values()}
+    used = {*columns.names(), *examples.companions.values(), *in_templates}
     undecided = [name for name in present if name not in used | rows.filtered]
     is_named = bool(request.asked.text or request.like)
     unused.check_columns(rows.records, undecided, columns, generates=generates, is_named=is_named)
     ignored = (*(name for name in all_columns if name not in used), *examples.ignored)
-    if not request.like and (unknown := [name for name in request.ignored if name not in ignored]):
+    unknown = [name for name in request.ignored if name not in ignored and name.partition(".")[0] not in in_templates]
+    if unknown and not request.like:
         raise ValueError(f"its columns are {', '.join(all_columns)}: correct --ignore-column {unknown[0]}")
     return replace(examples, columns=columns, ignored=tuple(dict.fromkeys(ignored)), left_out=dict(rows.left_out))
 
 
+def _with_fields_as_templates(request: _Request, columns: Collection[str]) -> _Request:
+    """An option for a column may name the field of an object, as in ``--text-column translation.en``."""
+    for role, name in request.asked._asdict().items():
+        if name and not isinstance(name, TemplateName) and name not in columns and name.partition(".")[0] in columns:
+            template = Template(f"{{{name}}}", f"--{role}-column")
+            asked = request.asked._replace(**{role: template.name})
+            request = replace(request, asked=asked, templates=[*request.templates, template])
+    return request
+
+
+def _fill_templates(records: Sequence[Record], contents: FileContents, request: _Request) -> set[str]:
+    """Add a column for each template, and return the names that the columns which they read could have."""
+    for template in request.templates:
+        try:
+            template.fill(records, contents.class_names, request.source)
+        except UnknownField as error:
+            raise ValueError(f"{error}. {show_and_offer(records, request.task)}") from None
+    return {name for template in request.templates for names in template.needed_columns() for name in names}
+
+
+def _unpack_cells(records: Sequence[Record], columns: Columns) -> None:
+    """Read chats that a table holds as strings, and take a label or an answer out of a list that holds only it."""
+    if columns.text and not columns.label and holds_chats(filled(records, columns.text)):
+        for _, values in records:
+            values[columns.text] = parsed_cell(values.get(columns.text))
+    target = columns.label or columns.answer or ""
+    for _, values in records:
+        value = values.get(target)
+        if isinstance(value, list) and len(value) == 1 and not isinstance(value[0], list | dict):
+            values[target] = value[0]
+
+
 def _choose(records: Sequence[Record], present: Sequence[str], request: _Request) -> Columns:
     asked, like = request.asked, request.like
+    if request.system and request.system not in present:
+        raise ValueError(f"no column is named {request.system}: correct --system")
+    present = [name for name in present if name != request.system]
     if both := [name for name in (*asked, request.reasoning) if name in request.ignored]:
         raise ValueError(f"the column {both[0]} is both used and ignored: leave out one of its options")
     if like and like.columns.text and set(like.columns.names()) <= set(present):
@@ -221,7 +280,7 @@ def _leave_out_incomplete(rows: RowSelection, columns: Columns, contents: FileCo
     needed = columns._replace(pair=None) if columns.answer else columns  # a prompt's context is optional
     for column in needed.names():
         for file, present in contents.columns_by_file.items():
-            if column not in present:
+            if column not in present and not isinstance(column, TemplateName):
                 raise ValueError(f"{file} has no column {column!r}, unlike the other files: give files of one form")
         rows.leave_out_blank(column)
     target = columns.label or columns.answer
@@ -233,9 +292,11 @@ def _conversations(
     rows: RowSelection, present: Sequence[str], columns: Columns, contents: FileContents, request: _Request
 ) -> Examples:
     companions = find_companions(rows.records, present, columns, request.reasoning)
+    companions = companions._replace(system=request.system or companions.system)
+    holders = [name for name in (columns.text, columns.answer, companions.history) if name]
+    switches = ["loss"] if "loss" in request.ignored and _remove_field(rows.records, holders, "loss") else []
     chats = read_conversations(rows.records, columns, companions, class_names=contents.class_names)
 
-    holders = [name for name in (columns.text, columns.answer, companions.history) if name]
     fields = unused.message_fields(rows.records, holders)
     if request.reasoning and not request.like and request.reasoning not in (*present, *fields):
         raise ValueError(f"no column or message field is named {request.reasoning}: correct --reasoning-column")
@@ -247,7 +308,16 @@ def _conversations(
     chats = [chat for chat in chats if has_answer(chat)]
     prompts = [next(chat[i].content for i in range(len(chat)) if chat[i + 1].is_answer) for chat in chats]
     found = {role: name for role, name in companions._asdict().items() if name}
-    return Examples(prompts, None, chats=chats, companions=found, ignored=tuple(fields))
+    return Examples(prompts, None, chats=chats, companions=found, ignored=(*fields, *switches))
+
+
+def _remove_field(records: Sequence[Record], columns: Sequence[str], name: str) -> bool:
+    """Remove a field from the messages in these columns, and return whether any had it."""
+    chats = (chat for column in columns for chat in filled(records, column) if is_messages(chat))
+    messages = [message for chat in chats for message in chat if isinstance(message, dict) and name in message]
+    for message in messages:
+        del message[name]
+    return bool(messages)
 
 
 def _texts(records: Sequence[Record], columns: Columns, contents: FileContents, request: _Request) -> Examples:

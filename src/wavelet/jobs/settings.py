@@ -11,6 +11,7 @@ from pathlib import Path
 
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.jobs.data.rows import parse_condition
+from wavelet.jobs.data.templates import Template
 from wavelet.jobs.datafile import Examples, read_examples
 from wavelet.jobs.summary import summarize
 
@@ -65,6 +66,11 @@ class FineTuning:
         more_data: further sources after `data`, as a repeated ``--data`` gives them.
         more_validation: further sources after `validation`.
         lora_dropout: the dropout before the LoRA adapters; by default 0.05.
+        text: a template for the text, such as ``"{title}: {body}"``. `prompt` is its name beside an answer.
+        pair: a template for the second text.
+        label: a template for the class or the score.
+        answer: a template for the text to generate.
+        system: a template for the system prompt, which needs no field.
     """
 
     data: str | None = None
@@ -83,15 +89,18 @@ class FineTuning:
     more_data: Sequence[str] | None = None
     more_validation: Sequence[str] | None = None
     lora_dropout: float | None = None
+    text: str | None = None
+    prompt: str | None = None
+    pair: str | None = None
+    label: str | None = None
+    answer: str | None = None
+    system: str | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
             raise ValueError(f"--task {self.task} is not known: give classification, regression or lm.")
-        if self.task == "lm" and self.label_column:
-            raise ValueError("--task lm uses no labels: leave out --label-column.")
-        if self.answer_column and (self.label_column or self.task not in (None, "lm")):
-            other = "--label-column" if self.label_column else f"--task {self.task}"
-            raise ValueError(f"--answer-column trains a language model, and {other} does not: leave out one of them.")
+        self._check_roles()
+        self._templates()
         if self.learning_rate is not None and not 0 < self.learning_rate < math.inf:
             raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
         if self.lora_dropout is not None and not 0 <= self.lora_dropout < 1:
@@ -129,11 +138,42 @@ class FineTuning:
             label_column=self.label_column,
             answer_column=self.answer_column,
             reasoning_column=self.reasoning_column,
+            templates=self._templates(),
             ignore_columns=self.ignore_column or (),
             drop_rows=self.drop_rows or (),
             held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
             like=like,
         )
+
+    def _templates(self) -> dict[str, Template]:
+        templates = {}
+        for name in ("text", "prompt", "pair", "label", "answer", "system"):
+            if (text := getattr(self, name)) is not None:
+                template = templates["text" if name == "prompt" else name] = Template(text, f"--{name}")
+                if not template.has_fields() and name != "system":
+                    raise ValueError(
+                        f"--{name} {text!r} has no field: put a column's name in braces, as in {{{text}}}."
+                    )
+        return templates
+
+    def _check_roles(self) -> None:
+        text = self._given("text", "prompt", "text_column")
+        label, answer = self._given("label", "label_column"), self._given("answer", "answer_column")
+        self._given("pair", "pair_column")
+        if self.task == "lm" and label:
+            raise ValueError(f"--task lm uses no labels: leave out {label}.")
+        if answer and (label or self.task not in (None, "lm")):
+            other = label or f"--task {self.task}"
+            raise ValueError(f"{answer} trains a language model, and {other} does not: leave out one of them.")
+        if text == "--prompt" and not answer:
+            raise ValueError("--prompt needs the text to generate too: give --answer, or --text in its place.")
+
+    def _given(self, *names: str) -> str | None:
+        """The option for the one of these fields that is set."""
+        options = [f"--{name.replace('_', '-')}" for name in names if getattr(self, name)]
+        if len(options) > 1:
+            raise ValueError(f"{options[0]} and {options[1]} have the same role: leave out one of them.")
+        return options[0] if options else None
 
 
 def _paths(first: str | Path, more: Sequence[str] | None) -> list[Path]:

@@ -56,7 +56,8 @@ def _reading(examples: Examples) -> Iterator[str]:
         yield f"Task: {examples.form}"
     if len(examples.files) > 1:
         yield f"Files: {_first_of([str(file) for file in examples.files], _NUM_FILES_SHOWN)}"
-    used = [f"{name} (--{role}-column)" for role, name in examples.columns._asdict().items() if name]
+    columns = examples.columns
+    used = [f"{name} ({columns.option(role)})" for role, name in columns._asdict().items() if name]
     used += [name if name == role else f"{name} ({role})" for role, name in examples.companions.items()]
     if used:
         yield f"Columns used: {', '.join(used)}"

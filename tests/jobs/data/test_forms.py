@@ -104,7 +104,7 @@ def test_answers_do_not_become_classes_by_mistake(remedies):
 def test_a_table_without_a_header_names_its_column_numbers(read, content, suffix):
     with pytest.raises(ValueError, match="add a header") as refusal:
         read(content, suffix)
-    flags = re.search(r"--text-column \d --label-column \d", str(refusal.value))[0]
+    flags = re.search(r"--text '\{\d\}' --label '\{\d\}'", str(refusal.value))[0]
     assert tuple(read(content, suffix, flags)) == CLASSIFIED
 
 

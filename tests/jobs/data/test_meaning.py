@@ -222,22 +222,25 @@ def test_fasttext(read):
     assert tuple(examples) == (["It leaks.", "It boils."], ["bad", "good"])
 
 
-def test_the_fields_of_an_object_can_be_named(remedies):
-    (examples,) = remedies(lines({"translation": {"en": "Name a tree.", "xx": "An oak."}}), "holds an object")
+def test_the_fields_of_an_object_can_be_named(read, remedies):
+    (examples,) = remedies(
+        lines({"translation": {"en": "Name a tree.", "xx": "An oak."}}), r"\{translation.xx\}  'An oak.'"
+    )
     assert examples.chats == [ASKED]
+    flags = "--text-column translation.en --answer-column translation.xx"
+    assert read(lines({"translation": {"en": "Name a tree.", "xx": "An oak."}}), flags=flags).chats == [ASKED]
 
 
 def test_an_unknown_header_is_advised_by_its_names_and_never_trained_on(read, remedies):
     content = "Same\t#1 ID\tLeft\tRight\n" + "".join(
         f"{n % 2}\t9{n}\tIt rains a lot.\tRain falls now.\n" for n in range(4)
     )
-    (examples,) = remedies(content, "--pair-column right", "tsv")
+    examples, _ = remedies(content, "--pair '{right}'", "tsv")
     assert (examples.pairs, examples.labels) == (["Rain falls now."] * 4, ["0", "1", "0", "1"])
     with pytest.warns(DataWarning, match="taken for a header"):
         assert read(content, "tsv", "--text-column 3 --label-column 1").classes == ["0", "1"]
-    named, _ = remedies(
-        "Mail,Team\nMy kettle leaks.,repairs\nWhere is my bill?,sales\n", "If that is the header", "csv"
-    )
+    content = "Mail,Team\nMy kettle leaks.,repairs\nWhere is my bill?,sales\n"
+    named, *_ = remedies(content, "If the first line is no header", "csv")
     assert named.labels == ["repairs", "sales"]
 
 

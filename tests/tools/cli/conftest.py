@@ -50,9 +50,8 @@ def tokenizer_of(words, **special_tokens):
 
 def results_in(output):
     """The lines of standard output that do not only say what the command is about to do."""
-    return [
-        line for line in output.splitlines() if not line.startswith(("Importing", "Loading", "The trained weights"))
-    ]
+    announcing = ("The trained weights", "Importing", "Loading", "Building", "Checking", "Measuring")
+    return [line for line in output.splitlines() if not line.startswith(announcing)]
 
 
 def command_line(*arguments):

@@ -1,6 +1,7 @@
 """Ctrl-C loses nothing. The job sends the signal itself, at a moment that the test chooses."""
 
 import json
+import os
 import signal
 import sys
 from pathlib import Path
@@ -8,10 +9,13 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.support.processes import completed
 from wavelet.jobs import load
 from wavelet.tools.cli import model_output, signals
 from wavelet.tools.cli.app import run
 from wavelet.tools.report import progress
+
+from .conftest import command_line
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="signals")
 
@@ -26,7 +30,11 @@ calls = collections.Counter()
 def passing(place):
     calls[place] += 1
     for _ in range(os.environ.get("MOMENTS", "").split().count(f"{place}:{calls[place]}")):
+        if terminal := os.environ.get("TERMINAL"):
+            os.close(int(terminal))
         signal.raise_signal(signal.Signals[os.environ.get("SIGNAL", "SIGINT")])
+        if terminal:
+            print("The job logs something.", flush=True)
 
 
 def loss(model, batch):
@@ -98,6 +106,32 @@ def test_the_batch_is_finished_and_the_run_resumes(moment, train, assert_trained
     assert (code, errors) == (130, f"wavelet: interrupted: step {step} is saved in run. {advice}\n")
     assert train("--save run --model out.pt --resume auto")[0] == 0
     assert_trained("out.pt", 10)
+
+
+def on_a_terminal(*arguments):
+    """Run the command on a terminal that is closed during its third batch, as `TERMINAL` lets the job do."""
+    ours, theirs = os.openpty()
+    os.environ.update(MOMENTS="forward:3", SIGNAL="SIGHUP", TERMINAL=str(ours), TERM="xterm")
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    for descriptor in (1, 2):
+        os.dup2(theirs, descriptor)
+    sys.stdout, sys.stderr = (os.fdopen(descriptor, "w", closefd=False) for descriptor in (1, 2))
+    command_line(*arguments)
+
+
+def test_a_closed_terminal_saves_the_run(train, assert_trained, tmp_path):
+    done = completed(on_a_terminal, "train", "job.py", "--steps", "10", "--save", "run", cwd=tmp_path)
+    assert (done.returncode, [path.name for path in Path("run").glob("step*")]) == (129, ["step-00000003"])
+    assert train("--save run --output out.pt --resume auto")[0] == 0
+    assert_trained("out.pt", 10)
+
+
+def test_nohup_keeps_the_run_going(train, monkeypatch):
+    monkeypatch.setenv("SIGNAL", "SIGHUP")
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    code = train("--save run", "forward:3")[0]
+    signal.signal(signal.SIGHUP, before)
+    assert code == 0
 
 
 def test_before_the_first_batch(train, assert_trained, monkeypatch):

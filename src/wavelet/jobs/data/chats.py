@@ -1,18 +1,23 @@
-"""Reads a list of chat messages, in OpenAI's or ShareGPT's form."""
+"""Reads a list of chat messages, in the forms of OpenAI, ShareGPT, Gemini, Bedrock, Cohere and ms-swift."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from wavelet.jobs.data import forms
 from wavelet.jobs.data.names import normalize
-from wavelet.jobs.data.values import is_blank
+from wavelet.jobs.data.values import is_blank, parsed_cell
 
 _ROLES = ("system", "developer", "user", "assistant", "tool")
-_SYNONYMS = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant"}
+_SYNONYMS = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant", "chatbot": "assistant"}
 _TOOL_ROLES = ("function_call", "function", "observation", "tool_call", "tool_response", "ipython")
-_FIELDS = ("role", "from", "content", "value")
+_TOOL_PARTS = ("tool_use", "tool_result", "toolUse", "toolResult", "functionCall", "functionResponse")
+_CONTENT_FIELDS = ("content", "value", "parts")
+_SWITCHES = ("weight", "loss")
+"""With 0 or false, these fields keep the loss from covering a message."""
+_TURN_FIELDS = ("system", "human", "assistant")
+"""ms-swift writes a prompt and its answer as one object with these fields."""
 
 
 class Message(NamedTuple):
@@ -30,7 +35,7 @@ def read_messages(value: Any, place: str, *, answers: bool = True, reasoning: st
     """Read one or a list of messages with ``role`` and ``content``, or with ShareGPT's ``from`` and ``value``.
 
     Args:
-        answers: whether the assistant's messages are answers. One with ``"weight": 0`` never is.
+        answers: whether the assistant's messages are answers. One that is switched off never is.
         reasoning: the field whose text goes before a message's content.
 
     Raises:
@@ -40,13 +45,28 @@ def read_messages(value: Any, place: str, *, answers: bool = True, reasoning: st
     if not isinstance(messages, list) or not messages or not all(isinstance(message, dict) for message in messages):
         raise ValueError(f'{place} has no list of messages: write each as {{"role": "user", "content": "..."}}')
     chat = []
-    for number, message in enumerate(messages, 1):
+    for number, message in enumerate(_single_messages(messages), 1):
         role, content = _role_and_content(message, f"message {number} of {place}")
         if reasoning and content.strip():
             fields = {normalize(name): field for name, field in message.items()}
             content = with_reasoning(content, fields.get(reasoning))
-        chat.append(Message(role, content, answers and role == "assistant" and message.get("weight") != 0))
+        is_switched_off = any(message.get(name) == 0 for name in _SWITCHES)
+        chat.append(Message(role, content, answers and role == "assistant" and not is_switched_off))
     return chat
+
+
+def read_system_prompt(value: list[Any] | dict[str, Any], place: str) -> str:
+    """Read a system prompt that is written as a message, or as the parts of one."""
+    message = value if isinstance(value, dict) else {"content": value}
+    return _role_and_content({**message, "role": "system"}, f"the system prompt of {place}")[1]
+
+
+def holds_chats(values: Sequence[Any]) -> bool:
+    """Whether a column begins with a list of messages, which a table may hold as a string."""
+    first = parsed_cell(values[0]) if values else None
+    return isinstance(first, list) and any(
+        isinstance(item, dict) and item.keys() & {"role", "from", "human"} for item in first
+    )
 
 
 def with_reasoning(answer: str, reasoning: Any) -> str:
@@ -63,13 +83,28 @@ def other_fields(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each field of these messages that `read_messages` does not read by itself."""
     for message in value if isinstance(value, list) else [value]:
         for name, field in message.items() if isinstance(message, dict) else ():
-            is_read = name in _FIELDS or (name == "weight" and field in (0, 1))
-            if not is_read:
+            known = _TURN_FIELDS if _is_whole_turn(message) else ("role", "from", *_CONTENT_FIELDS)
+            if not (name in known or (name in _SWITCHES and field in (0, 1))):
                 yield normalize(name), field
 
 
+def _is_whole_turn(message: dict[str, Any]) -> bool:
+    return "human" in message and "role" not in message and "from" not in message
+
+
+def _single_messages(messages: Sequence[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    for message in messages:
+        if _is_whole_turn(message):
+            yield from (
+                {**message, "role": role, "content": message[role]} for role in _TURN_FIELDS if message.get(role)
+            )
+        else:
+            yield message
+
+
 def _role_and_content(message: dict[str, Any], place: str) -> tuple[str, str]:
-    role, content = message.get("role") or message.get("from"), message.get("content", message.get("value"))
+    role = message.get("role") or message.get("from")
+    content = next((message[name] for name in _CONTENT_FIELDS if name in message), None)
     if isinstance(role, str):
         role = _SYNONYMS.get(normalize(role), normalize(role))
     if message.get("tool_calls") or message.get("function_call") or role in _TOOL_ROLES:
@@ -88,11 +123,19 @@ def _role_and_content(message: dict[str, Any], place: str) -> tuple[str, str]:
 
 def _joined_parts(parts: list[Any], place: str) -> str:
     for part in parts:
-        kind = part.get("type") if isinstance(part, dict) else None
-        if kind in ("tool_use", "tool_result"):
+        kind = _kind_of(part)
+        if kind in _TOOL_PARTS:
             raise ValueError(f"{place} calls a tool. {forms.TOOL_CALLS}")
         if kind != "text":
             raise ValueError(f"{place} has a part of the type {kind!r}: keep only its text, or write a job file")
         if part.get("text") is None:
             raise ValueError(f'{place} has a part without a text: put it under the key "text", or delete the part')
     return "".join(str(part["text"]) for part in parts)
+
+
+def _kind_of(part: Any) -> Any:
+    """Gemini and Bedrock give a part no type, but name it by its key."""
+    if not isinstance(part, dict):
+        return None
+    keys = [key for key, value in part.items() if key != "text" and value is not None]  # Parquet fills in the others
+    return part.get("type") or next(iter(keys), "text")

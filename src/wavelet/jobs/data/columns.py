@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from wavelet.jobs.data import forms, names
-from wavelet.jobs.data.guessing import guess_columns
+from wavelet.jobs.data.chats import holds_chats
+from wavelet.jobs.data.identifiers import is_identifying
 from wavelet.jobs.data.names import Columns
-from wavelet.jobs.data.values import Record
-
-_TARGETS = "--label-column for a class or score, or --answer-column for a text to generate"
+from wavelet.jobs.data.offers import show_and_offer
+from wavelet.jobs.data.values import Record, as_number, filled, spread
 
 
 class _Undecided(ValueError):
@@ -23,101 +23,96 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
         ValueError: the columns are missing or ambiguous, or the data needs a job file. The message names the remedy.
     """
     forms.check_preferences(records, present, asked)
+    sample = spread(records)
     try:
-        for role, name in asked._asdict().items():
-            if name and name not in present:
-                raise _undecided(present, f"none is named {name}", f"choose one with --{role}-column")
-        chosen = _generating(present, asked, task) or _reading(present, asked, task)
+        if unknown := [name for name in asked.names() if name not in present]:
+            raise _Undecided(f"no column is named {unknown[0]}")
+        chosen = _generating(sample, present, asked, task) or _reading(sample, present, asked, task)
     except _Undecided as error:
         forms.check_unrecognized(records, present, asked)
-        raise ValueError(f"{error}{_suggestion(records, present, asked, task)}") from None
+        hint = "" if task == "lm" else forms.hint_at_several_labels(records, present)
+        raise ValueError(f"{error}. {show_and_offer(records, task)}{hint}") from None
     if len(set(chosen.names())) < len(chosen.names()):
         raise ValueError(f"one column has two roles in {chosen.flags()}: give each option its own column")
     if chosen.pair and not (chosen.label or chosen.answer):
-        raise ValueError(f"a pair of texts needs something to predict: give {_TARGETS}")
+        raise ValueError("a pair of texts needs something to predict: give --label or --answer")
     forms.check_lists(records, chosen)
     return chosen
 
 
-def _suggestion(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> str:
-    """The sentences that follow a refusal, with the options that the columns' values suggest."""
-    flags = _guessed_flags(records, present, asked, task)
-    suggestion = f". By their values, `{flags}` may be right" if flags else ""
-    indicators = forms.indicator_columns(records, present)
-    if len(indicators) > 1 and task != "lm":
-        return f"{suggestion}. The columns {', '.join(indicators)} look like one label each. {forms.MULTI_LABEL}"
-    return suggestion
-
-
-def _guessed_flags(records: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> str | None:
-    """The options for a guess, unless it contradicts those that were given."""
-    guess = guess_columns(records)
-    if guess is None or not set(guess.names()) <= set(present):
-        return None
-    if guess.label and (task == "lm" or asked.answer):
-        guess = Columns(guess.text, answer=guess.pair)
-    if guess.label:
-        return guess.flags()
-    wants_labels = asked.label or task not in (None, "lm")
-    if wants_labels:
-        return None
-    return guess.flags() if guess.answer else f"{guess.flags()} --task lm"
-
-
-def _generating(present: Sequence[str], asked: Columns, task: str | None) -> Columns | None:
+def _generating(sample: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> Columns | None:
     """The columns of a chat, or of prompts and answers; None if the file is something else."""
     if asked.label or task not in (None, "lm"):
         return None
+    chats = _among(present, names.CHAT_COLUMNS)
+    if "contents" in present and holds_chats(filled(sample, "contents")):  # elsewhere than in Gemini's files, a text
+        chats.append("contents")
     if not asked.answer:
         if asked.text:
-            return asked if asked.text in names.CHAT_COLUMNS else None
-        has_classes = _among(present, names.TEXT_COLUMNS) and _among(present, names.LABEL_COLUMNS)
-        if ("text" in present) if task == "lm" else has_classes:
+            return asked if asked.text in chats else None
+        if ("text" in present) if task == "lm" else _has_classes(present):
             return None
-        if chats := _among(present, names.CHAT_COLUMNS):
+        if chats:
             return asked._replace(text=chats[0])
         if not (_among(present, names.PROMPT_COLUMNS) and _among(present, names.ANSWER_COLUMNS)):
             return None
-    answer = asked.answer or _one(present, names.ANSWER_COLUMNS, "choose one with --answer-column")
+    answer = asked.answer or _one(present, names.ANSWER_COLUMNS, "answer")
     if asked.text:
         return asked
     others = [name for name in present if name not in (answer, asked.pair)]
     prompts = _among(others, names.PROMPT_COLUMNS) or _among(others, names.CHAT_COLUMNS)
-    text = prompts[0] if prompts else _one(others, names.TEXT_COLUMNS, "choose the prompt with --text-column")
+    text = prompts[0] if prompts else _one(others, names.TEXT_COLUMNS, "prompt")
     contexts = [name for name in _among(others, names.CONTEXT_COLUMNS) if name != text]
     return Columns(text, asked.pair or next(iter(contexts), None), None, answer)
 
 
-def _reading(present: Sequence[str], asked: Columns, task: str | None) -> Columns:
+def _has_classes(present: Sequence[str]) -> bool:
+    """Beside a question and its answer, a category only sorts the questions."""
+    texts, labels = _among(present, names.TEXT_COLUMNS), _among(present, names.LABEL_COLUMNS)
+    sorts_questions = texts == ["question"] and labels == ["category"] and _among(present, names.ANSWER_COLUMNS)
+    return bool(texts and labels and not sorts_questions)
+
+
+def _reading(sample: Sequence[Record], present: Sequence[str], asked: Columns, task: str | None) -> Columns:
     """The columns of texts or pairs, with their labels unless the task is language modelling."""
     text, pair = asked.text, asked.pair
     if not text and not pair and task != "lm":
         pairs = (each for each in names.PAIRS if set(each) <= set(present) - {asked.label})
         text, pair = next((each for each in pairs if "text" in each or "text" not in present), (None, None))
     others = [name for name in present if name != pair]
-    text = text or _one(others, names.TEXT_COLUMNS, f"choose the text with --text-column, and give {_TARGETS}")
-    if task == "lm" or (task is None and not asked.label and len(present) == 1):
+    text = text or _one(others, names.TEXT_COLUMNS, "text")
+    if task == "lm":
+        return Columns(text, pair)
+    others = [name for name in present if name != text and not is_identifying(name, filled(sample, name))]
+    if task is None and not asked.label and not others and not _among(present, names.LABEL_COLUMNS):
         return Columns(text, pair)
     has_scores = _among(present, names.SCORE_COLUMNS)
     by_score = has_scores and (task == "regression" or not _among(present, names.LABEL_COLUMNS))
-    remedy = "choose one with --label-column"
-    if task is None:
-        remedy = f"give {_TARGETS}" + ("" if pair else f", or --task lm to train on the column {text} alone")
-    label = asked.label or _one(present, names.SCORE_COLUMNS if by_score else names.LABEL_COLUMNS, remedy)
+    label = asked.label or _one(present, names.SCORE_COLUMNS if by_score else names.LABEL_COLUMNS, "label")
+    if by_score and task is None and not (asked.label or pair):
+        _check_only_measurement(sample, text, label, others)
     return Columns(text, pair, label)
+
+
+def _check_only_measurement(sample: Sequence[Record], text: str, score: str, others: Sequence[str]) -> None:
+    """A corpus for language modelling often comes with measurements of each text, one of which is named score."""
+    numbers = {name: set(map(as_number, filled(sample, name))) for name in others if name != score}
+    if measured := [name for name, values in numbers.items() if len(values) > 1 and None not in values]:
+        raise ValueError(
+            f"it is not clear whether {score} is to be predicted, or only describes the text as {measured[0]} does. "
+            f"Give `{Columns(text, label=score).flags()} --task regression` to predict it, or "
+            f"`{Columns(text).flags()} --task lm` to train on the text alone"
+        )
 
 
 def _among(present: Sequence[str], known: Sequence[str]) -> list[str]:
     return [name for name in known if name in present]
 
 
-def _one(present: Sequence[str], known: Sequence[str], remedy: str) -> str:
+def _one(present: Sequence[str], known: Sequence[str], role: str) -> str:
     found = _among(present, known)
     if len(found) == 1 or known[0] in found:
         return found[0]
-    problem = f"it could be {' or '.join(found)}" if found else f"none is named {' or '.join(known)}"
-    raise _undecided(present, problem, remedy)
-
-
-def _undecided(present: Sequence[str], problem: str, remedy: str) -> ValueError:
-    return _Undecided(f"its columns are {', '.join(present)}, and {problem}: {remedy}")
+    if found:
+        raise _Undecided(f"the {role} could be {' or '.join(found)}")
+    raise _Undecided(f"the names of its columns do not say which is the {role}")

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from wavelet.jobs.data import names
-from wavelet.jobs.data.chats import Chat, Message, read_messages, with_reasoning
+from wavelet.jobs.data.chats import Chat, Message, read_messages, read_system_prompt, with_reasoning
 from wavelet.jobs.data.choices import Question, has_choices, read_questions
 from wavelet.jobs.data.labels import name_classes
 from wavelet.jobs.data.names import Columns
-from wavelet.jobs.data.values import Record, filled, is_blank, is_messages, string_at, strings_in
+from wavelet.jobs.data.values import Record, filled, is_blank, is_messages, parsed_cell, string_at, strings_in
 
 
 class Companions(NamedTuple):
@@ -96,7 +96,11 @@ def _with_beginning(chat: Chat, record: Record, companions: Companions) -> Chat:
     if companions.history and not is_blank(values.get(companions.history)):
         earlier = _earlier_turns(values[companions.history], place, companions)
     if companions.system and not is_blank(values.get(companions.system)):
-        system = [Message("system", string_at(record, companions.system))]
+        value = values[companions.system]
+        is_text = not isinstance(value, list | dict)
+        system = [
+            Message("system", string_at(record, companions.system) if is_text else read_system_prompt(value, place))
+        ]
         if own_system and own_system[0].content.strip() != system[0].content.strip():
             raise ValueError(
                 f"{place} has a system message, and another in {companions.system!r}. "
@@ -107,8 +111,7 @@ def _with_beginning(chat: Chat, record: Record, companions: Companions) -> Chat:
 
 def _earlier_turns(history: Any, place: str, companions: Companions) -> Chat:
     """Read messages, or LLaMA-Factory's pairs of a prompt and its answer. The loss does not cover them."""
-    if history == "[]":  # as a table writes an empty list
-        return []
+    history = parsed_cell(history)
     if is_messages(history):
         return read_messages(history, place, answers=False, reasoning=companions.reasoning)
     if isinstance(history, list) and all(map(_is_pair_of_texts, history)):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from typing import Any
 
 from wavelet.jobs.data import names
 from wavelet.jobs.data.names import Columns, normalize
+from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.values import Record, as_number, filled, is_messages
 
 _NUM_SAMPLED = 200
@@ -20,6 +20,7 @@ def _needs_job_file(task: str, example: str) -> str:
 TOKEN_CLASSIFICATION = _needs_job_file("Token classification", "token_classification")
 MULTI_LABEL = _needs_job_file("Training on several labels for each text", "multi_label")
 PREFERENCES = _needs_job_file("Preference tuning", "preferences")
+TOKENIZED = _needs_job_file("Training on token ids", "my_job")
 TOOL_CALLS = _needs_job_file("Training on tool calls", "tool_calls")
 
 
@@ -42,14 +43,16 @@ def check_preferences(records: Sequence[Record], present: Sequence[str], asked: 
 
 
 def check_lists(records: Sequence[Record], columns: Columns) -> None:
-    """Raise a ValueError if the chosen text or label is a list of words or classes, or an object."""
-    text, label = (next(iter(filled(records, name)), None) if name else None for name in (columns.text, columns.label))
+    """Raise a ValueError if the chosen text is a list of words or an object, or a label lists several classes."""
+    text = next(iter(filled(records, columns.text or "")), None)
+    if _is_flat_list(text):
+        _check_tokenized(columns.names())
     if _is_flat_list(text) and (tags := _tags_beside(records, columns.text)):
         raise ValueError(f"{tags} has a label for each word of {columns.text}. {TOKEN_CLASSIFICATION}")
-    if _is_flat_list(label):
+    if _has_several_labels(records, columns.label or ""):
         raise ValueError(f"{columns.label} holds a list of labels. {MULTI_LABEL}")
     if isinstance(text, dict):
-        _check_object(records, columns.text or "")
+        raise ValueError(f"{columns.text} holds an object. {show_and_offer(records, None)}")
 
 
 def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:
@@ -58,21 +61,30 @@ def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked:
     listed = [normalize(name) for name in (asked.label or "").split(",")]
     if len(listed) > 1 and asked.label not in present and set(listed) <= set(present):
         raise ValueError(f"--label-column takes one column. {MULTI_LABEL}")
+    _check_tokenized(present)
     for name in present:
         first = next(iter(filled(sample, name)), None)
         if _is_flat_list(first) and (tags := _tags_beside(sample, name)):
             raise ValueError(f"{tags} has a label for each word of {name}. {TOKEN_CLASSIFICATION}")
-        if _is_flat_list(first) and name in names.LABEL_COLUMNS:
+        if name in names.LABEL_COLUMNS and _has_several_labels(sample, name):
             raise ValueError(f"{name} holds a list of labels. {MULTI_LABEL}")
-        if name == "translation" or len(present) == 1:
-            _check_object(sample, name)
 
 
-def indicator_columns(records: Sequence[Record], present: Sequence[str]) -> list[str]:
-    """Return the columns that hold only 0 and 1, as those of a table with a column for each label do."""
+def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) -> str:
+    """Return the sentences to add to a refusal if several columns hold only 0 and 1, as if each were a label."""
     sample = records[:_NUM_SAMPLED]
     columns = {name: filled(sample, name) for name in present}
-    return [name for name, values in columns.items() if values and all(as_number(v) in (0, 1) for v in values)]
+    found = [name for name, values in columns.items() if values and all(as_number(v) in (0, 1) for v in values)]
+    return f". The columns {', '.join(found)} look like one label each. {MULTI_LABEL}" if len(found) > 1 else ""
+
+
+def _check_tokenized(columns: Sequence[str]) -> None:
+    if "input_ids" in columns:
+        raise ValueError(f"it is already tokenized, and the command reads only text. {TOKENIZED}")
+
+
+def _has_several_labels(records: Sequence[Record], column: str) -> bool:
+    return any(_is_flat_list(value) and len(value) > 1 for value in filled(records, column))
 
 
 def _is_flat_list(value: Any) -> bool:
@@ -87,17 +99,3 @@ def _tags_beside(records: Sequence[Record], words: str | None) -> str | None:
         if name != words and all(isinstance(tags, list) and len(tags) == len(items) for tags, items in pairs):
             return name
     return None
-
-
-def _check_object(records: Sequence[Record], column: str) -> None:
-    first = next(iter(filled(records, column)), None)
-    if not isinstance(first, dict):
-        return
-    fields = [f"{column}.{normalize(key)}" for key, value in first.items() if isinstance(value, str)]
-    if len(fields) > 1:
-        remedy = Columns(fields[0], answer=fields[1]).flags()
-    elif fields:
-        remedy = f"--text-column {shlex.quote(fields[0])} --task lm"
-    else:
-        return
-    raise ValueError(f"{column} holds an object with {', '.join(fields)}. Name those that you want, as in `{remedy}`")

@@ -6,7 +6,7 @@ import re
 import shlex
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import forms
@@ -16,6 +16,7 @@ from wavelet.jobs.data.values import Record, as_number, printable, strings_in
 _SEPARATOR = re.compile(r"\s*[,;|]\s*")
 _PYTHON_LIST = re.compile(r"\[.*,.*\]")  # as a table writes a list
 _MARKER = -1  # for "no label" in SNLI, and in the test files of GLUE
+_MISSING = ("NA", "N/A", "#N/A", "<NA>", "NaN", "nan", "NULL", "null")  # as R, spreadsheets, pandas and SQL write it
 
 
 def read_scores(records: Sequence[Record], column: str, source: str) -> list[float]:
@@ -25,7 +26,7 @@ def read_scores(records: Sequence[Record], column: str, source: str) -> list[flo
         ValueError: one is no number, or is ambiguous.
     """
     labels = strings_in(records, column)
-    scores = [_score(place, label) for (place, _), label in zip(records, labels, strict=True)]
+    scores = [_score(place, label, column) for (place, _), label in zip(records, labels, strict=True)]
     if column not in SCORE_COLUMNS and (label := _list_of_classes(labels)):
         place = _place_of(label, records, labels)
         _warn(f"{source}: {place} has {label!r}, which is read as {as_number(label)} and not as two classes.")
@@ -90,9 +91,11 @@ def check_spellings(
         _warn(f"{source}: only {_place_of(rare[0], records, labels)} has the label {rare[0]!r}{more}.")
 
 
-def _score(place: str, label: str) -> float:
+def _score(place: str, label: str, column: str) -> float:
     if re.fullmatch(r"[+-]?[1-9]\d{0,2},\d{3}", label):
         raise ValueError(f"{place} has the score {label!r}, whose comma is ambiguous: use a decimal point, or no comma")
+    if label in _MISSING:
+        raise ValueError(f"{place} has the score {label}: give `{_dropping(column, label)}` to leave such rows out")
     if (number := as_number(label)) is None:
         raise ValueError(f"{place} has the score {label!r}: write a number, or give --task classification for classes")
     return number
@@ -125,20 +128,29 @@ def _check_lists(records: Sequence[Record], labels: Sequence[str], source: str, 
 def _check_marker(
     records: Sequence[Record], labels: Sequence[str], columns: Columns, source: str, is_asked_for: bool
 ) -> None:
-    spellings = {as_number(label): label for label in dict.fromkeys(labels)}
-    numbers = [number for number in spellings if number is not None]
-    is_only_negative = [number for number in numbers if number < 0] == [_MARKER]
-    are_signs = set(spellings) == {_MARKER, 1}
-    if not is_only_negative or are_signs or not all(number.is_integer() for number in numbers):
+    numbers = {as_number(label): label for label in dict.fromkeys(labels)}
+    marker = next((label for label in labels if label in _MISSING), None) or _minus_one_as_marker(numbers)
+    if marker is None:
         return
-    place = _place_of(spellings[_MARKER], records, labels)
-    finding = f"{place} has the label {_MARKER}, which often means that an example has no label"
-    dropping = _dropping(columns.label or "", str(_MARKER))
-    could_be_sentiments = set(spellings) == {_MARKER, 0, 1}
+    finding = (
+        f"{_place_of(marker, records, labels)} has the label {marker}, which often means that an example has no label"
+    )
+    dropping = _dropping(columns.label or "", marker)
+    could_be_sentiments = set(numbers) == {_MARKER, 0, 1}
     if is_asked_for or could_be_sentiments:
         _warn(f"{source}: {finding}. It is trained as a class; `{dropping}` leaves such rows out.")
         return
     raise ValueError(f"{finding}. Give `{dropping}` to leave such rows out, or `--task classification` to keep them")
+
+
+def _minus_one_as_marker(labels: Mapping[float | None, str]) -> str | None:
+    """The label that spells -1, if the other classes count from 0."""
+    numbers = [number for number in labels if number is not None]
+    is_only_negative = [number for number in numbers if number < 0] == [_MARKER]
+    are_signs = set(labels) == {_MARKER, 1}
+    if is_only_negative and not are_signs and all(number.is_integer() for number in numbers):
+        return labels[_MARKER]
+    return None
 
 
 def _dropping(column: str, label: str) -> str:

@@ -28,12 +28,18 @@ PAIRS = (
 PROMPT_COLUMNS = ("instruction", "prompt", "question", "input")
 CONTEXT_COLUMNS = ("input", "context")
 ANSWER_COLUMNS = ("completion", "answer", "output", "response", "answerkey")
-SYSTEM_COLUMNS = ("system", "system_prompt", "system_message")
+SYSTEM_COLUMNS = ("system", "system_prompt", "system_message", "systeminstruction", "system_instruction")
 HISTORY_COLUMNS = ("history", "chat_history")
 CHOICE_COLUMNS = ("choices", "options", "endings")
 REASONING_COLUMNS = ("thinking", "reasoning", "reasoning_content", "rationale", "cot", "complex_cot")
 
 _MAX_NAME_LENGTH = 1000
+
+
+class TemplateName(str):
+    """The text of a template, as the name of the column that it fills."""
+
+    __slots__ = ()
 
 
 class Columns(NamedTuple):
@@ -50,7 +56,13 @@ class Columns(NamedTuple):
 
     def flags(self) -> str:
         """Return the command-line options that choose these columns."""
-        return " ".join(f"--{role}-column {shlex.quote(name)}" for role, name in self._asdict().items() if name)
+        return " ".join(f"{self.option(role)} {shlex.quote(name)}" for role, name in self._asdict().items() if name)
+
+    def option(self, role: str) -> str:
+        """Return the option that gives a role its column or its template."""
+        if not isinstance(getattr(self, role), TemplateName):
+            return f"--{role}-column"
+        return "--prompt" if role == "text" and self.answer else f"--{role}"
 
 
 def normalize(name: str) -> str:

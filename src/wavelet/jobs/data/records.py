@@ -6,16 +6,17 @@ import io
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from wavelet.jobs.data import decoding, forms
 from wavelet.jobs.data.arrow import read_columnar
-from wavelet.jobs.data.names import Columns, column_names, normalize
+from wavelet.jobs.data.names import column_names
 from wavelet.jobs.data.sources import SUFFIXES, suffix_of
-from wavelet.jobs.data.tables import table_records
-from wavelet.jobs.data.values import Record, columns_of
+from wavelet.jobs.data.tables import Wanted, table_records
+from wavelet.jobs.data.values import Record, columns_of, is_messages, spread
 
 _SPACE = re.compile(r"\s*")
 _FASTTEXT_PREFIX = "__label__"
@@ -35,8 +36,8 @@ class FileContents(NamedTuple):
     columns_by_file: dict[Path, list[str]]
 
 
-def read_files(files: Sequence[Path], asked: Columns, *, whole_lines: bool) -> FileContents:
-    """Read all records. `asked` and `whole_lines` help to tell a table from prose, as in `table_records`.
+def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
+    """Read all records. `wanted` helps to tell a table from prose.
 
     Raises:
         ValueError: a file is malformed, or a limit is exceeded.
@@ -49,10 +50,9 @@ def read_files(files: Sequence[Path], asked: Columns, *, whole_lines: bool) -> F
     for file in files:
         name = file.absolute().relative_to(folder) if len(files) > 1 else None
         try:
-            records, class_names = _read_file(file, asked, whole_lines)
+            records, class_names = _read_file(file, wanted)
         except ValueError as error:
             raise ValueError(f"{name}: {error}" if name else str(error)) from error
-        _open_objects(records, asked)
         if name:
             records = [(f"{place} of {name}", values) for place, values in records]
         if not records:
@@ -65,7 +65,7 @@ def read_files(files: Sequence[Path], asked: Columns, *, whole_lines: bool) -> F
     return contents
 
 
-def _read_file(path: Path, asked: Columns, whole_lines: bool) -> tuple[list[Record], dict[str, list[str]]]:
+def _read_file(path: Path, wanted: Wanted) -> tuple[list[Record], dict[str, list[str]]]:
     suffix = suffix_of(path)
     if path.suffix.lower() in (".parquet", ".arrow"):
         return read_columnar(path)
@@ -74,20 +74,55 @@ def _read_file(path: Path, asked: Columns, whole_lines: bool) -> tuple[list[Reco
     text = decoding.read_text(path, is_json="json" in suffix)
     if not text or text.isspace():
         return [], {}
-    if "json" in suffix:
-        return list(_json_records(text)), {}
-    lines = list(io.StringIO(text))
+    lines = [] if "json" in suffix else list(io.StringIO(text))
+    if "json" in suffix or (suffix == ".txt" and _is_json(text, lines)):
+        return _rows_of_frame(list(_json_records(text))), {}
     if suffix == ".txt" and _is_fasttext(lines):
         return list(_fasttext_records(lines)), {}
-    return list(table_records(lines, suffix, asked, whole_lines=whole_lines)), {}
+    return list(table_records(lines, suffix, wanted)), {}
 
 
-def _open_objects(records: Sequence[Record], asked: Columns) -> None:
-    """Turn the fields of an object into columns, if one of them is asked for by a name such as ``translation.en``."""
-    for column in {name.partition(".")[0] for name in asked.names() if "." in name}:
-        for _, values in records:
-            if isinstance(values.get(column), dict):
-                values.update({f"{column}.{normalize(key)}": field for key, field in values.pop(column).items()})
+def _is_json(text: str, lines: Sequence[str]) -> bool:
+    """Whether a text file holds an object on most lines, or one array of objects."""
+    filled = spread([line for line in lines if line.strip()])
+    candidates = [text] if text.lstrip().startswith("[") else filled
+    num_objects = 0
+    for candidate in candidates:
+        with suppress(ValueError, RecursionError):
+            value = json.loads(candidate)
+            num_objects += isinstance(value, dict) or is_messages(value)
+    return num_objects > len(candidates) / 2
+
+
+def _rows_of_frame(records: list[Record]) -> list[Record]:
+    """Read the one object that pandas writes for a whole table. Any other records stay as they are."""
+    frame = records[0][1] if len(records) == 1 else {}
+    rows: list[Any]
+    if frame.keys() in ({"columns", "data"}, {"columns", "index", "data"}) and _are_all(list, frame.values()):
+        if not _are_all(list, frame["data"]):
+            return records
+        rows = [dict(zip(frame["columns"], row, strict=False)) for row in frame["data"]]
+    elif frame.keys() == {"schema", "data"} and isinstance(frame["data"], list) and _are_all(dict, frame["data"]):
+        rows = frame["data"]
+    elif not frame or not _are_all(dict, frame.values()):
+        return records
+    elif all(key.isdecimal() for column in frame.values() for key in column):
+        index = dict.fromkeys(key for column in frame.values() for key in column)
+        rows = [{name: column.get(key) for name, column in frame.items()} for key in index]
+    elif all(key.isdecimal() for key in frame):
+        rows = list(frame.values())
+    else:
+        return records
+    places = (f"row {number}" for number in range(1, len(rows) + 1))
+    return [_record(place, row) for place, row in zip(places, rows, strict=True)]
+
+
+def _are_all(kind: type, values: Iterable[Any]) -> bool:
+    return all(isinstance(value, kind) for value in values)
+
+
+def _record(place: str, values: dict[Any, Any]) -> Record:
+    return place, dict(zip(column_names(list(map(str, values)), place), values.values(), strict=True))
 
 
 def _is_fasttext(lines: Sequence[str]) -> bool:
@@ -127,7 +162,7 @@ def _json_records(text: str) -> Iterator[Record]:
             raise decoding.too_long(place)
         if not isinstance(value, dict):
             raise ValueError(f"{place} is not a JSON object: {remedy}")
-        yield place, dict(zip(column_names(list(value), place), value.values(), strict=True))
+        yield _record(place, value)
         index = skip(end)
         if is_array and text.startswith(",", index):
             index = skip(index + 1)

@@ -4,51 +4,128 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names
-from wavelet.jobs.data.guessing import begins_with_header, guess_columns
 from wavelet.jobs.data.names import Columns, column_names, normalize
-from wavelet.jobs.data.values import Record, printable
+from wavelet.jobs.data.offers import offers, show_and_offer
+from wavelet.jobs.data.values import Record, as_number, printable, spread
 
 _DELIMITERS = "\t,;|"
 _HEADER_SEARCH_LINES = 20
 _MAX_HEADER_LENGTH = 2**18
 _MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text than a column's name
+_MOST_LINES = 0.9  # which allows for a header and a few stray lines
+_LABEL = r"(?P<label>[+-]?\d+(?:\.\d+)?|\w[\w /&-]{0,39})"
+_LINES_WITH_LABELS = (
+    re.compile(rf"(?P<text>.*[^\s;,|@#:])\s{{0,3}}(?:[;,|@#]|::)[\s;,|@#:]{{0,6}}{_LABEL}"),
+    re.compile(rf"{_LABEL}\s{{0,3}}(?:[;|]+|,(?! ))(?P<text>.+)"),  # "Well, ..." is prose
+    re.compile(r"(?P<text>.*[.!?]) +(?P<label>[\w-]{1,40})"),
+    re.compile(r"(?P<text>.*\S) +(?P<label>-?\d)"),
+)
+"""A label after or before a delimiter, a word after the end of a sentence, or a last digit."""
 
 
-def table_records(lines: Sequence[str], suffix: str, asked: Columns, *, whole_lines: bool) -> Iterator[Record]:
-    """Return each row's place and values. Without a header, the columns are named 1, 2 and so on.
+class Wanted(NamedTuple):
+    """What the options say about a file's columns.
 
     Args:
-        whole_lines: read a text file line by line even if its lines have tabs.
+        columns: those that are named for a role.
+        of_templates: for each field of a template, the names that its column could have.
+        whole_lines: whether a text file is prose even if its lines look like a table's.
     """
+
+    columns: Columns
+    of_templates: Sequence[Sequence[str]]
+    whole_lines: bool
+
+    def groups(self) -> list[Sequence[str]]:
+        """A header must have a name from each of these."""
+        return [*((name,) for name in self.columns.names()), *self.of_templates]
+
+
+def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator[Record]:
+    """Return each row's place and values. Without a header, the columns are named 1, 2 and so on."""
     csv.field_size_limit(2**31 - 1)  # a document can be longer than the default of 128 KiB
-    is_table = suffix in (".csv", ".tsv")
-    is_numbered = bool(asked.names()) and all(name.isdecimal() for name in asked.names())
+    is_table, asked, groups = suffix in (".csv", ".tsv"), wanted.columns, wanted.groups()
+    is_numbered = bool(groups) and all(group[0].isdecimal() for group in groups)
     filled = [line for line in lines if line.strip()]
-    has_tabs = sum("\t" in line.strip() for line in filled) >= 0.9 * len(filled)
-    for wanted in _headers(Columns() if is_numbered else asked, alone=is_table or (has_tabs and bool(asked.text))):
-        if header := _find_header(lines, wanted):
+    has_tabs = sum("\t" in line.strip() for line in filled) >= _MOST_LINES * len(filled)
+    if wanted.of_templates and not is_numbered:
+        is_enough = is_table or has_tabs or len(groups) > 1
+        headers: Iterable[Sequence[Sequence[str]]] = [groups] if is_enough else []
+    else:
+        headers = _headers(Columns() if is_numbered else asked, alone=is_table or (has_tabs and bool(asked.text)))
+    for names_wanted in headers:
+        if header := _find_header(lines, names_wanted):
             return _records(lines, *header, has_header=True)
-    if not (is_table or is_numbered or (has_tabs and not whole_lines)):
+    if is_table and not groups and (header := _find_header(lines[:1], [names.CHAT_COLUMNS])):
+        return _records(lines, *header, has_header=True)
+
+    may_have_labels = suffix == ".txt" and not has_tabs and (is_numbered or not wanted.whole_lines)
+    labelled = _pattern_of_labels(filled) if may_have_labels else None
+    if not (is_table or is_numbered or labelled or (has_tabs and not wanted.whole_lines)):
         name = asked.text or "text"
         return ((f"line {number}", {name: line}) for number, line in enumerate(lines, 1) if line.strip())
     delimiter = "\t" if has_tabs else _delimiter(filled[:_HEADER_SEARCH_LINES])
     start = lines.index(filled[0])
-    rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in filled[:_HEADER_SEARCH_LINES]]
+    rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in spread(filled)]
+    if labelled and (len(rows[0]) == 1 or len(set(map(len, rows))) > 1):  # no table, as its texts are not quoted
+        if is_numbered:
+            return _labelled_lines(lines, labelled)
+        rows = [list(match.groups()) for line in spread(filled) if (match := labelled.fullmatch(line.strip()))]
+        raise ValueError(_no_header(rows, "its lines seem to have labels", could_be_prose=True))
+    first_rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in filled[:_HEADER_SEARCH_LINES]]
     if is_numbered:
         numbers = [cell for cell in rows[0] if cell]  # pandas writes 0, 1 and so on for columns without names
         counts = len(numbers) > 1 and any(numbers == [str(n + base) for n in range(len(numbers))] for base in (0, 1))
         records = _records(lines, start, delimiter, has_header=counts)
-        if begins_with_header(rows):
+        if _begins_with_header(first_rows):
             next(records)
             warn(printable(f"The line {filled[0].strip()[:80]!r} is taken for a header, and left out."), DataWarning)
         return records
-    if begins_with_header(rows):
+    if _begins_with_header(first_rows):
         return _records(lines, start, delimiter, has_header=True)
-    raise ValueError(_no_header(filled[0], rows, asked, is_table))
+    missing = " and ".join(group[-1] for group in groups)
+    problem = f"no header has the columns {missing}" if groups else "no header with known names was found"
+    if not is_table:
+        problem = f"its lines {'have tabs' if has_tabs else 'seem to have labels'}, but {problem}"
+    raise ValueError(_no_header(rows, problem, could_be_prose=not is_table))
+
+
+def _pattern_of_labels(lines: Sequence[str]) -> re.Pattern[str] | None:
+    """The pattern that divides nearly every line into a text and a label, if the labels repeat or are numbers."""
+    sample = [line.strip() for line in spread(lines)]
+    for pattern in _LINES_WITH_LABELS:
+        labels = [match["label"] for line in sample if (match := pattern.fullmatch(line))]
+        if len(labels) < max(2, _MOST_LINES * len(sample)):
+            continue
+        has_delimiter = pattern in _LINES_WITH_LABELS[:2]
+        are_scores = has_delimiter and all(as_number(label) is not None for label in labels)
+        if are_scores or len(set(labels)) <= len(labels) / 2:
+            return pattern
+    return None
+
+
+def _labelled_lines(lines: Sequence[str], pattern: re.Pattern[str]) -> Iterator[Record]:
+    for number, line in enumerate(lines, 1):
+        if line.strip():
+            match = pattern.fullmatch(line.strip())
+            cells = match.groups() if match else ()
+            yield f"line {number}", {str(column): cell.strip() for column, cell in enumerate(cells, 1)}
+
+
+def _begins_with_header(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether the first row has no number, although a column has nothing else below it."""
+    first, *body = rows
+    if len(body) < 2 or any(as_number(cell) is not None for cell in first):  # one number may be a class like any other
+        return False
+    return any(
+        name and all(index < len(row) and as_number(row[index]) is not None for row in body)
+        for index, name in enumerate(first)
+    )
 
 
 def _headers(asked: Columns, *, alone: bool) -> Iterator[Sequence[Sequence[str]]]:
@@ -96,20 +173,20 @@ def _delimiter(lines: Sequence[str]) -> str:
     return max("\t;|,", key=agreement)  # in a tie, commas are the likeliest to be part of the text
 
 
-def _no_header(first_line: str, rows: Sequence[Sequence[str]], asked: Columns, is_table: bool) -> str:
-    problem = f"no header names a column {asked.text or ' or '.join(names.TEXT_COLUMNS)}"
-    if not is_table:
-        problem = f"its lines have tabs, but {problem}"
-    width = len(rows[0])
-    sample = [("", {str(number): cell for number, cell in enumerate(row[:width], 1)}) for row in rows]
-    numbered = guess_columns(sample) or Columns("1")
-    named = Columns(*(number and normalize(rows[0][int(number) - 1]) for number in numbered))
-    could_be_header = all(0 < len(name) <= _MAX_NAME_LENGTH for name in named if name is not None)
-    naming = f", as in `{named.flags()}`" if could_be_header and len(rows) > 1 else ""
+def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: bool) -> str:
+    """Offer the first row as the header if it could be one, and the numbers of the columns in any case."""
+    first, *body = (row for row in rows if len(row) == len(rows[0]))
+    numbered = [("", {str(number): cell for number, cell in enumerate(row, 1)}) for row in (first, *body)]
+    is_like_data = any(cell == row[index] for row in body for index, cell in enumerate(first) if cell)
+    prose = ". To train on the whole lines, give `--task lm`" if could_be_prose else ""
+    task = "classification" if could_be_prose else None
+    if not body or is_like_data or any(len(cell) > _MAX_NAME_LENGTH or as_number(cell) is not None for cell in first):
+        return f"{problem}, so add a header or use the columns' numbers. {show_and_offer(numbered, task)}{prose}"
+    named = [("", {normalize(name): cell for name, cell in zip(first, row, strict=True) if name}) for row in body]
+    by_numbers = offers(numbered[1:], task).partition(" to ")[0] or "{1}"
     return (
-        f"{problem}, and it begins {first_line.strip()[:80]!r}. If that is the header, name the columns{naming}. "
-        f"Otherwise add a header, or give their numbers, such as `{numbered.flags()}`"
-        + ("" if is_table else ". To train on the whole lines, give `--task lm`")
+        f"{problem}. {show_and_offer(named, task)}. If the first line is no header, use the columns' numbers, as in "
+        f"{by_numbers}{prose}"
     )
 
 

@@ -15,12 +15,13 @@ from typing import Any
 from wavelet.jobs.data import forms, names
 from wavelet.jobs.data.chats import other_fields
 from wavelet.jobs.data.choices import has_choices
+from wavelet.jobs.data.identifiers import IDENTIFYING_NAME, are_identifiers
 from wavelet.jobs.data.names import Columns
 from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, text_in
 
 _BOOKKEEPING = re.compile(
-    r"(.*_)?(id|idx|uid|uuid|guid|index|hash|url|link|date|time|timestamp)|(created|updated)(_at)?|source|lang(uage)?"
-    r"|unnamed:_\d+|_index_level_\d+_|dataset|license|author|user(_?name)?|annotator|model|genre|meta(data)?"
+    rf"{IDENTIFYING_NAME.pattern}|source|lang(uage)?|dataset|license|author|user(_?name)?|annotator|model|genre"
+    r"|meta(data)?|schema_?version"
 )
 """Names of columns that say where an example comes from."""
 _GROUPS = ("category", "subject", "topic", "domain", "task", "type", "level", "difficulty")
@@ -87,8 +88,14 @@ def _is_known_to_matter(name: str, values: Sequence[Any], generates: bool) -> bo
     if name in names.CHOICE_COLUMNS:
         return generates or any(map(has_choices, values))
     if not generates:
-        return False
+        return _is_decision(name, values)
     return name in ("chosen", "tools", "functions") or _rejecting_value(name, values) is not None
+
+
+def _is_decision(name: str, values: Sequence[Any]) -> bool:
+    """Whether a column says if an annotator has accepted each label, as in Prodigy's files."""
+    spellings = set(map(spelling, values))
+    return name == "answer" and spellings <= {"accept", "reject", "ignore"} and spellings != {"accept"}
 
 
 def _rejecting_value(name: str, values: Sequence[Any]) -> str | None:
@@ -116,19 +123,13 @@ def _is_harmless(records: Sequence[Record], name: str, values: Sequence[Any], ch
         is_measurement = "weight" not in name and all(as_number(value) is not None for value in values)
         if is_constant or is_measurement or (is_other_label and all(map(_is_note, values))):
             return True
-    return _are_identifiers(values) or _is_copy(records, name, chosen)
+    return are_identifiers(values) or _is_copy(records, name, chosen)
 
 
 def _is_note(value: Any) -> bool:
     """Whether a value is too short to be prose, or is a single word such as an address."""
     text = text_in(value)
     return len(text) <= _MAX_NOTE_LENGTH or (text.isascii() and " " not in text)
-
-
-def _are_identifiers(values: Sequence[Any]) -> bool:
-    """Whether each value is a code of its own, such as ``a0f3``. A plain number could be a rating."""
-    is_code = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII).fullmatch
-    return all(isinstance(value, str) and is_code(value) for value in values) and len(set(values)) == len(values)
 
 
 def _is_copy(records: Sequence[Record], name: str, chosen: Columns) -> bool:
@@ -180,6 +181,8 @@ def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen:
         splits = dict.fromkeys(map(spelling, values))
         dropping = " ".join(f"--drop-rows {shlex.quote(f'split={split}')}" for split in splits if split != "train")
         return [f"`{dropping}{rest}` to train on the training split"] if "train" in splits and dropping else []
+    if chosen.label and _is_decision(name, values):
+        return [_using_decisions(records, name, chosen, rest)]
     if is_chat:
         could_be_answer = name in ("chosen", *names.ANSWER_COLUMNS) and not chosen.answer
         answering = chosen._replace(answer=name).flags()
@@ -192,10 +195,22 @@ def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen:
 
     uses, has_target = [], chosen.label or chosen.answer
     task = "" if has_target else " --task lm"
+    if chosen.label and name in names.ANSWER_COLUMNS:
+        uses.append(f"`{chosen._replace(label=None, answer=name).flags()}{rest}` to generate it")
     if not chosen.pair:
         both = chosen._replace(pair=name) if has_target else chosen._replace(answer=name)
         uses.append(f"`{both.flags()}{rest}` to train on both")
     return [*uses, f"`{chosen._replace(text=name).flags()}{task}{rest}` to use it in place of {chosen.text}"]
+
+
+def _using_decisions(records: Sequence[Record], name: str, chosen: Columns, rest: str) -> str:
+    """If all rows propose the same label, the decision is the class. Otherwise only the accepted labels are right."""
+    is_one_label = len(set(map(spelling, filled(records, chosen.label or "")))) == 1
+    unwanted = set(map(spelling, filled(records, name))) - {"accept", *(["reject"] if is_one_label else [])}
+    dropping = "".join(f" --drop-rows {name}={value}" for value in sorted(unwanted))
+    if is_one_label:
+        return f"`--label-column {name}{dropping}{rest}` to predict the decision"
+    return f"`{dropping.strip()}{rest}` to train on the accepted labels"
 
 
 def _refusal(kind: str, doubtful: Sequence[str], uses: Sequence[str]) -> str:

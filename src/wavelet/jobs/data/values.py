@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import ast
+import json
 import math
 import unicodedata
 from collections.abc import Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, TypeVar
+
+_Item = TypeVar("_Item")
+_NUM_SAMPLED = 1000
 
 Record = tuple[str, dict[str, Any]]
 """A place such as ``line 3``, and the values there by normalized column name."""
@@ -33,6 +39,20 @@ def is_blank(value: Any) -> bool:
 def is_messages(value: Any) -> bool:
     """Whether a value is a list of objects, as a chat is."""
     return isinstance(value, list) and any(isinstance(item, dict) for item in value)
+
+
+def parsed_cell(value: Any) -> Any:
+    """Return the list or object that a string spells in JSON, or as pandas writes it. Other values stay as they are."""
+    if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+        for parse in (json.loads, ast.literal_eval):  # both read only literals
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                return parse(value.strip())
+    return value
+
+
+def spread(items: Sequence[_Item]) -> Sequence[_Item]:
+    """Return a sample from all parts, beginning with the first item, since a file may be sorted by its label."""
+    return items[:: math.ceil(len(items) / _NUM_SAMPLED) or 1]
 
 
 def string_at(record: Record, column: str) -> str:

@@ -15,6 +15,12 @@ from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.report.progress import tell
 
 _option = functools.partial(typer.Option, rich_help_panel="With a Hugging Face model as JOB")
+
+
+def _template(description: str) -> Any:
+    return Annotated[str | None, _option(metavar="TEMPLATE", help=description)]
+
+
 _OPTIONS = {
     "data": Annotated[
         list[str] | None,
@@ -25,6 +31,12 @@ _OPTIONS = {
     "validation": Annotated[
         list[str] | None, _option(metavar="PATH", help="Data to evaluate on, as for --data.", show_default="held out")
     ],
+    "prompt": _template("The prompt, with columns in braces: '{context} {question}'."),
+    "answer": _template("The text to generate, such as '{answers.text[0]}'."),
+    "system": _template("The system prompt."),
+    "text": _template("The text to classify, to score, or to learn whole."),
+    "pair": _template("A second text beside the first."),
+    "label": _template("The class or the score."),
     "task": Annotated[str | None, _option(help="classification, regression or lm.", show_default="by the columns")],
     "text_column": Annotated[
         str | None, _option(help="The name or number of the column of texts, prompts or chats.", show_default="text")

@@ -1,0 +1,177 @@
+"""Templates such as ``{context} {answers.text[0]}``, which make a new column from the fields of each record.
+
+A template is parsed once, and only looks values up. Nothing is evaluated, and a value is never parsed as a template.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.names import TemplateName, normalize
+from wavelet.jobs.data.values import Record, is_blank, is_messages, parsed_cell, printable, string_at
+
+_PIECE = re.compile(r"\{\{|\}\}|\\[nt\\]|\{[^{}]*\}|[{}]|[^{}\\]+|\\")
+_ESCAPES = {"{{": "{", "}}": "}", r"\n": "\n", r"\t": "\t", "\\\\": "\\"}
+_INDEX = re.compile(r"\[(-?\d{1,9}|\*)\]")
+_EVERY_ITEM = slice(None)
+
+_Step = str | int | slice
+
+
+class UnknownField(ValueError):
+    """No record has a value for a field of a template."""
+
+
+class _Field(NamedTuple):
+    """What stands between one pair of braces, and the keys and indexes that lead to its value."""
+
+    written: str
+    steps: tuple[_Step, ...]
+
+    def columns(self) -> list[str]:
+        """The names that its column could have, since a name may contain dots."""
+        return _keys_at_start(self.steps)
+
+
+class Template:
+    """Text with fields in braces. ``{{``, ``}}``, ``\\n``, ``\\t`` and ``\\\\`` stand for one character each.
+
+    Raises:
+        ValueError: a brace is not matched, or a field is empty.
+    """
+
+    def __init__(self, text: str, option: str) -> None:
+        self.name = TemplateName(text)
+        self._option = option
+        self._parts = [self._part(piece) for piece in _PIECE.findall(text)]
+        self._fields = [part for part in self._parts if isinstance(part, _Field)]
+
+    def has_fields(self) -> bool:
+        """Whether its text depends on the record."""
+        return bool(self._fields)
+
+    def column(self) -> str:
+        """The column that holds its values: an existing one if the template only names that, and otherwise `name`."""
+        is_one_name = self._parts == self._fields and [len(field.steps) for field in self._fields] == [1]
+        return self._fields[0].columns()[0] if is_one_name else self.name
+
+    def needed_columns(self) -> list[list[str]]:
+        """For each field, the names of which a table's header must have one."""
+        return [field.columns() for field in self._fields]
+
+    def fill(self, records: Sequence[Record], class_names: Mapping[str, Sequence[str]], source: str) -> None:
+        """Add the column `name` to the records. It is blank where all fields are.
+
+        Raises:
+            UnknownField: a field is blank in every record.
+            ValueError: a field holds several values.
+        """
+        num_blank = Counter[str]()
+        incomplete = []
+        for place, values in records:
+            found = {field.written: _look_up(values, field.steps, class_names) for field in self._fields}
+            blank = [written for written, value in found.items() if is_blank(value)]
+            num_blank.update(blank)
+            if blank and len(blank) == len(found):
+                values[self.name] = None
+                continue
+            if blank:
+                incomplete.append(f"{blank[0]} in {place}")
+            values[self.name] = self._render(found, place)
+        if unknown := [written for written, count in num_blank.items() if count == len(records)]:
+            raise UnknownField(f"no row has a value for {unknown[0]} in {self._option}")
+        if incomplete:
+            count = f"{len(incomplete):,} of {len(records):,} rows"
+            warn(
+                printable(f"{source}: {count} leave a field of {self._option} empty, first {incomplete[0]}."),
+                DataWarning,
+            )
+
+    def _part(self, piece: str) -> str | _Field:
+        if piece in _ESCAPES:
+            return _ESCAPES[piece]
+        if piece[0] not in "{}":
+            return piece
+        steps = _steps(piece[1:-1])
+        if not steps or not isinstance(steps[0], str):
+            raise ValueError(
+                f"{self._option} has {piece!r} in it, which is no field: write a field as {{name}}, and a brace as "
+                "{{ or }}."
+            )
+        return _Field(piece, steps)
+
+    def _render(self, found: Mapping[str, Any], place: str) -> Any:
+        if len(self._parts) == len(found) == 1 and is_messages(chat := next(iter(found.values()))):
+            return chat
+        texts = (part if isinstance(part, str) else _text(found[part.written], part, place) for part in self._parts)
+        text = "".join(texts)
+        return text.strip() if any(map(is_blank, found.values())) else text
+
+
+def _steps(path: str) -> tuple[_Step, ...]:
+    steps = list[_Step]()
+    for number, piece in enumerate(_INDEX.split(path)):
+        if number % 2:  # the pattern's group
+            steps.append(_EVERY_ITEM if piece == "*" else int(piece))
+        elif piece.strip():
+            steps += (piece.removeprefix(".") if number else piece).split(".")
+    return tuple(steps)
+
+
+def _keys_at_start(steps: Sequence[_Step]) -> list[str]:
+    """The first name, the first two joined by a dot, and so on."""
+    names, keys = list[str](), []
+    for step in steps:
+        if not isinstance(step, str):
+            break
+        names.append(step)
+        keys.append(normalize(".".join(names)))
+    return keys
+
+
+def _look_up(values: dict[str, Any], steps: Sequence[_Step], class_names: Mapping[str, Sequence[str]]) -> Any:
+    value = _follow(values, steps)
+    names = class_names.get(_keys_at_start(steps)[-1])
+    if names and isinstance(value, int):
+        return names[value] if 0 <= value < len(names) else None  # -1 means "no label"
+    return value
+
+
+def _follow(value: Any, steps: Sequence[_Step]) -> Any:
+    """The value that `steps` lead to, or None."""
+    if not steps:
+        return value
+    step, value = steps[0], parsed_cell(value)
+    if isinstance(value, dict):
+        fields = {normalize(str(key)): field for key, field in value.items()}
+        for length, key in reversed(list(enumerate(_keys_at_start(steps), 1))):
+            if key in fields:
+                return _follow(fields[key], steps[length:])
+    elif isinstance(value, list) and isinstance(step, int):
+        return _follow(value[step], steps[1:]) if -len(value) <= step < len(value) else None
+    elif isinstance(value, list) and isinstance(step, slice):
+        items = [item for item in (_follow(item, steps[1:]) for item in value) if not is_blank(item)]
+        return items if any(isinstance(item, list | dict) for item in items) else "\n".join(map(str, items))
+    return None
+
+
+def _text(value: Any, field: _Field, place: str) -> str:
+    if is_blank(value):
+        return ""
+    if isinstance(value, list) and len(value) == 1 and not isinstance(value[0], list | dict):
+        (value,) = value
+    path = field.written[1:-1]
+    if isinstance(value, list):
+        raise ValueError(
+            f"{place} has a list for {field.written}: write {{{path}[0]}} for its first item, or {{{path}[*]}} for "
+            "a line with each"
+        )
+    if isinstance(value, dict):
+        raise ValueError(
+            f"{place} has an object for {field.written}: name a field, such as {{{path}.{next(iter(value))}}}"
+        )
+    return string_at((place, {path: value}), path)
