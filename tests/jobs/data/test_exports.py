@@ -136,7 +136,7 @@ def test_tables_in_folders_keep_their_own_labels(tmp_path):
 def test_a_text_with_only_its_address_and_date_is_plain_text(read):
     rows = [{"text": text, "timestamp": "2020-01-01", "url": "https://example.org"} for text in TEXTS]
     assert tuple(read(lines(*rows))) == (TEXTS, None)
-    with pytest.raises(ValueError, match="--label '{label_id}'"):
+    with pytest.raises(ValueError, match=r"--label '{label_id}'"):
         read(lines(*({**row, "label_id": n % 2} for n, row in enumerate(rows))))
 
 

@@ -33,7 +33,6 @@ from torch import Tensor, nn
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
 from wavelet._utils.phases import Phase, in_phase
-from wavelet.devices import Device
 from wavelet.devices.device import Device, RandomState, autocasting
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.kept_values import first_other_change
