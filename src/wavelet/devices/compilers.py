@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from wavelet._utils.phases import Phase, in_phase
+
 _TIME_LIMIT = 120.0
 """In seconds. A build takes a few, so only a compiler that hangs reaches it."""
 _FOR_THIS_PROCESSOR = ("-march=native", "-mcpu=native", "-xHost")
@@ -36,6 +38,7 @@ class Compiler:
         """Whether the program can be started."""
         return shutil.which(self.program) is not None
 
+    @in_phase(Phase.BUILDING_KERNELS)
     def build(self, source: Path, flags: Sequence[str]) -> bytes:
         """Return the contents of a source's shared library.
 
