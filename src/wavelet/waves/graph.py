@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -52,6 +52,16 @@ class Graph:
         graph = copy.copy(self)
         graph.leaves = {node: leaf for node, leaf in self.leaves.items() if is_kept(leaf)}
         return graph
+
+    def leaves_below(self, nodes: Iterable[Any]) -> list[Tensor]:
+        """Return the leaves that some of its nodes pass a gradient on to."""
+        waiting = list(nodes)
+        seen = set(waiting)
+        while waiting:
+            below = {node for node, _ in waiting.pop().next_functions if node is not None} - seen
+            seen |= below
+            waiting += below
+        return [leaf for node, leaf in self.leaves.items() if node in seen]
 
     def activation_bytes(self) -> int:
         """Return the memory that the graph holds for its backward, without the parameters."""

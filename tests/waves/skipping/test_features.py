@@ -169,9 +169,11 @@ def test_speech_skips_under_spec_augment_and_layer_drop(norm):
     mask = (torch.arange(900) < torch.arange(200, 1000, 100)[:, None]).long()
     batch = {"input_values": torch.randn(8, 900) * mask, "attention_mask": mask, "labels": torch.randint(1, 12, (8, 5))}
     with wavelet.Wavelet(model, None, lambda model, batch: model(**batch)) as engine:
-        for seed in range(3):
+        num_dropped = 0
+        for seed in range(5):
             transformers.set_seed(seed)
             step = engine.backward(batch)
+            num_dropped += any(layer.final_layer_norm.weight.grad is None for layer in model.wav2vec2.encoder.layers)
             found = gradients(model)
             transformers.set_seed(seed)
             plain = model(**batch)
@@ -179,6 +181,7 @@ def test_speech_skips_under_spec_augment_and_layer_drop(norm):
             assert_close(found, gradients(model), 1e-4)
             torch.testing.assert_close(step.outputs["logits"][:, :19], plain.logits[:, :19])  # the shortest clip's
             assert path_of(engine.schedule) == "whole skipping", str(engine.schedule)
+    assert num_dropped
 
 
 def test_trimmed_labels_of_audio_are_no_saved_work():

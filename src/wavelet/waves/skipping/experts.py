@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.graph import Graph
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice, operators_named
@@ -58,16 +59,23 @@ class RoutedLayout(Layout):
         return self
 
 
-def require_reached_experts(tree: ModuleTree, kinds: Collection[type], leaf_ids: Collection[int]) -> None:
-    """Raise `ExpertUnreached` if a graph routes tokens, and lacks a trained module of a list of which it has others."""
-    if not any(kind.__name__.startswith(_COMBINE_RESULTS) for kind in kinds):
+def require_reached_experts(tree: ModuleTree, graph: Graph, leaf_ids: Collection[int]) -> None:
+    """Raise `ExpertUnreached` if a list of modules gets routed tokens, and a trained one is not among these leaves.
+
+    A list whose results are not put back by their indexes gets all tokens, as the layers under LayerDrop do.
+    """
+    combining = {kind for kind in graph.kinds if kind.__name__.startswith(_COMBINE_RESULTS)}
+    if not combining:
         return
     for experts in tree.of_kind((nn.ModuleList, nn.ModuleDict)):
         if len(experts) < 2:  # as are the adapters of each layer under LoRA
             continue
         trained = {name: _trained_ids(expert) for name, expert in experts.named_children()}
         unreached = [name for name, ids in trained.items() if ids and ids.isdisjoint(leaf_ids)]
-        if unreached and any(ids.intersection(leaf_ids) for ids in trained.values()):
+        if not unreached:
+            continue
+        routed = set(map(id, graph.leaves_below(node for node in graph.nodes if type(node) in combining)))
+        if any(ids & routed for ids in trained.values()):
             text = (
                 f"no real token reaches '{tree.paths[id(experts)]}.{unreached[0]}', to which the padding may be routed"
             )

@@ -83,7 +83,7 @@ class AttemptVerifier:
         is_cut = any(any(cut) for microbatch in split.microbatches for cut in microbatch.cuts)
         lacks_padding = is_cut or (fast is not None and fast.ledger.has_padding)
         if is_last and lacks_padding and not self._model.sharded_modules():  # FSDP's forward cannot be abandoned
-            require_reached_experts(self._model.tree, graph.kinds, self._leaf_ids)
+            require_reached_experts(self._model.tree, graph, self._leaf_ids)
 
     def require_audited(self) -> None:
         """After a forward, verify that an audit has seen all that it has called and kept."""
