@@ -3,8 +3,9 @@
 python benchmarks/trainers/run.py DATA [--cases trainer sft-lora] [--json FILE]
 
 DATA is a folder with banking77-train.csv (PolyAI's Banking77) and gsm8k-test.jsonl (OpenAI's GSM8K). The models are
-pretrained and run on the CPU, in fp32 unless a case has TRL's defaults. The speech case needs espeak-ng. Both sides of a case get a fresh process and the same batches, and take turns.
-The first round, which includes the gradient check, is reported apart from the others.
+pretrained and run on the CPU, in fp32 unless a case has TRL's defaults. The speech case needs espeak-ng. Both sides of
+a case get a fresh process and the same batches, and take turns. The first round, which includes the gradient check, is
+reported apart from the others.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Watching a forward for what neither its graph nor a snapshot of its modules shows afterwards.
 
-1. A write to a parameter or to a tensor that the loss function holds, also through ``.data`` or a view. The old values
-   are kept, so that it can be undone.
-2. A backward inside the loss function.
+1. A write to a parameter or to a tensor that the loss function holds, also through ``.data``, a view or NumPy. The
+   old values are kept, so that it can be undone.
+2. A backward inside the loss function, and a look at a parameter's ``.grad``.
 3. The kinds of operator that rank, reorder, slide a window or count positions from the end, whether or not they have a
    gradient.
 4. Which of torch's functions it calls at all, from where, in which grad mode, and whether a slice cuts anything. All
@@ -68,7 +68,9 @@ WRITERS = frozenset(_in_place_functions())
 _ALIASES = frozenset({Tensor.data.__get__, Tensor.detach, torch.detach})  # type: ignore[attr-defined]
 """Through these a loss writes to a parameter of a module that it has not yet called, such as a momentum encoder."""
 _ASSIGN_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
-_LOOKED_INTO = WRITERS | BACKWARDS | _ALIASES | {*KIND_OF_FUNCTION, Tensor.__getitem__}
+_GET_GRADIENT = Tensor.grad.__get__  # type: ignore[union-attr]
+_TO_NUMPY = frozenset({Tensor.numpy, Tensor.__array__})
+_LOOKED_INTO = WRITERS | BACKWARDS | _ALIASES | _TO_NUMPY | {*KIND_OF_FUNCTION, Tensor.__getitem__, _GET_GRADIENT}
 """The functions whose arguments matter, beside any call with ``out=``."""
 
 
@@ -117,6 +119,8 @@ class OperatorObserver:
     Attributes:
         written: the name of the first parameter that was written, or an empty string.
         has_assigned: whether a new line has replaced the ``.data`` of a tensor.
+        reads_gradient: whether the forward has looked at the ``.grad`` of a parameter.
+        writes_through_numpy: whether it has changed a parameter in that way, which a check could not undo.
         kinds: of the operators of item 3 that were called.
         calls, new_calls: those of item 4, and the ones among them that the ``program`` lacks.
         settled_sites: the places of calls that can show nothing further. Holding their code keeps its id unique.
@@ -141,8 +145,11 @@ class OperatorObserver:
         self._refusal: Refusal | None = None
         # The parameters that the forward has touched, by the ids of their storages. Holding them keeps those unique.
         self._parameters: dict[int | None, Tensor] = {}
+        self._with_numpy: list[tuple[Tensor, Tensor]] = []  # parameters that NumPy may write to, each with a copy
         self.written = ""
         self.has_assigned = False
+        self.reads_gradient = False
+        self.writes_through_numpy = False
         self.kinds: set[str] = set()
         self.calls: set[Call | None] = set()
         self.new_calls: set[Call | None] = set()
@@ -159,6 +166,11 @@ class OperatorObserver:
                 yield
         finally:
             _local.observer = outer
+        while self._with_numpy:
+            alias, before = self._with_numpy.pop()
+            if not torch.equal(alias, before):
+                self.writes_through_numpy = True
+                self._save(alias)
         if self._refusal is not None:  # the loss function has caught the exception
             raise Refused(*self._refusal)
 
@@ -183,6 +195,11 @@ class OperatorObserver:
             raise Refused(*OWN_BACKWARD)
         elif func in _ALIASES and args:
             self._note_parameter(args[0])
+        elif func == _GET_GRADIENT:
+            self.reads_gradient |= isinstance(args[0], nn.Parameter)
+        elif func in _TO_NUMPY and has_own_storage(args[0]) and self._is_parameter(storage_id(args[0])):
+            self._log.save(args[0])
+            self._with_numpy.append((args[0].data, args[0].data.clone()))
         for tensor in written_by(func, args, kwargs):
             self._save(tensor)
 
@@ -237,11 +254,14 @@ class OperatorObserver:
     def _save(self, tensor: Tensor) -> None:
         self._note_parameter(tensor)
         key = storage_id(tensor)
-        if key in self._parameters or key in self._parameter_names:
+        if self._is_parameter(key):
             self.written = self.written or self._parameter_names.get(key, "a parameter outside the model")
             self._log.save(tensor)
         elif self._loss_state.holds(key):
             self._log.save(tensor)
+
+    def _is_parameter(self, storage: int | None) -> bool:
+        return storage in self._parameters or storage in self._parameter_names
 
     def _note_parameter(self, value: Any) -> None:
         if type(value) is nn.Parameter and has_own_storage(value):

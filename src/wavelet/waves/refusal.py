@@ -159,6 +159,13 @@ class Refusal(NamedTuple):
         return other is not None and (self.code, self.text) == (other.code, other.text)
 
 
+class OneCall(NamedTuple):
+    """Why the loss gets the plain loop's one call for each batch, and a sentence that says how to avoid that."""
+
+    cause: str
+    remedy: str
+
+
 class Refused(Exception):
     """Interrupts a check or an attempt. It takes the fields of a `Refusal`, so ``Refused(*refusal)`` raises one."""
 

@@ -11,6 +11,20 @@ CHANNELS_TESTS = "tests/waves/kernels/test_channels_last.py"
 
 MUTANTS = [
     Mutant(
+        "observer-gradient-read",
+        "engine/synchronous/attempts/attempt_verifier.py",
+        "raise NewProgram(Code.LOSS_CHANGED, need.cause)",
+        "pass",
+        "tests/waves/test_late_reads.py::test_a_loss_that_reads_a_gradient_sees_the_plain_loops",
+    ),
+    Mutant(
+        "observer-numpy-write",
+        "waves/operator_observer.py",
+        "if not torch.equal(alias, before):",
+        "if False:",
+        "tests/waves/test_late_reads.py::test_a_write_through_numpy_happens_once",
+    ),
+    Mutant(
         "write-log-freed-weight",
         "waves/write_log.py",
         "if not is_freed:",

@@ -25,7 +25,7 @@ from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import are_any_compiled, compiled_forward
 from wavelet.waves.module_tree import ModuleTree
-from wavelet.waves.refusal import Code, Refusal
+from wavelet.waves.refusal import Code, OneCall, Refusal
 
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
@@ -44,7 +44,7 @@ class Model:
         size: the number of elements in all parameters.
         has_tokens: whether it has an embedding table.
         others: the modules outside it that checks have seen the loss call, by their ids.
-        has_unrepeatable_loss: whether an audit has seen two plain runs of a batch differ.
+        need_for_one_call: why the loss must run once for each batch, if an audit or a forward has shown that.
 
     Raises:
         ValueError: there is nothing to train.
@@ -56,7 +56,7 @@ class Model:
         self._is_gathered = False
         self.ever_trained: set[int] = set()
         self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
-        self.has_unrepeatable_loss = False
+        self.need_for_one_call: OneCall | None = None
         self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.tree = ModuleTree(module)
@@ -119,9 +119,9 @@ class Model:
         """Remember that the loss calls a module outside the model."""
         self.others[id(module)] = module
 
-    def note_unrepeatable_loss(self) -> None:
-        """Remember that a call of the loss cannot be undone."""
-        self.has_unrepeatable_loss = True
+    def note_need_for_one_call(self, need: OneCall) -> None:
+        """Remember that a call of the loss cannot be undone, or cannot be given what the plain loop's gets."""
+        self.need_for_one_call = need
 
     def sharded_modules(self) -> list[nn.Module]:
         """Return the modules whose weights FSDP gathers during a forward."""

@@ -40,7 +40,7 @@ from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.operator_observer import BeforeCall, OperatorObserver
 from wavelet.waves.outputs import without_caches
 from wavelet.waves.program import Program
-from wavelet.waves.refusal import Code, Refusal, Refused, Scope
+from wavelet.waves.refusal import Code, OneCall, Refusal, Refused, Scope
 
 
 class ForwardVerification:
@@ -128,6 +128,14 @@ class ForwardVerification:
         self._coefficients.verify(result)
         self._leaks.watch(graph, result.microbatch.batch, evidence.sides)
         return result
+
+    def need_for_one_call(self, *, hides_gradients: bool) -> OneCall | None:
+        """Return why the loss must run once and plainly, if a forward has shown that it must."""
+        if self._observer.writes_through_numpy:
+            return OneCall("the loss writes to a parameter through NumPy", "Write to it with torch")
+        if self._observer.reads_gradient and hides_gradients:
+            return OneCall("the loss reads the .grad of a parameter", "Read it outside the loss")
+        return None
 
     def add_to(self, program: Program, more: set[str]) -> Refusal | None:
         """Add what the forwards so far have called to a program, and return what `Program.add` does."""

@@ -85,6 +85,18 @@ class AttemptVerifier:
         if is_last and lacks_padding and not self._model.sharded_modules():  # FSDP's forward cannot be abandoned
             require_reached_experts(self._model.tree, graph, self._leaf_ids)
 
+    def require_repeatable_loss(self, *, hides_gradients: bool) -> None:
+        """Verify a forward before any check can follow.
+
+        ``hides_gradients`` says that ``.grad`` is not the plain loop's. After a failure the chooser warns, and keeps all
+        batches plain if the options allow that.
+        """
+        need = self._verification.need_for_one_call(hides_gradients=hides_gradients)
+        can_be_repeated = self._choice.is_checked and not self._model.is_sharded
+        if need is not None and can_be_repeated and self._model.need_for_one_call is None:
+            self._model.note_need_for_one_call(need)
+            raise NewProgram(Code.LOSS_CHANGED, need.cause)
+
     def require_audited(self) -> None:
         """After a forward, verify that an audit has seen all that it has called and kept."""
         self._compare_program()

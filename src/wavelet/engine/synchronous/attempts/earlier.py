@@ -24,6 +24,10 @@ class EarlierGradients:
                 self._aside[id(tensor)] = tensor, tensor.grad
                 tensor.grad = None
 
+    def hides_any(self) -> bool:
+        """Whether a gradient is set aside, which the plain loop's forward would see."""
+        return any(earlier is not None for _, earlier in self._aside.values())
+
     def merge(self, factor: float, tensors: Iterable[Tensor] | None = None) -> None:
         """Multiply the attempt's gradients by ``factor`` and add the earlier ones to them; by default for all."""
         keys = list(self._aside) if tensors is None else [key for key in map(id, tensors) if key in self._aside]

@@ -116,8 +116,10 @@ class BatchGradient:
         if may_be_abandoned:
             assert graph is not None
             assert self._verifier is not None
-            result = self._verifier.after_forward(result, loss, graph, is_last=is_last)
             if not self._peers.is_local:  # an audit's attempt is
+                self._verifier.require_repeatable_loss(hides_gradients=not split.is_whole or self._earlier.hides_any())
+            result = self._verifier.after_forward(result, loss, graph, is_last=is_last)
+            if not self._peers.is_local:
                 self._verifier.after_real_forward(graph, is_last=is_last)
             if self._keeps_apart:
                 self._earlier.set_aside(graph.leaves.values())  # the loss may train tensors outside the model

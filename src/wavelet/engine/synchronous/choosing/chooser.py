@@ -281,9 +281,8 @@ class Chooser:
         if name := iterator_reached_by(self._options.loss, self._model.tree):
             text = f"the loss uses the iterator {name!r}, which cannot be rewound"
             remedy = "Take its items outside the loss, and add them to the batch"
-        elif self._model.has_unrepeatable_loss:
-            text = "the loss gives another result each time that it is called on the same batch"
-            remedy = "Move what changes from call to call out of the loss, and add it to the batch"
+        elif self._model.need_for_one_call is not None:
+            text, remedy = self._model.need_for_one_call
         else:
             return None
         needs_calls = self._options.request is not None or self._options.tuning.microbatches not in ("auto", 1)
