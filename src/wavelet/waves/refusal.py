@@ -159,7 +159,7 @@ class Refusal(NamedTuple):
         return other is not None and (self.code, self.text) == (other.code, other.text)
 
 
-class OneCall(NamedTuple):
+class NeedForOneCall(NamedTuple):
     """Why the loss gets the plain loop's one call for each batch, and a sentence that says how to avoid that."""
 
     cause: str

@@ -25,7 +25,7 @@ from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import are_any_compiled, compiled_forward
 from wavelet.waves.module_tree import ModuleTree
-from wavelet.waves.refusal import Code, OneCall, Refusal
+from wavelet.waves.refusal import Code, NeedForOneCall, Refusal
 
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
@@ -56,7 +56,7 @@ class Model:
         self._is_gathered = False
         self.ever_trained: set[int] = set()
         self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
-        self.need_for_one_call: OneCall | None = None
+        self.need_for_one_call: NeedForOneCall | None = None
         self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.tree = ModuleTree(module)
@@ -119,7 +119,7 @@ class Model:
         """Remember that the loss calls a module outside the model."""
         self.others[id(module)] = module
 
-    def note_need_for_one_call(self, need: OneCall) -> None:
+    def note_need_for_one_call(self, need: NeedForOneCall) -> None:
         """Remember that a call of the loss cannot be undone, or cannot be given what the plain loop's gets."""
         self.need_for_one_call = need
 

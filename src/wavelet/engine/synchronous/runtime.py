@@ -340,7 +340,9 @@ class SynchronousRuntime(Runtime):
             with self._call():
                 context = self._context(batches[index], is_last=False, accumulates=True, sends=False)
                 objection = self._overlapper.objection(context)
-            if objection or is_next_alone or index >= num_local - 1 or context.number < FIRST_OVERLAPPED:
+            has_partner = index < num_local - 1
+            is_warm = context.number >= FIRST_OVERLAPPED
+            if objection or is_next_alone or not (has_partner and is_warm):
                 steps.append(alone(index, 1 if objection else num_local))
                 self._overlapper.note_alone(context, objection)
                 is_next_alone = False

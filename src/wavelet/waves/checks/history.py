@@ -67,6 +67,10 @@ class CheckSchedule:
         """Count a batch of this kind."""
         self.num_batches += 1
 
+    def wait_for_next_audit(self, period: int | None) -> None:
+        """Make one due after ``period`` batches, or for None at a growing distance."""
+        self.wait(period or max(FIRST_REGULAR_AUDIT, GROWTH * self.num_batches) - self.num_batches)
+
     def restart(self) -> None:
         """Check the next batch as if it were the first."""
         self.due_at = 0

@@ -40,7 +40,7 @@ from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.operator_observer import BeforeCall, OperatorObserver
 from wavelet.waves.outputs import without_caches
 from wavelet.waves.program import Program
-from wavelet.waves.refusal import Code, OneCall, Refusal, Refused, Scope
+from wavelet.waves.refusal import Code, NeedForOneCall, Refusal, Refused, Scope
 
 
 class ForwardVerification:
@@ -129,12 +129,12 @@ class ForwardVerification:
         self._leaks.watch(graph, result.microbatch.batch, evidence.sides)
         return result
 
-    def need_for_one_call(self, *, hides_gradients: bool) -> OneCall | None:
+    def need_for_one_call(self, *, hides_gradients: bool) -> NeedForOneCall | None:
         """Return why the loss must run once and plainly, if a forward has shown that it must."""
         if self._observer.writes_through_numpy:
-            return OneCall("the loss writes to a parameter through NumPy", "Write to it with torch")
+            return NeedForOneCall("the loss writes to a parameter through NumPy", "Write to it with torch")
         if self._observer.reads_gradient and hides_gradients:
-            return OneCall("the loss reads the .grad of a parameter", "Read it outside the loss")
+            return NeedForOneCall("the loss reads the .grad of a parameter", "Read it outside the loss")
         return None
 
     def add_to(self, program: Program, more: set[str]) -> Refusal | None:

@@ -37,7 +37,7 @@ from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.program import Program
-from wavelet.waves.refusal import Code, Feature, OneCall, Refusal, Refused, Scope
+from wavelet.waves.refusal import Code, Feature, NeedForOneCall, Refusal, Refused, Scope
 from wavelet.waves.schedules import Audit, Schedule
 
 logger = logging.getLogger("wavelet")
@@ -45,7 +45,7 @@ _EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Featur
 """A schedule's reason says already why one of these is off."""
 _ONLY_AUDITED = {Feature.TOKENS, Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)}
 """The features that nothing but an audit compares with the plain loop. The other parts need skipping."""
-_UNREPEATABLE = OneCall(
+_UNREPEATABLE = NeedForOneCall(
     "the loss gives another result each time that it is called on the same batch",
     "Move what changes from call to call out of the loss, and add it to the batch",
 )

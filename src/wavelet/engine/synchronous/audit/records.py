@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from wavelet.engine.synchronous.audit.parts import MeasuredSize
-from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, GROWTH, CheckSchedule
+from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit
@@ -81,8 +81,7 @@ class AuditRecord:
         self.last = audit
         self.refusals = [refusal for refusal in self.refusals if refusal.scope is Scope.FOREVER]
         self.timing.note_decided()
-        num_batches = self.timing.num_batches
-        self.timing.wait(period or max(FIRST_REGULAR_AUDIT, GROWTH * num_batches) - num_batches)
+        self.timing.wait_for_next_audit(period)
 
     def note_left_out(self, features: set[Feature]) -> None:
         """Have features audited when they come back, since the batch gave them up before its audit passed."""

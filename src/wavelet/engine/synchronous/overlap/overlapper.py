@@ -173,8 +173,11 @@ class Overlapper:
         return _SATURATED if measured.saturates_beside_another(context.elements, threads) else None
 
     def _cost_of(self, context: BatchContext) -> cost.Cost | None:
-        own, of_splitting = self._verdicts.get(context.kind), self._runner.chooser.verdicts.get(context.kind)
-        return (own and own.cost) or (of_splitting and of_splitting.evidence.cost) or None
+        own = self._verdicts.get(context.kind)
+        if own is not None and own.cost is not None:
+            return own.cost
+        of_splitting = self._runner.chooser.verdicts.get(context.kind)
+        return None if of_splitting is None else of_splitting.evidence.cost
 
     def _schedule(self, num_batches: int) -> Schedule:
         threads = torch.get_num_threads()

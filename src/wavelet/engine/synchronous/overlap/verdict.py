@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from wavelet.waves.batch.cost import Cost
-from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, GROWTH, CheckSchedule
+from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.microbatches.verdict import cost_to_state
 from wavelet.waves.refusal import Refusal, refusal_from_state, refusal_to_state
 
@@ -34,11 +34,10 @@ class OverlapVerdict:
         self.cost = cost
 
     def accept(self, batch_number: int, period: int | None) -> None:
-        """Allow overlapping, and make the next audit due after ``period`` batches or at a growing distance."""
+        """Allow overlapping, until the next audit is due."""
         self.refusal = None
         self.audits.note_pass(batch_number)
-        num_batches = self.audits.num_batches
-        self.audits.wait(period or max(FIRST_REGULAR_AUDIT, GROWTH * num_batches) - num_batches)
+        self.audits.wait_for_next_audit(period)
 
     def refuse(self, refusal: Refusal) -> None:
         """Run the batches one after another for as long as the refusal's scope says."""
