@@ -88,8 +88,8 @@ class AttemptVerifier:
     def require_repeatable_loss(self, *, hides_gradients: bool) -> None:
         """Verify a forward before any check can follow.
 
-        ``hides_gradients`` says that ``.grad`` is not the plain loop's. After a failure the chooser warns, and keeps all
-        batches plain if the options allow that.
+        ``hides_gradients`` says that ``.grad`` is not the plain loop's. After a failure the chooser warns, and keeps
+        all batches plain if the options allow that.
         """
         need = self._verification.need_for_one_call(hides_gradients=hides_gradients)
         can_be_repeated = self._choice.is_checked and not self._model.is_sharded
