@@ -2,6 +2,7 @@
 
 import math
 import os
+from copy import deepcopy
 
 import peft
 import pytest
@@ -452,24 +453,31 @@ class LogsEachStep(Trainer):
         return loss
 
 
+class FollowsTheTokenCount(Trainer):
+    def compute_loss(self, *args, **kwargs):
+        return super().compute_loss(*args, **kwargs) / (1 + self.state.num_input_tokens_seen / 10_000)
+
+
 @pytest.mark.parametrize(
-    ("kind", "callbacks", "options", "overlaps"),
+    ("kind", "given", "options", "overlaps"),
     [
-        (Trainer, [], {}, [2, 2, 4, 2]),
-        (Trainer, [LooksBetweenBatches], {}, [1] * 4),
-        (LogsEachStep, [], {}, [1] * 4),
-        (Trainer, [], {"microbatches": 1}, [1] * 4),
+        (Trainer, {}, {}, [2, 2, 4, 2]),
+        (Trainer, {"callbacks": [LooksBetweenBatches]}, {}, [1] * 4),
+        (LogsEachStep, {}, {}, [1] * 4),
+        (Trainer, {}, {"microbatches": 1}, [1] * 4),
+        (FollowsTheTokenCount, {"include_num_input_tokens_seen": True}, {}, [1] * 4),
+        (Trainer, {"accelerator_config": {"gradient_accumulation_kwargs": {"sync_each_batch": True}}}, {}, [1] * 4),
     ],
-    ids=["default", "callback", "own step", "one call of the loss"],
+    ids=["default", "callback", "own step", "one call of the loss", "counted tokens", "sync_each_batch"],
 )
 def test_accumulated_batches_overlap_unless_code_runs_between_them(
-    tmp_path, large_models, kind, callbacks, options, overlaps
+    tmp_path, large_models, kind, given, options, overlaps
 ):
     """Each epoch has an update of four batches and one of two."""
 
     def make(kind):
         arguments = {"gradient_accumulation_steps": 4, "optim": "sgd", "learning_rate": 0.1}
-        return trainer(kind, tmp_path, with_batch_norm(), pictures(), callbacks=callbacks, **arguments)
+        return trainer(kind, tmp_path, with_batch_norm(), pictures(), **deepcopy(given), **arguments)
 
     schedules = assert_trains_alike(kind, make, {"channels_last": False, **options})
     assert [schedule.batches for schedule in schedules] == overlaps

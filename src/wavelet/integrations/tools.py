@@ -92,6 +92,11 @@ def num_labels(inputs: Mapping[str, Any], *, shifts: bool) -> int | None:
     return int(labels.ne(-100).sum())
 
 
+def has_gradients(model: nn.Module) -> bool:
+    """Whether a backward has run on the model since its gradients were last dropped."""
+    return any(parameter.grad is not None for parameter in model.parameters())
+
+
 def is_check_copy(engine: Wavelet, model: nn.Module) -> bool:
     """Whether a loss with ``model`` is only there to be looked at, and not a part of the training."""
     assert isinstance(engine.runtime, ReplicaRuntime)

@@ -16,18 +16,22 @@ from torch.optim import Optimizer
 from transformers import Trainer, TrainerCallback
 
 from wavelet._utils.attributes import replaced_attributes
+from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, WaveletWarning, warn
 from wavelet.integrations import trl
 from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import Compute, ToolGradient
 from wavelet.integrations.recording import Recording
-from wavelet.integrations.tools import replaced, scale_of
+from wavelet.integrations.tools import has_gradients, replaced, scale_of
 from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.refusal import Code
+from wavelet.waves.schedules import Schedule
 
 _LOGGING = ("log", "track_loss_components", "store_metrics")
 """The methods through which losses log, in transformers, sentence-transformers and TRL."""
 _ONLY_PASSES_ON = {"super", "training_step", "maybe_activation_offload_context"}
 """The names in a ``training_step`` that only calls its base's. With activation offloading Wavelet stands aside."""
+_BYPASSED = Schedule("serial", reason="the trainer's own training_step runs the backward without Wavelet")
+_REMEDY = "move its code into compute_loss, or let it call super().training_step"
 
 
 class _Collected(NamedTuple):
@@ -68,10 +72,15 @@ class TrainerSteps:
         self._plain_backward = trainer.accelerator.backward
         self._pending: Any = None
         self._collected: list[_Collected] = []
+        self._bounding_option = next((name for name in ("budget", "plan") if options.get(name)), None)
+        self._num_taken = 0  # batches that have been handed to the engine, or collected for it
+        self._has_own_backward = False  # in this step
+        self._warnings: set[str] = set()
         stack.enter_context(replaced(trainer, "training_step", self._training_step))
 
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
-        trainer, self._pending = self._trainer, None
+        trainer, num_taken = self._trainer, self._num_taken
+        self._pending, self._has_own_backward = None, False
         always_syncs = trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False)
         # The Trainer evaluates the model without DDP, so only training broadcasts buffers.
         self._buffers.before_batch(self.engine, syncs=trainer.accelerator.sync_gradients or always_syncs)
@@ -80,9 +89,27 @@ class TrainerSteps:
             replaced(trainer.accelerator, "backward", self._backward),
         ):
             loss = self._plain_step(*args, **kwargs)
+        # A step that calls loss.backward() shows only in the gradients. One that skips its batch leaves none.
+        if self._has_own_backward or (not self._num_taken and has_gradients(trainer.model)):
+            self._report_own_backward(is_only_one=self._num_taken == num_taken)
         if trainer.accelerator.sync_gradients:
             self._gradient.finish_update()
         return loss
+
+    def _report_own_backward(self, *, is_only_one: bool) -> None:
+        option = self._bounding_option
+        if is_only_one and option:
+            raise ValueError(f"{option}= cannot hold, because {_BYPASSED.reason}: {_REMEDY}.")
+        if is_only_one:
+            self._trainer._schedule_log.note(_BYPASSED)
+            self._warn_once(f"{_BYPASSED.reason}, so nothing is gained: {_REMEDY}.", ScheduleWarning)
+        elif option:
+            self._warn_once(f"{option}= does not bound the further backward in training_step.", BudgetWarning)
+
+    def _warn_once(self, message: str, category: type[WaveletWarning]) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            warn(message, category)
 
     def _postpone(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         if sys._getframe(1).f_code is not inspect.unwrap(Trainer.training_step).__code__:
@@ -94,10 +121,12 @@ class TrainerSteps:
     def _backward(self, loss: Tensor, **kwargs: Any) -> None:
         pending, self._pending, sync = self._pending, None, self._trainer.accelerator.sync_gradients
         if pending is None:
+            self._has_own_backward = True
             self._plain_backward(loss, **kwargs)
             if sync:
                 self._gradient.synchronize()
             return
+        self._num_taken += 1
         inputs, compute, metrics = pending
         scale = loss.detach() * scale_of(self._plain_backward, loss.device)
         batch = _Collected(inputs, compute, metrics, scale, loss.detach().clone())
@@ -105,12 +134,14 @@ class TrainerSteps:
         if not sync and self._may_collect(inputs):
             self._collected = batches
             loss.zero_()
-        elif len(batches) == 1:
+            return
+        if len(batches) == 1:
             computed = self._gradient.backward(inputs, compute, scale=scale, sync=sync)
             trl.merge_metrics(self._trainer, computed.recordings, metrics)
             loss.mul_(computed.step.loss_without_waiting())
         else:
             loss.copy_(self._run_together(batches, sync=sync))
+        self._trainer._schedule_log.note(self.engine.schedule)
 
     def _may_collect(self, inputs: Any) -> bool:
         """Whether that may pay, and nothing could notice that a batch has not run yet."""

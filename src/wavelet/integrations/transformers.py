@@ -1,4 +1,4 @@
-"""The integration with transformers: use `WaveletTrainer` in place of ``Trainer``."""
+"""The integration with transformers: use `WaveletTrainer` in place of ``Trainer``, or call `patch_trainers`."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ with needing(__name__, "wavelet-train[transformers]"):
     from transformers import Trainer
 
     from wavelet.integrations.asynchronous.transformers import AsynchronousTrainerSteps
+    from wavelet.integrations.trainer_patch import TrainerPatch
     from wavelet.integrations.trainer_steps import TrainerSteps
 
 _TOLD = {
@@ -60,12 +61,16 @@ class WaveletMixin:
     create_optimizer: Callable[..., Any]
 
     def __init__(self, *args: Any, wavelet_options: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
-        self._wavelet_options = check_options(wavelet_options or {}, _TOLD)
+        self._set_up_wavelet(check_options(wavelet_options or {}, _TOLD))
+        super().__init__(*args, **kwargs)
+
+    def _set_up_wavelet(self, options: dict[str, Any]) -> None:
+        self.engine = None
+        self._wavelet_options = options
         self._wavelet_run: Run | None = None
         self._asynchronous: AsynchronousTrainerSteps | None = None
         self._has_loss_weight = type(self).loss_weight is not WaveletMixin.loss_weight
         self._schedule_log = ScheduleLog()
-        super().__init__(*args, **kwargs)
 
     @property
     def last_schedule(self) -> Schedule | None:
@@ -74,10 +79,13 @@ class WaveletMixin:
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train as the Trainer does. The engine starts as soon as there is an optimizer."""
-        self._schedule_log = ScheduleLog()
+        return self._train_with_engine(partial(super().train, *args, **kwargs), ScheduleLog())  # type: ignore[misc]
+
+    def _train_with_engine(self, plain_train: Callable[[], Any], schedule_log: ScheduleLog) -> Any:
+        self._schedule_log = schedule_log
         if obstacle := _obstacle(self):
             stand_aside(self._wavelet_options, obstacle)
-            return super().train(*args, **kwargs)  # type: ignore[misc]
+            return plain_train()
         create = self.create_optimizer
 
         def create_and_start(*args: Any, **kwargs: Any) -> Any:
@@ -99,7 +107,7 @@ class WaveletMixin:
                 replaced(self, "create_optimizer", create_and_start),
                 replaced(self.accelerator, "prepare_model", without_ddp),
             ):
-                output = super().train(*args, **kwargs)  # type: ignore[misc]
+                output = plain_train()
         except BaseException as error:
             self._end_engine(error)
             raise
@@ -109,11 +117,9 @@ class WaveletMixin:
     def training_step(self, model: nn.Module, inputs: dict[str, Any], num_items_in_batch: Any = None) -> Any:
         """Compute a batch's gradient, and return what the batch adds to the logged loss."""
         if self._asynchronous is None:
-            loss = self._plain_training_step(model, inputs, num_items_in_batch)
-        else:
-            loss = self._asynchronous.training_step(inputs, num_items_in_batch)
-        if self.engine is not None:
-            self._schedule_log.note(self.engine.schedule)
+            return self._plain_training_step(model, inputs, num_items_in_batch)
+        loss = self._asynchronous.training_step(inputs, num_items_in_batch)
+        self._schedule_log.note(self._asynchronous.engine.schedule)
         return loss
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
@@ -157,6 +163,21 @@ class WaveletMixin:
 
 class WaveletTrainer(WaveletMixin, Trainer):
     """``transformers.Trainer`` with `WaveletMixin`."""
+
+
+def patch_trainers(**options: Any) -> TrainerPatch:
+    """Give every Trainer `WaveletMixin` while its ``train()`` runs, until the result's ``undo()`` is called.
+
+    This is for libraries that build their own Trainer, such as SetFit. It also holds for classes and trainers that
+    already exist, except those that have the mixin. A further call replaces this one.
+
+    Args:
+        options: arguments of `wavelet.Wavelet`, such as ``budget="2GiB"``.
+
+    Raises:
+        ValueError: an option is unknown, or belongs in the Trainer's arguments.
+    """
+    return TrainerPatch(WaveletMixin, check_options(options, _TOLD))
 
 
 def _obstacle(trainer: Any) -> str:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.modules import BatchNorm
+from wavelet._utils.fabric import check_fabric
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous import validation
 from wavelet.engine.asynchronous.division import Division, SplitFindings
@@ -54,6 +55,7 @@ class ReplicaRuntime(Runtime):
         options: Options,
         waves: int | Callable[[Runtime, Any], int],
     ) -> None:
+        check_fabric(model, on_replicas=True)
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
         self._splitters: list[Splitter] = []

@@ -21,6 +21,7 @@ from wavelet._utils._torch.modules import BatchNorm, has_backward_hooks
 from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_ddp
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
+from wavelet._utils.fabric import fabric_modules
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import are_any_compiled, compiled_forward
@@ -41,6 +42,7 @@ class Model:
         parameters: the model's, followed by those that only the optimizer has.
         ever_trained: the ids of those that have required a gradient at some time.
         wrappers: the DDP modules in it.
+        fabric_modules: those that Lightning Fabric has set up.
         size: the number of elements in all parameters.
         has_tokens: whether it has an embedding table.
         others: the modules outside it that checks have seen the loss call, by their ids.
@@ -68,6 +70,7 @@ class Model:
                 raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
         self.device = next(parameter.device for parameter in self.parameters if not parameter.is_meta)
         self.wrappers = ddp_modules(module)
+        self.fabric_modules = fabric_modules(module)
         self._compiled = compiled_forward(module, release_lock=False) if compile else None
 
     @property

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils.fabric import allowing_any_backward, check_fabric
 from wavelet._utils.text.warnings import ScheduleWarning, TrainingWarning, warn
 from wavelet.devices import make_own_device, tensors_in
 from wavelet.devices.gradients import take_gradients
@@ -55,6 +56,7 @@ class SynchronousRuntime(Runtime):
     """Accumulates batches, synchronizes the ranks and updates. The `Runner` computes each gradient."""
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, scheduler: Any, options: Options, waves: int) -> None:
+        check_fabric(model, on_replicas=False)
         super().__init__(model, optimizer, scheduler, options)
         self.waves = waves
         self._model = Model(model, optimizer, compile=options.compile)
@@ -281,7 +283,7 @@ class SynchronousRuntime(Runtime):
     @contextmanager
     def _call(self) -> Iterator[None]:
         """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one."""
-        with self._calls:
+        with self._calls, allowing_any_backward(self._model.fabric_modules):
             try:
                 self.check_open()
                 self._device.enter()

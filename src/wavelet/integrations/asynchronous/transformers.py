@@ -21,8 +21,13 @@ from wavelet.engine import Wavelet
 from wavelet.engine.common.options import Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
-from wavelet.integrations.tools import is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
+from wavelet.integrations.tools import has_gradients, is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
 from wavelet.waves.loss import num_targets
+
+_OWN_BACKWARD = (
+    "an asynchronous rule does not support a training_step that runs a backward of its own: move its code into "
+    "compute_loss, or use update='synchronous'."
+)
 
 
 class AsynchronousTrainerSteps:
@@ -39,7 +44,7 @@ class AsynchronousTrainerSteps:
     def __init__(self, trainer: Any, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> None:
         _check(trainer, optimizer, options)
         self._trainer, self._optimizer, self._stack = trainer, optimizer, stack
-        self._taken: list[Tensor] = []
+        self._taken: list[Tensor] | None = None  # the losses of the engine's current forward
         self._has_begun = self.is_trying = False
         self.norm: Callable[[], float | None] | None = None
         args, accelerator = trainer.args, trainer.accelerator
@@ -54,7 +59,8 @@ class AsynchronousTrainerSteps:
             compile=bool(args.torch_compile),
             **options,
         )
-        stack.enter_context(replaced(accelerator, "backward", lambda loss, **_: self._taken.append(loss)))
+        stack.enter_context(replaced(accelerator, "backward", self._take))
+        stack.enter_context(replaced(trainer, "training_step", partial(self._outermost_step, trainer.training_step)))
         stack.enter_context(replaced(accelerator, "clip_grad_norm_", lambda *_, **__: None))
 
     def training_step(self, inputs: dict[str, Any], num_items_in_batch: Any) -> Tensor:
@@ -77,6 +83,17 @@ class AsynchronousTrainerSteps:
             share = self._num_averaging * num_items / (float(num_items_in_batch) or math.nan)
         return torch.tensor(step.loss * share, device=trainer.args.device)
 
+    def _outermost_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        loss = step(*args, **kwargs)
+        if not self._has_begun and has_gradients(self._trainer.model):
+            raise ValueError(_OWN_BACKWARD)
+        return loss
+
+    def _take(self, loss: Tensor, **_: Any) -> None:
+        if self._taken is None:
+            raise ValueError(_OWN_BACKWARD)
+        self._taken.append(loss)
+
     def _loss(self, model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
         """Run the Trainer's own step up to its backward, as if the update had no other batches or ranks."""
         trainer = self._trainer
@@ -84,6 +101,7 @@ class AsynchronousTrainerSteps:
         told = num_items * self._num_averaging if num_items is not None and self._counts else None
         window, trainer.current_gradient_accumulation_steps = trainer.current_gradient_accumulation_steps, 1
         self.is_trying, self.norm = is_check_copy(self.engine, model), None
+        taken = self._taken = []
         try:
             with ExitStack() as stack:
                 if trainer.accelerator.mixed_precision == "bf16":  # Accelerate casts the forward alone
@@ -95,7 +113,10 @@ class AsynchronousTrainerSteps:
                 (copy.copy(trainer) if self.is_trying else trainer)._plain_training_step(model, inputs, told)
         finally:
             trainer.current_gradient_accumulation_steps, self.is_trying = window, False
-        loss, self._taken = self._taken[-1], []
+            self._taken = None
+        if len(taken) != 1:
+            raise ValueError(_OWN_BACKWARD)
+        (loss,) = taken
         if not trainer._has_loss_weight and num_targets(loss) is not None:
             weight = None  # the engine sees what the loss is a mean over
         return {"loss": loss, "weight": weight if rule_named(self.engine.update).whole_rounds else None}

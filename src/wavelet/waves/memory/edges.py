@@ -145,13 +145,13 @@ class WatchedForwards:
                 after()
 
         self._modules.append((module, vars(module).get("forward")))
-        module.forward = watched
+        vars(module)["forward"] = watched  # a wrapper's __setattr__ may pass it on to the wrapped module
 
     def remove(self) -> None:
         """Give every module its own forward back; the last first, as one may have been watched twice."""
         for module, own in reversed(self._modules):
             if own is None:
-                del module.forward
+                del vars(module)["forward"]
             else:
-                module.forward = own
+                vars(module)["forward"] = own
         self._modules.clear()
