@@ -148,6 +148,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "updates.rule": ("engine.asynchronous.rules.rule", "waves.update_rules"),
     "updates.synchronous": ("engine.asynchronous.rules",),
     "updates.whole_rounds": ("engine.asynchronous.rules.whole_rounds",),
+    "waves.checks.assignments": ("waves.checks.kept_values",),
     "waves.counts": ("engine.asynchronous.counts",),
     "waves.hidden_state": ("engine.asynchronous.hidden_state",),
     "waves.recompute": ("engine.asynchronous.recompute",),

@@ -203,11 +203,12 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
     taken = {*request.ignored, *in_templates} - {*request.asked.names(), request.system}
     present = [*(name for name in all_columns if name not in taken), *(each.name for each in request.templates)]
     columns = _choose(rows.records, present, request)
-    _unpack_cells(rows.records, columns)
+    has_chats = not columns.label and holds_chats(filled(rows.records, columns.text or ""))
+    _unpack_cells(rows.records, columns, has_chats=has_chats)
     _leave_out_incomplete(rows, columns, contents)
 
     first_text = rows.records[0][1][columns.text or ""]
-    is_chat = is_messages(first_text) or (isinstance(first_text, list) and columns.text in CHAT_COLUMNS)
+    is_chat = has_chats or is_messages(first_text) or (isinstance(first_text, list) and columns.text in CHAT_COLUMNS)
     generates = bool(columns.answer) or (is_chat and not columns.label)
     if (request.reasoning or request.system) and not generates:
         option = "--reasoning-column" if request.reasoning else "--system"
@@ -252,9 +253,9 @@ def _fill_templates(records: Sequence[Record], contents: FileContents, request: 
     return {name for template in request.templates for names in template.needed_columns() for name in names}
 
 
-def _unpack_cells(records: Sequence[Record], columns: Columns) -> None:
+def _unpack_cells(records: Sequence[Record], columns: Columns, *, has_chats: bool) -> None:
     """Read chats that a table holds as strings, and take a label or an answer out of a list that holds only it."""
-    if columns.text and not columns.label and holds_chats(filled(records, columns.text)):
+    if has_chats and columns.text:
         for _, values in records:
             values[columns.text] = parsed_cell(values.get(columns.text))
     target = columns.label or columns.answer or ""

@@ -69,6 +69,8 @@ def test_chats_in_the_cells_of_a_table(read, write, flags):
     file = io.StringIO()
     csv.writer(file).writerows([["messages"], [write(MESSAGES)]])
     assert read(file.getvalue(), "csv", flags).chats == [ASKED]
+    with pytest.raises(ValueError, match="line 2 has no list of messages"):
+        read(file.getvalue().replace("}]", "}"), "csv", flags)
 
 
 def test_an_answer_in_json_stays_text(read):

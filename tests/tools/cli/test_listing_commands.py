@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.support.compilers import hide_compilers, use_empty_cache
 from wavelet.devices import allocator
 from wavelet.engine.optimizers import RULES
 from wavelet.tools.cli import diagnoses
@@ -35,13 +36,28 @@ def test_doctor(wavelet, tmp_path):
     done = wavelet("doctor", "--json", "doctor.json")
     assert (done.returncode, done.stderr) == (0, "")
     document = json.loads((tmp_path / "doctor.json").read_text())
-    assert document.keys() == {"schema_version", "command", "machine", "versions", "checks"}
+    assert document.keys() == {"schema_version", "command", "machine", "versions", "checks", "conclusion"}
     assert {check["status"] for check in document["checks"]} <= {"good", "advice", "missing"}
     names = [check["name"] for check in document["checks"]]
     assert names[:3] == ["python", "torch", "wavelet"]
     assert {"cores", "denormals", "allocator", "compiler", "cuda", "distributed", "scikit-learn"} <= set(names)
     assert all(name in done.stdout for name in names)
+    assert done.stdout.index("scikit-learn") < done.stdout.index("This machine gets: microbatches, skipping")
     assert max(map(len, done.stdout.splitlines())) <= 80
+
+
+@pytest.mark.parametrize("is_poor", [True, False])
+def test_the_conclusion_says_what_is_lacking_and_what_to_do(is_poor, monkeypatch, tmp_path):
+    monkeypatch.setattr(diagnoses, "lacks_16_bit_units", lambda: is_poor)
+    monkeypatch.setattr(diagnoses, "is_faster_than_torch", lambda: is_poor)
+    if is_poor:
+        use_empty_cache(monkeypatch, tmp_path)
+        hide_compilers(monkeypatch)
+    conclusion = diagnoses.conclude(list(diagnoses.diagnose()))
+    assert "the compiled attention" in conclusion["lacks" if is_poor else "gets"]
+    assert "Wavelet's matrix product" in conclusion["lacks"]
+    remedies = " ".join(conclusion["remedies"])
+    assert (remedies.count("wavelet-train[compiler]"), remedies.count("bf16=False")) == (is_poor, is_poor)
 
 
 def test_nothing_asked_shows_help(wavelet):

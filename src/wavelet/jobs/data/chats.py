@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from wavelet.jobs.data import forms
 from wavelet.jobs.data.names import normalize
-from wavelet.jobs.data.values import is_blank, parsed_cell
+from wavelet.jobs.data.values import is_blank, is_messages, spread
 
+_WRITTEN_CHAT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|human|system|content|value|parts)["']\s*:""")
 _ROLES = ("system", "developer", "user", "assistant", "tool")
 _SYNONYMS = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant", "chatbot": "assistant"}
 _TOOL_ROLES = ("function_call", "function", "observation", "tool_call", "tool_response", "ipython")
@@ -62,11 +64,12 @@ def read_system_prompt(value: list[Any] | dict[str, Any], place: str) -> str:
 
 
 def holds_chats(values: Sequence[Any]) -> bool:
-    """Whether a column begins with a list of messages, which a table may hold as a string."""
-    first = parsed_cell(values[0]) if values else None
-    return isinstance(first, list) and any(
-        isinstance(item, dict) and item.keys() & {"role", "from", "human"} for item in first
+    """Whether most of a column's values are lists of messages, which a table holds as strings, even damaged ones."""
+    sample = spread(values)
+    num_chats = sum(
+        is_messages(value) or bool(isinstance(value, str) and _WRITTEN_CHAT.match(value)) for value in sample
     )
+    return num_chats > len(sample) / 2
 
 
 def with_reasoning(answer: str, reasoning: Any) -> str:

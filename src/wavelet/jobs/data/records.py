@@ -107,10 +107,10 @@ def _rows_of_frame(records: list[Record]) -> list[Record]:
     elif not frame or not _are_all(dict, frame.values()):
         return records
     elif all(key.isdecimal() for column in frame.values() for key in column):
-        index = dict.fromkeys(key for column in frame.values() for key in column)
+        index = sorted({key for column in frame.values() for key in column}, key=int)
         rows = [{name: column.get(key) for name, column in frame.items()} for key in index]
     elif all(key.isdecimal() for key in frame):
-        rows = list(frame.values())
+        rows = [frame[key] for key in sorted(frame, key=int)]
     else:
         return records
     places = (f"row {number}" for number in range(1, len(rows) + 1))

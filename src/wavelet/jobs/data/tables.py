@@ -61,7 +61,8 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
     for names_wanted in headers:
         if header := _find_header(lines, names_wanted):
             return _records(lines, *header, has_header=True)
-    if is_table and not groups and (header := _find_header(lines[:1], [names.CHAT_COLUMNS])):
+    header = _find_header(lines, [names.CHAT_COLUMNS]) if is_table and not groups else None
+    if header and "[" in "".join(lines[header[0] + 1 : header[0] + _HEADER_SEARCH_LINES]):  # or it is a class's name
         return _records(lines, *header, has_header=True)
 
     may_have_labels = suffix == ".txt" and not has_tabs and (is_numbered or not wanted.whole_lines)

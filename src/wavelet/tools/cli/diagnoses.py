@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Literal
 
+import torch
+import torch.distributed as dist
+
 from wavelet._utils._torch import self_tests
+from wavelet._utils._torch.processor import lacks_16_bit_units
 from wavelet.devices.allocator import (
     INSTALL_TCMALLOC,
     VARIABLE,
@@ -21,17 +26,28 @@ from wavelet.devices.allocator import (
     standard_allocator,
 )
 from wavelet.devices.attention.native import NativeAttention
-from wavelet.devices.building import BuildFailed, find_compiler
+from wavelet.devices.compilers import BuildFailed, find_compiler, packaged_compilers, system_compilers
+from wavelet.devices.products.native import NativeProduct, is_faster_than_torch
 from wavelet.tools.report.machine import available_cores, versions
+
+_INSTALL_COMPILER = "Install g++, or run pip install 'wavelet-train[compiler]'."
 
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """One thing looked at: `good`, `advice` (works, could be better) or `missing`, and a sentence on it."""
+    """One thing looked at.
+
+    Args:
+        status: ``advice`` if Wavelet works without it, but could do better.
+        feature: what the conclusion says that the machine gets or, unless the status is good, lacks.
+        remedy: what to do about it, as a sentence.
+    """
 
     name: str
     status: Literal["good", "advice", "missing"]
     sentence: str
+    feature: str = ""
+    remedy: str = ""
 
 
 def diagnose() -> Iterator[Diagnosis]:
@@ -45,123 +61,151 @@ def diagnose() -> Iterator[Diagnosis]:
     yield _allocator()
     yield _compiler()
     yield _attention()
+    yield _products()
+    yield _bf16()
     yield _cuda()
     yield _distributed()
     yield _pretrained()
     yield _digits()
 
 
+def conclude(diagnoses: Sequence[Diagnosis]) -> dict[str, list[str]]:
+    """Return the features that this machine `gets` and `lacks`, and the `remedies`."""
+    features = [diagnosis for diagnosis in diagnoses if diagnosis.feature]
+    return {
+        "gets": [diagnosis.feature for diagnosis in features if diagnosis.status == "good"],
+        "lacks": [diagnosis.feature for diagnosis in features if diagnosis.status != "good"],
+        "remedies": list(dict.fromkeys(diagnosis.remedy for diagnosis in diagnoses if diagnosis.remedy)),
+    }
+
+
 def _interfaces() -> Iterator[Diagnosis]:
     features = {
-        "microbatches": self_tests.MICROBATCHES,
-        "skipping and faster kernels": self_tests.FAST_PATH,
-        "second wave": self_tests.SECOND_WAVE,
-        "asynchronous waves": self_tests.ASYNCHRONOUS_WAVES,
+        "microbatches": (self_tests.MICROBATCHES, "A batch can be split."),
+        "skipping and faster kernels": (self_tests.FAST_PATH, "Padding and unread tokens need not be computed."),
+        "second wave": (self_tests.SECOND_WAVE, "A backward can run beside the next forward."),
+        "asynchronous waves": (self_tests.ASYNCHRONOUS_WAVES, "The asynchronous update rules can run."),
     }
-    for feature, interfaces in features.items():
+    for name, (interfaces, meaning) in features.items():
+        feature = "skipping" if interfaces is self_tests.FAST_PATH else name
         if reason := self_tests.obstacle(interfaces):
-            yield Diagnosis(feature, "missing", f"This stays off, because {reason}.")
+            remedy = "Update Wavelet, or install a version of torch that its manual lists as tested."
+            yield Diagnosis(name, "missing", f"This stays off, because {reason}.", feature, remedy)
         else:
-            yield Diagnosis(feature, "good", "The private interfaces of torch that this needs pass their self-tests.")
+            yield Diagnosis(name, "good", meaning, feature)
 
 
 def _cores() -> Diagnosis:
-    import torch
-
     cores, threads = available_cores(), torch.get_num_threads()
     if cores == 1:
-        return Diagnosis("cores", "advice", "One core: two waves have little to overlap here.")
+        sentence = "One core: two waves have little to overlap here."
+        return Diagnosis("cores", "advice", sentence, "a second core", "Give the process at least two cores.")
     return Diagnosis("cores", "good", f"{cores} cores, {threads} intra-op threads; waves divide the threads.")
 
 
 def _denormals() -> Diagnosis:
-    import torch
-
     if torch.set_flush_denormal(True):
         return Diagnosis("denormals", "good", "Tiny numbers can be flushed to zero; the commands do so.")
-    return Diagnosis(
-        "denormals", "missing", "Tiny numbers cannot be flushed to zero here: steps may slow down near zero loss."
-    )
+    sentence = "Tiny numbers cannot be flushed to zero here: steps may slow down near zero loss."
+    return Diagnosis("denormals", "missing", sentence, "flushing tiny numbers to zero")
 
 
 def _allocator() -> Diagnosis:
+    diagnosis = functools.partial(Diagnosis, "allocator", feature="a fast allocator")
     try:
         install_from_environment()
     except ValueError as error:
-        return Diagnosis("allocator", "missing", str(error))
+        return diagnosis("missing", str(error), remedy=f"Correct or unset {VARIABLE}.")
     used = allocator_in_use()
     if used != standard_allocator():
-        return Diagnosis("allocator", "good", f"{used} is in use.")
-    advice = [f"{used} is in use; tcmalloc is often faster: {_how_to_preload()}"]
-    if sys.platform.startswith("linux"):
-        try:
-            find_or_build()
-        except PoolUnavailable as error:
-            cache = " XDG_CACHE_HOME chooses the folder in which it is built." if find_compiler() else ""
-            return Diagnosis(
-                "allocator", "advice", f"The engine's pool is not used, because {error}.{cache} {advice[0]}"
-            )
-        if VARIABLE not in os.environ:
-            return Diagnosis(
-                "allocator", "good", f"{used} is in use, and the default engine builds and uses its own pool."
-            )
-        advice.append(f"Or one heap for all waves, in less memory: set {VARIABLE}=pool")
-    return Diagnosis("allocator", "advice", " ".join(advice))
-
-
-def _how_to_preload() -> str:
+        return diagnosis("good", f"{used} is in use.")
     library = find_tcmalloc()
-    return f"set LD_PRELOAD to {library}." if library else f"{INSTALL_TCMALLOC}."
+    remedy = "Use tcmalloc, which is often faster: " + (
+        f"set LD_PRELOAD to {library}." if library else f"{INSTALL_TCMALLOC}."
+    )
+    if not sys.platform.startswith("linux"):
+        return diagnosis("advice", f"{used} is in use.", remedy=remedy)
+    try:
+        find_or_build()
+    except PoolUnavailable as error:
+        cache = " XDG_CACHE_HOME chooses the folder in which it is built." if find_compiler() else ""
+        return diagnosis("advice", f"The engine's pool is not used, because {error}.{cache}", remedy=remedy)
+    if VARIABLE in os.environ:
+        return diagnosis("advice", f"{used} is in use.", remedy=f"Unset {VARIABLE}, so that the engine uses its pool.")
+    return diagnosis("good", f"{used} is in use, and the default engine builds and uses its own pool.")
 
 
 def _compiler() -> Diagnosis:
-    compiler = find_compiler()
-    if compiler:
+    if compiler := find_compiler():
         return Diagnosis("compiler", "good", f"{compiler[0]} is there, so --compile can work.")
-    return Diagnosis(
-        "compiler",
-        "advice",
-        "No C++ compiler: the pool allocator cannot be built, and --compile will fail on the CPU; install g++.",
-    )
+    sentence = "No system C++ compiler: the pool allocator cannot be built, and --compile will fail on the CPU."
+    return Diagnosis("compiler", "advice", sentence, "torch.compile on the CPU", "For torch.compile, install g++.")
 
 
 def _attention() -> Diagnosis:
+    diagnosis = functools.partial(Diagnosis, "attention", feature="the compiled attention")
     try:
         NativeAttention()
     except BuildFailed as error:
-        return Diagnosis(
-            "attention", "advice", f"Fast attention runs in plain torch, which is slower, because {error}."
+        sentence = f"Fast attention runs in plain torch, which is slower, because {error}."
+        return diagnosis("advice", sentence, remedy=_remedy_for(error))
+    return diagnosis("good", "Fast attention runs its compiled kernel on the CPU.")
+
+
+def _products() -> Diagnosis:
+    diagnosis = functools.partial(Diagnosis, "matrix products", feature="Wavelet's matrix product")
+    if not is_faster_than_torch():
+        return diagnosis("advice", "Torch's are used. Wavelet's kernel is faster only on AMD processors with AVX-512.")
+    try:
+        NativeProduct()
+    except BuildFailed as error:
+        return diagnosis(
+            "advice", f"Torch's are used, which are slower here, because {error}.", remedy=_remedy_for(error)
         )
-    return Diagnosis("attention", "good", "Fast attention runs its compiled kernel on the CPU.")
+    return diagnosis("good", "Linear layers run Wavelet's kernel, which is faster than torch's here.")
+
+
+def _remedy_for(error: BuildFailed) -> str:
+    if any(compiler.is_installed for compiler in (*system_compilers(), *packaged_compilers())):
+        return f"Find out why a kernel cannot be used: {error}."
+    return _INSTALL_COMPILER
+
+
+def _bf16() -> Diagnosis:
+    if not lacks_16_bit_units():
+        return Diagnosis("bf16", "good", "Nothing shows that this processor lacks units for bfloat16.")
+    sentence = "This processor has no units for bfloat16, so that is slower than float32."
+    remedy = "On this CPU, train in float32: leave out --bf16, and give a trainer bf16=False."
+    return Diagnosis("bf16", "advice", sentence, "fast bf16 on the CPU", remedy)
 
 
 def _cuda() -> Diagnosis:
-    import torch
-
     if not torch.cuda.is_available():
         return Diagnosis("cuda", "good", "No CUDA device: waves run on the CPU.")
     name, backend = torch.cuda.get_device_name(), torch.cuda.get_allocator_backend()
-    return Diagnosis("cuda", "good", f"{name}, allocator back end {backend}; wavelet doctor --device cuda tries it.")
+    remedy = "Before you train on the GPU, try it with wavelet doctor --device cuda."
+    return Diagnosis("cuda", "good", f"{name}, allocator back end {backend}.", "a GPU", remedy)
 
 
 def _distributed() -> Diagnosis:
-    import torch.distributed as dist
-
+    diagnosis = functools.partial(Diagnosis, "distributed", feature="training on several ranks")
     if not dist.is_available() or not dist.is_gloo_available():
-        return Diagnosis("distributed", "missing", "No gloo: bench cannot run DDP; use --against plain.")
+        return diagnosis("missing", "No gloo: bench cannot run DDP.", remedy="Give wavelet bench --against plain.")
     others = {"nccl": dist.is_nccl_available(), "mpi": dist.is_mpi_available()}
     names = ["gloo", *(name for name, there in others.items() if there)]
-    return Diagnosis("distributed", "good", f"torch.distributed has {', '.join(names)}.")
+    return diagnosis("good", f"torch.distributed has {', '.join(names)}.")
 
 
 def _pretrained() -> Diagnosis:
+    diagnosis = functools.partial(Diagnosis, "transformers", feature="fine-tuning from the command line")
     if missing := [package for package in ("transformers", "peft") if not find_spec(package)]:
-        sentence = f"Hugging Face models need {' and '.join(missing)}: pip install 'wavelet-train[pretrained]'"
-        return Diagnosis("transformers", "missing", sentence)
-    return Diagnosis("transformers", "good", "Hugging Face models can be fine-tuned, also with LoRA.")
+        sentence = f"Hugging Face models need {' and '.join(missing)}."
+        return diagnosis("missing", sentence, remedy="Run pip install 'wavelet-train[pretrained]'.")
+    return diagnosis("good", "Hugging Face models can be fine-tuned, also with LoRA.")
 
 
 def _digits() -> Diagnosis:
     if find_spec("sklearn"):
         return Diagnosis("scikit-learn", "good", "The digits jobs have their data.")
-    return Diagnosis("scikit-learn", "missing", "The digits jobs lack their data: pip install scikit-learn")
+    sentence = "The digits jobs lack their data."
+    return Diagnosis("scikit-learn", "missing", sentence, "the digits jobs", "Run pip install scikit-learn.")

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import sys
+import textwrap
+from contextlib import redirect_stdout
 from dataclasses import asdict
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from wavelet._utils.phases import listening
 from wavelet._utils.text.tables import Table, mebibytes, show
 from wavelet.jobs.catalogue import DEMO
 from wavelet.tools.bench.launch import RunFailed
@@ -23,11 +27,13 @@ from wavelet.tools.cli.options import (
     set_threads,
 )
 from wavelet.tools.report.machine import machine, versions
+from wavelet.tools.report.phase_log import PhaseLog
 
 if TYPE_CHECKING:
     from wavelet.tools.bench.device_check import WayResult
     from wavelet.tools.bench.host_time import HostTime
 
+_WIDTH = 80
 _MARKS = {"good": "✓", "advice": "!", "missing": "✗"}
 _NUM_BATCHES, _NUM_ROUNDS, _SAMPLES_ON_GPU = 4, 5, 512
 
@@ -45,7 +51,7 @@ def doctor(
     force: Force = False,
 ) -> None:
     """Say what Wavelet can do on this machine and what is missing, or try it on a device."""
-    from wavelet.tools.cli.diagnoses import diagnose
+    from wavelet.tools.cli.diagnoses import conclude, diagnose
 
     if speed:
         device = device or "cpu"
@@ -56,12 +62,15 @@ def doctor(
             "--job and --batch-size are for the comparison on a device: add --device cuda or --device cpu"
         )
     target = json_file(json, force)
-    findings: dict[str, Any] = {"checks": [asdict(check) for check in diagnose()]}
+    with listening(PhaseLog().surround), redirect_stdout(sys.stderr if device else sys.stdout):  # keep a report clean
+        diagnoses = list(diagnose())
+    findings: dict[str, Any] = {"checks": list(map(asdict, diagnoses)), "conclusion": conclude(diagnoses)}
     if device is None:
         table = Table("Wavelet on this machine", ("", "what", "finding"))
         for check in findings["checks"]:
             table.row(_MARKS[check["status"]], check["name"], check["sentence"])
         show(table)
+        _show_conclusion(**findings["conclusion"])
     else:
         findings["comparison"] = [asdict(each) for each in _compare(device, job, batch_size)]
     if speed:
@@ -70,6 +79,16 @@ def doctor(
         target.write({"command": "doctor", "machine": machine(), "versions": versions(), **findings})
     if not all(each["is_right"] for each in findings.get("comparison", ())):
         raise RunFailed("a gradient differs from the plain loop's", "Please report the table above.")
+
+
+def _show_conclusion(gets: list[str], lacks: list[str], remedies: list[str]) -> None:
+    paragraphs = [
+        f"This machine gets: {', '.join(gets) or 'only the plain loop'}.",
+        f"It lacks: {', '.join(lacks) or 'nothing'}.",
+    ]
+    steps = [*remedies, "To measure what Wavelet gains here, run wavelet doctor --speed."]
+    fill = functools.partial(textwrap.fill, width=_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    print(*map(fill, paragraphs), "What to do:", *(fill(f"- {step}") for step in steps), sep="\n")
 
 
 def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayResult]:
