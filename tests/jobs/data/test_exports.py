@@ -112,6 +112,11 @@ def test_prose_is_plain_text(read, texts):
     assert tuple(read("\n".join(texts), "txt")) == (texts, None)
 
 
+def test_a_short_row_does_not_change_what_the_columns_mean(read):
+    content = "An oak.;keep;3\nAn elm.;fell;4\n" * 10 + "An ash.;keep"
+    assert read(content, "txt", "--text-column 1 --label-column 2").classes == ["fell", "keep"]
+
+
 def test_one_folder_for_each_class(tmp_path):
     for number, row in enumerate(ROWS):
         (tmp_path / row["label"]).mkdir(exist_ok=True)

@@ -73,7 +73,7 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
     delimiter = "\t" if has_tabs else _delimiter(filled[:_HEADER_SEARCH_LINES])
     start = lines.index(filled[0])
     rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in spread(filled)]
-    if labelled and (len(rows[0]) == 1 or len(set(map(len, rows))) > 1):  # no table, as its texts are not quoted
+    if labelled and not _is_regular(rows):  # its texts hold the delimiter without quotes
         if is_numbered:
             return _labelled_lines(lines, labelled)
         rows = [list(match.groups()) for line in spread(filled) if (match := labelled.fullmatch(line.strip()))]
@@ -108,6 +108,12 @@ def _pattern_of_labels(lines: Sequence[str]) -> re.Pattern[str] | None:
         if are_scores or len(set(labels)) <= len(labels) / 2:
             return pattern
     return None
+
+
+def _is_regular(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether these are the rows of a table, of which a few may lack their last cells."""
+    widths = list(map(len, rows))
+    return 1 < widths[0] == max(widths) and widths.count(widths[0]) >= _MOST_LINES * len(widths)
 
 
 def _labelled_lines(lines: Sequence[str], pattern: re.Pattern[str]) -> Iterator[Record]:

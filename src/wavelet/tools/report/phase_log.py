@@ -34,7 +34,7 @@ class Stopwatch:
 
     def by_phase(self) -> dict[Phase, float]:
         """The seconds of each phase that has occurred."""
-        spent = {phase: total - self._before.get(phase, 0.0) for phase, total in self._totals.items()}
+        spent = {phase: total - self._before.get(phase, 0.0) for phase, total in dict(self._totals).items()}
         return {phase: seconds for phase, seconds in spent.items() if seconds}
 
     def outside_phases(self) -> float:
