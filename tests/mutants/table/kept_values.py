@@ -42,6 +42,20 @@ MUTANTS = [
         f"{TESTS}::test_a_value_that_is_kept_only_outside_of_audits_is_the_plain_loops",
     ),
     Mutant(
+        "kept-verified",
+        "engine/synchronous/attempts/attempt_verifier.py",
+        "self._choice.fast.require_compared_values()",
+        "pass",
+        f"{TESTS}::test_a_value_that_is_kept_only_outside_of_audits_is_the_plain_loops",
+    ),
+    Mutant(
+        "kept-required",
+        "engine/synchronous/attempts/gradient.py",
+        "self._verifier.require_audited()",
+        "pass",
+        f"{TESTS}::test_a_value_that_is_kept_only_outside_of_audits_is_the_plain_loops",
+    ),
+    Mutant(
         "kept-without-audits",
         "engine/synchronous/choosing/fast_paths.py",
         "is_audited=tuning.audit is not None",

@@ -11,6 +11,13 @@ CHANNELS_TESTS = "tests/waves/kernels/test_channels_last.py"
 
 MUTANTS = [
     Mutant(
+        "observer-repeatable",
+        "engine/synchronous/attempts/gradient.py",
+        "self._verifier.require_repeatable_loss(",
+        "dict(",
+        "tests/waves/test_late_reads.py::test_a_loss_that_reads_a_gradient_sees_the_plain_loops",
+    ),
+    Mutant(
         "observer-gradient-read",
         "engine/synchronous/attempts/attempt_verifier.py",
         "raise NewProgram(Code.LOSS_CHANGED, need.cause)",

@@ -19,8 +19,8 @@ MUTANTS = [
     Mutant(
         "state-between-forwards",
         "waves/checks/probe.py",
-        "self._loss_state.restore()",
-        "pass",
+        "for state in self._start or ():",
+        "for state in ():",
         f"{LOSS_STATE}::test_each_call_in_the_first_batch_finds_the_same_state",
     ),
     Mutant(
@@ -89,7 +89,7 @@ MUTANTS = [
     Mutant(
         "random-branch",
         "waves/checks/probe.py",
-        "self._loss_state is None and sandbox.random_branches.is_found",
+        "self._start is None and sandbox.random_branches.is_found",
         "False",
         f"{RANDOM}::test_a_batch_whose_forward_reads_a_random_number_stays_whole[scalar]",
     ),

@@ -87,7 +87,6 @@ def run_plainly(
         outputs = kept_outputs(outputs, results)
         buffers = kept(buffers_of(model), results)
         kept_state = kept_outputs(loss_state.new_values(), results)
-        results.require_complete()
 
         graph = Graph(scaled)
         if reaches_back(graph, first_node):  # the backward would free it
