@@ -184,6 +184,7 @@ NAMES: dict[str, str] = {
     "exchange.compression.Coarse": "exchange.compression.gradients",
     "exchange.compression.Compression": "exchange.compression.gradients",
     "exchange.compression.Lower": "exchange.compression.gradients",
+    "jobs.loading.describe": "jobs.catalogue",
     "memory.Memory": "engine.asynchronous.memory",
     "memory.Watch": "engine.asynchronous.profiler",
     "updates.OptimizerCopy": "engine.asynchronous.optimizer",

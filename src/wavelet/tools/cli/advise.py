@@ -62,10 +62,10 @@ def advise(
 ) -> None:
     """Measure whether Wavelet makes your job faster, and recommend its settings.
 
-    The plain loop, one wave and the default each train a copy of the job.
-    If the default keeps batches whole, the command gives the reason. Where it
-    does not pay, batches up to eight times as large are tried too. Further tables show the speed under smaller memory
-    budgets, and the largest stable learning rate of each update rule, which matters only for the asynchronous ones.
+    The plain loop, one wave and the default each train a copy of the job. If the default keeps batches whole, the
+    command gives the reason. Where it does not pay, batches up to eight times as large are tried too. Further tables
+    show the speed under smaller memory budgets, and the largest stable learning rate of each update rule, which matters
+    only for the asynchronous ones.
 
     Under torchrun the command measures the link's bandwidth and latency. It then trains from the same weights with no
     exchange, the default, bf16 gradients, predicted, neighbour, LocalSGD and DreamDDP. The period of the last two is
