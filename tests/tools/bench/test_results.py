@@ -1,10 +1,17 @@
-"""Every case of a result file names the commit that measured it."""
+"""Every case of a result file names the commit that measured it, and no folder of the machine."""
 
 import json
+import re
 import subprocess
+from pathlib import Path
+
+import pytest
 
 from wavelet.tools.bench import scripts
-from wavelet.tools.bench.provenance import has_changed_code
+from wavelet.tools.bench.provenance import command_line, has_changed_code
+
+BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
+LOCAL_PATH = re.compile(r"""(?:^|[\s"'=(:])(?:~|/[\w.-]+)/[\w.-]+""")
 
 
 def test_a_case_replaces_only_itself(tmp_path, monkeypatch):
@@ -18,6 +25,26 @@ def test_a_case_replaces_only_itself(tmp_path, monkeypatch):
     scripts.store_case(path, "second", {"speed": 4})
     assert [case["versions"] for case in scripts.read_cases(path).values()] == ["new", "newer"]
     assert "versions" not in scripts.read_results(path)
+
+
+@pytest.mark.parametrize(
+    ("given", "recorded"),
+    [
+        ("bench minilm --data /home/me/data --rounds 2", "bench minilm --data DIR --rounds 2"),
+        ("bench minilm --data=../data", "bench minilm --data=DIR"),
+        ("bench /home/me/job.py:small --json=/home/me/run.json", "bench job.py:small --json=run.json"),
+        ("bench --paper --json benchmarks/paper/results.json", "bench --paper --json benchmarks/paper/results.json"),
+    ],
+)
+def test_a_recorded_command_has_no_local_path(given, recorded):
+    assert command_line(given.split()) == f"wavelet {recorded}"
+
+
+def test_no_stored_result_has_a_local_path():
+    assert LOCAL_PATH.search('"wavelet bench --data /home/me/data"')
+    files = sorted(BENCHMARKS.rglob("*.json"))
+    assert files
+    assert not {file: found for file in files if (found := LOCAL_PATH.findall(file.read_text(encoding="utf-8")))}
 
 
 def test_new_results_are_not_changed_code(tmp_path):

@@ -1,8 +1,10 @@
-"""Names the machine and the commit that a result was measured on."""
+"""Names the machine, the commit and the command of a result."""
 
 from __future__ import annotations
 
+import shlex
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,22 @@ def provenance() -> dict[str, Any]:
     if found["git_commit"] and not has_changed_code(Path(__file__).parent):
         found["git_commit"] = found["git_commit"].removesuffix("-dirty")
     return {"machine": machine(), "versions": found}
+
+
+def command_line(arguments: Sequence[str]) -> str:
+    """Return the ``wavelet`` command without this machine's folders, since results are shared.
+
+    The data becomes DIR, as in the manual. Any other absolute path keeps only its last name.
+    """
+    words = ["wavelet"]
+    for argument in arguments:
+        option, equals, value = argument.partition("=") if argument.startswith("--") else ("", "", argument)
+        if "--data" in (option, words[-1]) and value:
+            value = "DIR"
+        elif Path(value).is_absolute():
+            value = Path(value).name
+        words.append(option + equals + value)
+    return shlex.join(words)
 
 
 def has_changed_code(folder: Path) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import geometric_mean, median
@@ -14,7 +13,7 @@ from wavelet._utils.text.tables import mebibytes, significant
 from wavelet.tools.bench.paper import data_parallel
 from wavelet.tools.bench.paper.models import MODELS
 from wavelet.tools.bench.paper.worker import DATA_PARALLEL, MODEL_PARALLEL, PaperTask, run_task
-from wavelet.tools.bench.provenance import provenance
+from wavelet.tools.bench.provenance import command_line, provenance
 from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 from wavelet.tools.cli.options import CommandError, Experiment, choose_device
@@ -47,7 +46,7 @@ def bench_paper(
     tasks = [task for task in tasks if only is None or task.experiment == _EXPERIMENTS[only]]
     if not tasks:
         raise CommandError("model parallelism needs vgg-19-bn or bert, and a CPU or two GPUs")
-    header = {"command": "bench", "command_line": shlex.join(["wavelet", *sys.argv[1:]]), **provenance()}
+    header = {"command": "bench", "command_line": command_line(sys.argv[1:]), **provenance()}
     finished: list[dict[str, Any]] = []
     for task in tasks:
         title = f"{MODELS[task.model].title}, {task.experiment}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -14,7 +13,7 @@ from wavelet.devices.allocator import INSTALL_TCMALLOC, environment, find_tcmall
 from wavelet.jobs.loops import warmup_batches
 from wavelet.tools.bench.hosts import Host, Hosts
 from wavelet.tools.bench.launch import RunFailed
-from wavelet.tools.bench.provenance import provenance
+from wavelet.tools.bench.provenance import command_line, provenance
 from wavelet.tools.bench.rounds import BenchPlan, Results, calibrate, run_rounds
 from wavelet.tools.bench.systems import (
     BUCKETS,
@@ -128,7 +127,7 @@ def bench_systems(
             if target:  # before anything is printed, which can fail
                 options = {**asdict(setting), "systems": [system.name for system in results.systems]}
                 where = {**provenance(), "options": options}
-                command = shlex.join(["wavelet", *sys.argv[1:]])
+                command = command_line(sys.argv[1:])
                 target.write({"command": "bench", "command_line": command, **where, **document(finished)})
             with bar.aside():
                 _show(results)
