@@ -28,7 +28,7 @@ from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import Spread
 from wavelet.tools.report.machine import peak_resident_bytes
 
-COLORS = {"plain loop": "#777777", "Wavelet": "#0072b2"}
+COLORS = {"plain loop": "#777777", "Wavelet": "#00795a"}
 LEARNING_RATE = 2e-4
 SMOOTHING = 10
 LAST_STEPS = 100

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
+import palette
 import torch
 from matplotlib.figure import Figure
 
@@ -26,7 +27,7 @@ from wavelet.waves.backward import Backward
 
 PNG = Path(__file__).parents[2] / "docs" / "pictures" / "tick_tock.png"
 MICROBATCHES, ROUNDS = 4, 9
-COLORS = {"forward": "#0072b2", "backward": "#c45a00"}
+COLORS = {"forward": palette.FORWARD, "backward": palette.BACKWARD}
 
 
 class TimedPass(NamedTuple):
@@ -65,7 +66,7 @@ def draw(one: list[TimedPass], two: list[TimedPass]) -> None:
                 lane, label = lanes[number % len(lanes)], kind if spans is one and not number else None
                 axes.barh(lane, span.end - span.start, 0.8, span.start, color=color, edgecolor="white", label=label)
                 axes.text((span.start + span.end) / 2, lane, str(number + 1), color="white", ha="center", va="center")
-    axes.set_yticks([0, 1.5, 2.5], ["one wave", "tick-wave", "tock-wave"])
+    axes.set_yticks([0, 1.5, 2.5], ["one wave", *palette.WAVES])
     axes.invert_yaxis()
     axes.set(xlabel="milliseconds", xlim=(0, None))
     axes.set_title(f"One batch of MiniLM as four microbatches, on two {machine()['cpu']} cores", fontsize=11)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import matplotlib as mpl
+import palette
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import FancyBboxPatch
@@ -26,9 +27,8 @@ END = 13.0
 SVG = Path(__file__).parents[2] / "docs" / "pictures" / "two_waves.svg"
 
 INK, GREY = "#22272e", "#6b7480"
-NAMES = ("tick-wave", "tock-wave")
-# Of each wave: memory, forward, backward, update.
-COLOURS = (("#4fb08a", "#bfe6d6", "#4fb08a", "#1b6147"), ("#b08ad8", "#e2d2f3", "#b08ad8", "#5d3590"))
+COLOURS = palette.FORWARD, palette.BACKWARD, INK
+"""Of a forward, a backward and an update."""
 
 
 @dataclass(frozen=True)
@@ -137,10 +137,12 @@ def draw() -> Figure:
 def _draw_memory(axes: Axes, times: Sequence[float], tops: Sequence[Sequence[float]]) -> None:
     num_waves = len(tops)
     below: Sequence[float] = [0.0] * len(times)
-    for wave, top in enumerate(tops):
-        colour = COLOURS[wave][0]
-        axes.fill_between(times, below, top, step="post", color=colour, alpha=0.9, linewidth=0)
+    colour = palette.BASELINE if num_waves == 1 else palette.WAVELET
+    for top, name, alpha in zip(tops, palette.WAVES, (1.0, 0.45), strict=False):
+        axes.fill_between(times, below, top, step="post", color=colour, alpha=alpha, linewidth=0, label=name)
         below = top
+    if num_waves > 1:
+        axes.legend(loc="upper left", bbox_to_anchor=(0, 0.89), ncols=num_waves, frameon=False, fontsize=9.5)
     axes.step(times, tops[-1], where="post", color=INK, linewidth=1.1)
     axes.axhline(num_waves, color=GREY, linewidth=1, linestyle=(0, (4, 3)))
     label = "one batch in full" if num_waves == 1 else "two batches in full"
@@ -161,16 +163,16 @@ def _draw_timeline(axes: Axes, batches: Sequence[Batch], num_waves: int) -> None
             (batch.backward, BACKWARD, "backward"),
             (batch.update, UPDATE, ""),
         )
-        for (start, length, word), colour in zip(spans, COLOURS[batch.wave][1:], strict=True):
+        for (start, length, word), colour in zip(spans, COLOURS, strict=True):
             if start >= END:
                 continue
             shown = min(length, END - start)
             axes.barh(row, shown, left=start, height=0.74, color=colour, edgecolor="white", linewidth=1.2)
             if word and shown == length:
-                text = f"{word} {batch.number}" if word == "backward" else f"fwd {batch.number}"
-                axes.text(start + length / 2, row, text, ha="center", va="center", fontsize=8.8, color=INK)
+                text = f"{word} {batch.number + 1}"
+                axes.text(start + length / 2, row, text, ha="center", va="center", fontsize=8, color="white")
     axes.set(xlim=(0, END), ylim=(-0.55, num_waves - 0.45))
-    axes.set_yticks(range(num_waves), ["one wave"] if num_waves == 1 else list(reversed(NAMES)))
+    axes.set_yticks(range(num_waves), ["one wave"] if num_waves == 1 else list(reversed(palette.WAVES)))
     axes.tick_params(axis="y", length=0, colors=INK)
     axes.tick_params(axis="x", length=0, labelbottom=False)
     _frame(axes)

@@ -13,6 +13,7 @@ import argparse
 from itertools import islice
 from pathlib import Path
 
+import palette
 import torch
 from matplotlib.figure import Figure
 
@@ -21,7 +22,7 @@ from wavelet.tools.report.machine import machine
 from wavelet.tools.report.usage import Usage, usage_of_waves
 
 PNG = Path(__file__).with_suffix(".png")
-COLORS = "#0072b2", "#c45a00"
+COLORS = palette.BASELINE, palette.WAVELET
 BATCHES, SAMPLES = 4, 2
 
 

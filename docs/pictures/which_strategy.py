@@ -18,17 +18,22 @@ from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
+import palette
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import FancyBboxPatch
 
 from wavelet.planning.simulation.comparison import Outcome, areas
-from wavelet.tools.report.simulation import colours_of, display_name, rate_text
+from wavelet.tools.report.simulation import display_name, rate_text
 from wavelet.tools.report.style import LIGHT
 
 __all__ = ["draw", "rows_of"]
 
 SVG = Path(__file__).parents[2] / "docs" / "pictures" / "which_strategy.svg"
+COLOURS = {"naive": palette.BASELINE, "DDP": palette.WAVELET, "local SGD": "#a07c00", "DreamDDP": "#a8437f"}
+OF_PREDICTED = "#5d3590"
+LABELS = {"naive": "naive (no overlap)", "DDP": "DDP (like Wavelet's default)"}
+"""The default sends its buckets during the backward, as DDP does. The simulated model has no padding to skip."""
 DASHES = {"naive": ":", "DDP": "--", "local SGD": (0, (7, 3)), "DreamDDP": "-."}
 MARKERS = {"naive": "x", "DDP": "s", "local SGD": "D", "DreamDDP": "^"}
 
@@ -71,12 +76,13 @@ def draw(rows: Rows) -> Figure:
     axes.grid(visible=True, color=LIGHT.line, linewidth=0.8)
     for spine in axes.spines.values():
         spine.set_visible(False)
-    figure.legend(loc="lower center", ncols=len(rows[0][1]), frameon=False, labelcolor=LIGHT.ink, handlelength=2.8)
+    compact: dict[str, Any] = {"fontsize": 9, "columnspacing": 1.2, "handlelength": 2.4}
+    figure.legend(loc="lower center", ncols=len(rows[0][1]), frameon=False, labelcolor=LIGHT.ink, **compact)
     return figure
 
 
 def _colours(rows: Rows) -> dict[str, str]:
-    return colours_of([outcome.strategy for outcome in rows[0][1]], LIGHT)
+    return {outcome.strategy: COLOURS.get(outcome.strategy.split(" (")[0], OF_PREDICTED) for outcome in rows[0][1]}
 
 
 def _draw_areas(axes: Axes, rows: Rows) -> None:
@@ -97,7 +103,8 @@ def _draw_lines(axes: Axes, rows: Rows) -> None:
         kind = name.split(" (")[0]
         look: dict[str, Any] = {"linestyle": DASHES.get(kind, "-"), "marker": MARKERS.get(kind, "o"), "markersize": 4.5}
         efficiencies = [outcome.efficiency for outcome in line]
-        axes.plot(rates, efficiencies, color=own[name], label=display_name(name), linewidth=1.8, clip_on=False, **look)
+        label = LABELS.get(kind, display_name(name))
+        axes.plot(rates, efficiencies, color=own[name], label=label, linewidth=1.8, clip_on=False, **look)
 
 
 def main() -> None:

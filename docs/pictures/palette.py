@@ -1,0 +1,6 @@
+"""The colours and names that the manual's pictures share. overview.svg and benchmarks/accuracy use them too."""
+
+FORWARD, BACKWARD = "#0072b2", "#c45a00"
+BASELINE, WAVELET = "#777777", "#00795a"
+"""Of the plain loop or one wave, and of Wavelet or two waves."""
+WAVES = "tick-wave", "tock-wave"
