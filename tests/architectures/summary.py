@@ -32,7 +32,15 @@ def skipping_step(record: Record) -> Record | None:
 
 
 def violations(record: Record) -> Iterator[tuple[str, str]]:
-    """Yield the kind and the details of each."""
+    """Yield the kind and the details of each.
+
+    - wrong: the loss or a parameter's gradient differs from the plain loop's by more than 5e-4, or a buffer differs,
+      also in float64 if the model runs in it. Float64 gets no channels-last convolutions, so it does not test those.
+    - crash: the engine raises an error, hangs or ends the process.
+    - miscount: under the squared loss, ``schedule.computed`` is far from an independent count of the forward's matrix
+      products. The count leaves out attention's own products and convolutions.
+    - padding blamed: a reason says that the result depends on the padding, but the plain loop's does not.
+    """
     for loss in LOSSES if is_built(record) else ():
         run = record[loss]
         if run["outcome"] == "crash":
