@@ -26,6 +26,7 @@ _BETWEEN_AUDITS = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --between
 _SCHEDULES = "benchmarks/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/audits/run.py DATA --cases"
 _TRAINERS = "benchmarks/trainers/run.py DATA --rounds 6 --cases"
+_SLOW_TRAINERS = "benchmarks/trainers/run.py DATA --rounds 4 --cases"
 _SLOW_NETWORKS = "benchmarks/slow_networks/run.py DATA --cases"
 _RELATED = "benchmarks/related/run.py DATA --cases"
 SECTIONS = {
@@ -49,6 +50,8 @@ SECTIONS = {
     "host_time-jobs": "benchmarks/host_time/run.py DATA",
     "host_time-narrow": "benchmarks/host_time/run.py DATA --narrow",
     **{f"accuracy-{seed}": f"benchmarks/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
+    **{f"trainers-{case}": f"{_SLOW_TRAINERS} {case}" for case in ("sft-defaults", "dpo-defaults")},
+    "trainers-speech": f"{_TRAINERS} speech",
     "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
     "trainers-sft": f"{_TRAINERS} sft-packing-long",
     "trainers-grpo": f"{_TRAINERS} grpo",

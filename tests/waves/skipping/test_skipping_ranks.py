@@ -17,6 +17,7 @@ from tests.waves.microbatches.test_same_gradient import contrastive
 from wavelet.exchange import AllReduce, LocalSGD
 from wavelet.waves.kernels.dropout import Mask
 
+from .test_features import Encoder, masked_loss, series
 from .test_skipping import Products, labelled
 
 pytestmark = pytest.mark.distributed
@@ -162,3 +163,42 @@ def with_a_head(rank, size, how):
 def test_under_fsdp_a_head_that_stays_gathered_computes_only_the_labelled_tokens():
     found = run_all(with_a_head, 2, [("blocks",), ("only the root",), ("resharded",)])
     assert found == [(True, True), (True, True), (False, False)]
+
+
+def loss_of_features(model, batch):
+    return masked_loss(model, batch) + (batch["weights"] * model.first(batch["features"]).square().sum((1, 2))).mean()
+
+
+def features_of(rank, step):
+    return {**series(10 * step + rank), "weights": torch.full((10,), 0.001 * ((rank, step) == (1, LEAKING)))}
+
+
+def encoder():
+    model = Encoder()
+    del model.downsample
+    return model
+
+
+def train_on_features(rank, size):
+    schedule_as_large()
+    model, shares = encoder(), []
+    wrapped, optimizer = nn.parallel.DistributedDataParallel(model), torch.optim.SGD(model.parameters(), lr=0.1)
+    model.forward = lambda batch: loss_of_features(model, batch)
+    with wavelet.Wavelet(wrapped, optimizer, lambda wrapped, batch: wrapped(batch)) as engine:
+        for step in range(STEPS):
+            engine.step(features_of(rank, step))
+            shares.append(engine.schedule.computed)
+    return [each.detach() for each in model.parameters()], shares
+
+
+def test_ranks_skip_padded_features_and_correct_one_that_reads_them():
+    model = encoder()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in range(STEPS):
+        (sum(loss_of_features(model, features_of(rank, step)) for rank in range(2)) / 2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    (first, _), (second, shares) = run(train_on_features, 2)
+    assert_close(first, list(model.parameters()))
+    assert_same(first, second)
+    assert max(shares[:LEAKING]) < shares[LEAKING] == 1
