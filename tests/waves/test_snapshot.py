@@ -47,7 +47,7 @@ def test_a_change_is_named_and_undone(name):
     snapshot = Snapshot(model.named_modules())
     assert not list(snapshot.changes(by_value=True))
     CHANGES[name](model[0])
-    assert list(snapshot.changes(by_value=True)) == [(f"0.{name}", name == "queue")]
+    assert [change[:2] for change in snapshot.changes(by_value=True)] == [(f"0.{name}", name == "queue")]
     snapshot.restore()
     assert summary(model) == summary(stateful())
 

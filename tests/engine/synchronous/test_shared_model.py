@@ -46,7 +46,7 @@ def renormalize(model):
         (clamp, "gradient hook"),
         (count_in_buffer, "writes to 'calls'"),
         (count_in_attribute, "changes 'calls'"),
-        (add_noise, "differs"),
+        (add_noise, "draws random numbers"),
         (renormalize, "writes to 'words.weight'"),
     ],
 )

@@ -129,7 +129,7 @@ REFUSED_BY_THE_CHECK = {
     "caught side effect": (with_a_caught_side_effect, "a random generator of its own"),
     "Python draw": (with_a_python_draw, "random numbers from Python or NumPy"),
     "draw in the backward": (with_a_draw_in_the_backward, "the backward draws random numbers"),
-    "own mask": (with_a_mask_of_its_own, "differs"),
+    "own mask": (with_a_mask_of_its_own, "draws random numbers"),
     "own backward": (with_a_backward_of_its_own, "runs a backward of its own"),
     "running statistics": (with_running_statistics, "updates running statistics"),
     "outside tensor": (counting_its_calls, "writes to a tensor outside the model"),

@@ -68,7 +68,7 @@ REFUSED_BY_THE_CHECK = {
     "small parameter": (padding_in_a_small_gradient, "the loss depends on the padding"),
     "value": (padding_in_the_value, "the loss depends on the padding"),
     "caught side effect": (with_a_caught_side_effect, "a random generator of its own"),
-    "attribute": (keeping_a_statistic, "the forward changes 'statistic'"),
+    "attribute": (keeping_a_statistic, "the attribute 'statistic' depends on the padding"),
     "unseen operator": (bypassing_the_mode, "is called from code that skipping cannot see"),
 }
 

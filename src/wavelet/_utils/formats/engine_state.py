@@ -4,8 +4,8 @@ Version 3 gave whole batches to the waves, and version 4 divides them. Version 5
 Version 6 adds the terms of the loss to each verdict of the gradient check; a verdict without them is checked again.
 Version 7 stores each refusal with its code, where earlier ones have only a text.
 Version 8 adds the features "packed attention", "widened products", "fused GELU" and "overlapping batches". Its optional
-keys are "overlap", "early" and "kept_in" in skipping's verdicts, and "trimmed_work" in those of the gradient check. A
-cost may end with ``is_convolutional``, and a side with ``length_field``.
+keys are "overlap" in "in_place"; "early", "kept_in" and "casts_weights" in skipping's verdicts; and "trimmed_work" in
+those of the gradient check. A cost may end with ``is_convolutional``, and a side with ``length_field``.
 """
 
 from __future__ import annotations

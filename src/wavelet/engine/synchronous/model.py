@@ -28,6 +28,7 @@ from wavelet.waves.compiling import are_any_compiled, compiled_forward
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, NeedForOneCall, Refusal
 
+_HALVES = frozenset({torch.bfloat16, torch.float16})
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
 _COPIES_IF_TRAINED = 4
@@ -45,6 +46,7 @@ class Model:
         fabric_modules: those that Lightning Fabric has set up.
         size: the number of elements in all parameters.
         has_tokens: whether it has an embedding table.
+        has_16_bit_weights: whether any parameter is in bfloat16 or float16.
         others: the modules outside it that checks have seen the loss call, by their ids.
         need_for_one_call: why the loss must run once for each batch, if an audit or a forward has shown that.
 
@@ -100,6 +102,7 @@ class Model:
 
         self.buffers = self.tree.buffers
         self.has_tokens = bool(self.tree.of_kind(nn.Embedding))
+        self.has_16_bit_weights = not _HALVES.isdisjoint(map(attrgetter("dtype"), self.parameters))
         self.is_lazy = any(map(is_lazy, self.parameters))
         self._with_values = list(filterfalse(is_lazy, self.parameters)) if self.is_lazy else self.parameters
         self.size = sum(parameter.numel() for parameter in self._with_values)
@@ -140,10 +143,6 @@ class Model:
         """Whether a backward computes few weight gradients, as with LoRA."""
         trained = sum(parameter.numel() for parameter in self.parameters if parameter.requires_grad)
         return trained < _MOSTLY_FROZEN * self.size
-
-    def has_16_bit_weights(self) -> bool:
-        """Whether any parameter is in bfloat16 or float16."""
-        return not {torch.bfloat16, torch.float16}.isdisjoint(map(attrgetter("dtype"), self.parameters))
 
     def training_bytes(self) -> int:
         """Estimate the memory of the weights, their gradients and the optimizer's state."""

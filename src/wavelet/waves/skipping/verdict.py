@@ -32,6 +32,7 @@ class SkipVerdict:
         added: those among them that skipping has added.
         early: the names of the weights whose layers have computed all real tokens in the check, and so need not wait.
         kept_in: the attributes of modules in which an audit has found the plain loop's values after the forward.
+        casts_weights: whether a check has seen the forward make 16-bit copies of weights.
         is_compared: whether skipping has matched the plain loop since the last check.
         idle: the elements of a batch in which no operator was large enough to rewrite.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
@@ -48,6 +49,7 @@ class SkipVerdict:
     added: set[str] = field(default_factory=set)
     early: set[str] = field(default_factory=set)
     kept_in: set[str] = field(default_factory=set)
+    casts_weights: bool = False
     is_compared: bool = False
     idle: int = 0
     per_token: float = 0.0
@@ -69,6 +71,11 @@ class SkipVerdict:
         """Keep what the forward without skipping has shown."""
         self.forward = forward
         self.workload = workload
+        self.casts_weights |= forward.casts_weights
+
+    def note_casts(self) -> None:
+        """Note that the gradient check has seen an autocast inside the forward."""
+        self.casts_weights = True
 
     def note_parts(self, used: set[Feature], per_token: float, operators: set[str], added: set[str]) -> None:
         """Keep what the forward with skipping has shown."""
@@ -133,6 +140,7 @@ class SkipVerdict:
             "operators": sorted(self.operators),
             "added": sorted(self.added),
             "early": sorted(self.early),
+            "casts_weights": self.casts_weights,
             "kept_in": sorted(self.kept_in),
             # The format has the norm and the loss of a comparison, or zeros before one.
             "norm": float(self.is_compared),
@@ -158,6 +166,7 @@ class SkipVerdict:
             added=set(state["added"]),
             early=set(state.get("early", ())),
             kept_in=set(state.get("kept_in", ())),
+            casts_weights=state.get("casts_weights", False),
             is_compared=bool(state["norm"]),
             idle=state["idle"],
             per_token=state["per_token"],

@@ -106,7 +106,7 @@ def test_one_time_setup_does_not_keep_the_first_batch_whole():
 def test_setup_that_depends_on_the_samples_sees_all_of_them():
     model, batch = SetUp(lambda ids: ids.float().mean()), texts(0, 48, longest=40)
     with wavelet.Wavelet(model, None, next_token, budget="5MiB") as engine:
-        assert_plain(engine, model, next_token, batch, path="inside")
+        assert_plain(engine, model, next_token, batch, path="inside skipping")
     assert model.table == batch["ids"].float().mean()
 
 

@@ -208,13 +208,7 @@ def test_a_module_that_couples_samples_leaves_the_microbatches_to_those_inside_i
     model = Coupled(COUPLINGS[case])
     with wavelet.Wavelet(model, None, of_coupled, budget=4 * MIB) as engine:
         for seed in range(2):
-            assert_plain(
-                engine,
-                model,
-                of_coupled,
-                batch_of(seed),
-                path="inside" if case == "an attribute" else "inside skipping",
-            )
+            assert_plain(engine, model, of_coupled, batch_of(seed), path="inside skipping")
             assert inside(engine) == ["text"]
 
 

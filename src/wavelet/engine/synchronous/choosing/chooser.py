@@ -202,10 +202,11 @@ class Chooser:
         if verdict is None:
             fast, unskipped = None, retry.refusals.get(Feature.TOKENS)
         else:
-            has_16_bits = self._casts_weights(verdict) or self._model.has_16_bit_weights()
-            if has_16_bits:
+            if verdict.evidence.cost is not None:
+                self.fast_paths.note_cost(context, verdict.evidence.cost)
+            fast, unskipped = self.fast_paths.choose(context, split, retry)
+            if self.fast_paths.has_16_bits(context):
                 self._warn_if_16_bits_are_slower()
-            fast, unskipped = self.fast_paths.choose(context, split, retry, has_16_bits=has_16_bits)
         if unskipped is not None and not unskipped.repeats(split.refusal):
             consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
             split = split.with_note(f"{consequence} because {unskipped.text}")

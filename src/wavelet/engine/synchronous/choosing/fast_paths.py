@@ -68,6 +68,17 @@ class FastPaths:
             return False
         return self._model.batch_norm() is None  # its statistics would include the skipped tokens
 
+    def has_16_bits(self, context: BatchContext) -> bool:
+        """Whether the forward computes in 16 bits. Only a check shows an autocast inside the model or the loss."""
+        verdict = self.verdicts.get(context.kind)
+        is_cast = is_autocast(self._model, self._options) or (verdict is not None and verdict.casts_weights)
+        return is_cast or self._model.has_16_bit_weights
+
+    def note_cost(self, context: BatchContext, measured: cost.Cost) -> None:
+        """Keep what the gradient check has found of that, for a model that has no check for skipping."""
+        if measured.casts_weights:
+            self._verdict_on(context).note_casts()
+
     def obstacle(self, context: BatchContext, retry: Retry) -> Refusal | None:
         """Return why no check could allow this batch to skip, if none could."""
         return self._against_fast_path(context) or retry.refusals.get(TOKENS)
@@ -107,26 +118,24 @@ class FastPaths:
         with self._model.without_ddp():
             return self.skipper.check(request)
 
-    def choose(
-        self, context: BatchContext, split: Split, retry: Retry, *, has_16_bits: bool
-    ) -> tuple[FastPath | None, Refusal | None]:
+    def choose(self, context: BatchContext, split: Split, retry: Retry) -> tuple[FastPath | None, Refusal | None]:
         """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
         if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
             return None, None
         if not self.wants_skipping(context):
-            return self._without_skipping(context, split, retry, has_16_bits=has_16_bits), self._unmarked(context)
+            return self._without_skipping(context, split, retry), self._unmarked(context)
         outcome = self.obstacle(context, retry) or self._skipping(context, split, retry)
         if isinstance(outcome, FastPath):
             return outcome, None
         if is_lasting(outcome):  # the same causes speak against the other parts
             return None, outcome
-        return self._without_skipping(context, split, retry, has_16_bits=has_16_bits), outcome
+        return self._without_skipping(context, split, retry), outcome
 
     def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
         """Describe a batch that would skip."""
         tuning = self._options.tuning
         sharded = self._model.sharded_modules()
-        parts = {TOKENS, SELECTION, *self._kernels(beside_skipping=True)}
+        parts = {TOKENS, SELECTION, *self._kernels(context, beside_skipping=True)}
         if tuning.fast_dropout:
             parts.add(DROPOUT)
         if tuning.chunk_loss:
@@ -230,9 +239,7 @@ class FastPaths:
             gpu=self._model.device,
         )
 
-    def _without_skipping(
-        self, context: BatchContext, split: Split, retry: Retry, *, has_16_bits: bool
-    ) -> FastPath | None:
+    def _without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
         """Return the fast dropout and the fast kernels alone, if the batch may gain from any."""
         verdict = self._verdict_on(context)
         if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
@@ -243,9 +250,7 @@ class FastPaths:
             return None
         if context.elements < _LARGER_THAN_IDLE * verdict.idle:
             return None
-        parts = self._kernels(beside_skipping=False)
-        if not has_16_bits:  # or every model would have its operators intercepted, and be audited for that
-            parts.discard(Feature.WIDENED_PRODUCTS)
+        parts = self._kernels(context, beside_skipping=False)
         if self._options.tuning.fast_dropout and any(module.training for module in self._model.modules):
             parts.add(DROPOUT)
         parts = verdict.allowed(parts) - retry.refusals.keys()
@@ -253,11 +258,12 @@ class FastPaths:
             return None
         return FastPath(verdict, parts)
 
-    def _kernels(self, *, beside_skipping: bool) -> set[Feature]:
+    def _kernels(self, context: BatchContext, *, beside_skipping: bool) -> set[Feature]:
         """Return the features of the kernels that are switched on and suit the model."""
         kernels = [kernel for kernel in KERNELS if kernel.runs_beside_skipping or not beside_skipping]
         switched_on = [kernel for kernel in kernels if self._options.tuning.is_on(kernel.option)]
-        return {kernel.feature for kernel in switched_on if kernel.suits(self._model.modules)}
+        features = {kernel.feature for kernel in switched_on if kernel.suits(self._model.modules)}
+        return features if self.has_16_bits(context) else features - {Feature.WIDENED_PRODUCTS}
 
     def _against_fast_path(self, context: BatchContext) -> Refusal | None:
         """Return why no operator may be rewritten in this kind of batch, if none may."""
