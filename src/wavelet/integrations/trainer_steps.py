@@ -198,7 +198,7 @@ class TrainerSteps:
                     stack.enter_context(replaced(trainer, name, recording.postponed(name, getattr(trainer, name))))
             else:
                 stack.enter_context(trl.whole_metrics(trainer, inputs, metrics))
-            with trainer.compute_loss_context_manager():
+            with trl.without_switching_checkpointing(trainer), trainer.compute_loss_context_manager():
                 return self._plain_loss(model, copy.copy(inputs), **kwargs)
 
     def _as_mean(self, whole: Any, inputs: Any, kwargs: dict[str, Any], recording: Recording) -> dict[str, Any]:

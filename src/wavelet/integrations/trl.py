@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -66,6 +66,16 @@ def split_pairs(batch: Mapping[str, Any]) -> tuple[int, Callable[[list[int]], An
     return count, select
 
 
+def without_switching_checkpointing(trainer: Any) -> AbstractContextManager[Any]:
+    """Surround a loss that turns checkpointing off and on around its reference, which TRL does only to avoid a warning.
+
+    That leaves new hooks in the modules, so the batch could neither be split nor skip tokens.
+    """
+    if not is_a(trainer, "DPOTrainer", "KTOTrainer"):
+        return nullcontext()
+    return replaced_attributes(trainer.model, **dict.fromkeys(_CHECKPOINTING_SWITCHES, lambda *_, **__: None))
+
+
 @contextmanager
 def separate_metrics(trainer: Any) -> Iterator[dict[str, list[float]]]:
     """Collect the training metrics apart from the trainer's, and count tokens from zero."""
@@ -100,12 +110,7 @@ def whole_metrics(trainer: Any, inputs: Mapping[str, Any], parts: Parts) -> Iter
 def recorded_metrics(trainer: Any, inputs: Mapping[str, Any], recording: Recording, parts: Parts) -> Iterator[None]:
     """Record the metrics of a microbatch. The engine merges those of an unknown kind, which then go into ``parts``."""
     weights = _weights(trainer, inputs)
-    with _on_this_rank(trainer) as metrics, ExitStack() as stack:
-        if is_a(trainer, "DPOTrainer", "KTOTrainer"):
-            # TRL turns checkpointing off and on around its reference only to avoid a warning. That leaves new objects
-            # in the modules, which would fail the check.
-            switches = dict.fromkeys(_CHECKPOINTING_SWITCHES, lambda *_, **__: None)
-            stack.enter_context(replaced_attributes(trainer.model, **switches))
+    with _on_this_rank(trainer) as metrics:
         yield
     parts.clear()
     append = recording.postponed("metric", lambda name, value: parts.setdefault(name, []).append((value, 1)))

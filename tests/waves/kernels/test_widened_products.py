@@ -7,10 +7,12 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import wavelet
 from tests.support.texts import Text, assert_close, classify, gradients, path_of, texts
 from wavelet._utils._torch import processor
+from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.kernels.widened_products import WidenedProducts, widened_product
 from wavelet.waves.ledger import Ledger
 
@@ -57,6 +59,35 @@ def test_a_product_and_its_gradients_are_torchs(func, is_cast, dtype):
 )
 def test_other_calls_are_left_to_torch(inputs, weight, bias):
     assert widened_product(Ledger({WidenedProducts.feature}), F.linear, (inputs, weight, bias), {}) is None
+
+
+class HalfProducts(TorchDispatchMode):
+    """Counts the products that reach torch's 16-bit kernel."""
+
+    count = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        self.count += "mm" in func.overloadpacket.__name__ and args[0].element_size() == 2
+        return func(*args, **(kwargs or {}))
+
+
+PRODUCTS = {
+    "mm": lambda left, right: left @ right,
+    "addmm": lambda left, right: torch.addmm(right[0], left, right, beta=0.5, alpha=2),
+    "bmm": lambda left, right: left[None] @ right[None],
+    "out": lambda left, right: torch.mm(left, right, out=left.new_zeros(40, 50)[:, :48]),
+}
+
+
+@pytest.mark.parametrize("may_widen", [False, True])
+@pytest.mark.parametrize("name", PRODUCTS)
+def test_a_check_rounds_as_torch_does_without_its_slow_kernel(name, may_widen):
+    torch.manual_seed(0)
+    left, right = torch.randn(40, 64).bfloat16(), torch.randn(64, 48).bfloat16()
+    with HalfProducts() as slow, Sandbox(nn.Identity(), may_widen=may_widen):
+        found = PRODUCTS[name](left, right)
+    torch.testing.assert_close(found, PRODUCTS[name](left, right), rtol=1e-2, atol=1e-2)
+    assert slow.count == (not may_widen)
 
 
 @pytest.mark.parametrize("reentrant", [None, False, True])

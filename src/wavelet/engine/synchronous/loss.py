@@ -14,6 +14,7 @@ from wavelet.devices import move
 from wavelet.devices.device import autocasting
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.model import Model
+from wavelet.waves.checks.probe import Precision
 from wavelet.waves.loss import split_result
 
 
@@ -21,6 +22,11 @@ def run_loss(model: Model, options: Options, batch: Any) -> tuple[Tensor, float 
     """Call the loss function on the model's device, compiled and under autocast if the options say so."""
     with model.compiled(), autocasting(model.device, options.autocast):
         return split_result(call_with_room(delegate, options.loss, model.module, move(batch, model.device)))
+
+
+def precision_of_checks(options: Options) -> Precision:
+    """Return how checks and audits may compute in 16 bits."""
+    return Precision(options.autocast, may_widen=options.request is None)
 
 
 def is_autocast(model: Model, options: Options) -> bool:

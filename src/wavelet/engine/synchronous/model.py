@@ -22,13 +22,13 @@ from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_dd
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet._utils.fabric import fabric_modules
+from wavelet.devices.products.widened import HALVES
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import are_any_compiled, compiled_forward
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, NeedForOneCall, Refusal
 
-_HALVES = frozenset({torch.bfloat16, torch.float16})
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
 _COPIES_IF_TRAINED = 4
@@ -102,7 +102,7 @@ class Model:
 
         self.buffers = self.tree.buffers
         self.has_tokens = bool(self.tree.of_kind(nn.Embedding))
-        self.has_16_bit_weights = not _HALVES.isdisjoint(map(attrgetter("dtype"), self.parameters))
+        self.has_16_bit_weights = not {*HALVES}.isdisjoint(map(attrgetter("dtype"), self.parameters))
         self.is_lazy = any(map(is_lazy, self.parameters))
         self._with_values = list(filterfalse(is_lazy, self.parameters)) if self.is_lazy else self.parameters
         self.size = sum(parameter.numel() for parameter in self._with_values)

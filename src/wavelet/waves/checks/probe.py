@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -56,6 +56,18 @@ FLOOR = 10
 difference is measured against at least the size at the first check, divided by this."""
 
 _Extra = TypeVar("_Extra")
+
+
+class Precision(NamedTuple):
+    """How a check may compute in 16 bits.
+
+    Args:
+        autocast: that of the real forwards, for a model that needs it, such as a 16-bit encoder with a float32 head.
+        may_widen: as for the `Sandbox`.
+    """
+
+    autocast: torch.dtype | None
+    may_widen: bool
 
 
 @dataclass
@@ -98,6 +110,7 @@ class Probe:
         self._start: tuple[LossState, RandomState] | None = None
         self._autocast: torch.dtype | None = None  # of all forwards, once the first has ended
         self._last_resort: torch.dtype | None = None
+        self._may_widen = False
         self.state = state
         self.tolerance = TOLERANCE if self._device.type == "cpu" else TOLERANCE_ON_GPU
         self.output_tolerance = self.tolerance
@@ -109,9 +122,9 @@ class Probe:
         """
         self._start = loss_state, RandomState(self._engine_device)
 
-    def allow_autocast(self, dtype: torch.dtype | None) -> None:
-        """Name that of the real forwards, for a model that needs it, such as a 16-bit encoder with a float32 head."""
-        self._last_resort = dtype
+    def allow(self, precision: Precision) -> None:
+        """Say how the forwards may compute in 16 bits."""
+        self._last_resort, self._may_widen = precision
 
     def forward(self, run: Callable[[], tuple[Tensor, _Extra]]) -> Probed[_Extra]:
         """Call ``run``, which returns a loss and anything else. Raises `Refused` if it breaks rule 2."""
@@ -136,6 +149,7 @@ class Probe:
             self._model,
             lets_fsdp_work=self._is_sharded,
             may_write=lambda tensor: may_keep_values and self.state.is_small_attribute(tensor),
+            may_widen=self._may_widen,
         )
         first_node = next_node_number()
         clear_cached_weights()
@@ -226,7 +240,7 @@ class Checker:
     Args:
         model, loss, device: the engine's.
         others: where to note the modules outside the model that the loss calls, by their ids.
-        autocast: the engine's option.
+        precision: as the engine's options say. An autocast around its call is found at each check.
         has_one_forward: whether a batch with the checked feature does, as `Probe.expect_one_forward` says.
 
     Attributes:
@@ -240,7 +254,7 @@ class Checker:
         loss: Callable[[nn.Module, Any], Any],
         device: Device,
         others: MutableMapping[int, nn.Module],
-        autocast: torch.dtype | None = None,
+        precision: Precision,
         *,
         has_one_forward: bool = False,
     ) -> None:
@@ -248,7 +262,7 @@ class Checker:
         self._loss = loss
         self._device = device
         self._others = others
-        self._autocast = autocast
+        self._precision = precision
         self._has_one_forward = has_one_forward
         self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
         self.checking = False
@@ -269,7 +283,7 @@ class Checker:
                 probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
                 without_autocast(self._device.device),
             ):
-                probe.allow_autocast(self._autocast or callers_autocast)
+                probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
                 if self._has_one_forward:
                     probe.expect_one_forward(loss_state)
                 try:

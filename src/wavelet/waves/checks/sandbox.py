@@ -7,6 +7,7 @@ The sandbox is a dispatch mode, so it sees each operator before that runs. Its r
 2. Collectives and a backward inside the forward cannot be undone, and are refused at once.
 3. Dropout is off, but the modules stay in training mode, so what a loss does only in training is checked too.
 4. A refusal is raised again at the end, since the loss function may catch the exception.
+5. A processor without 16-bit units may multiply in float32, which rounds alike in a tenth of the time.
 
 For example, ``self.queue[:8] = keys`` dispatches ``copy_`` on a view of a buffer. Its storage was not allocated here,
 so its eight rows are saved and later restored, and the check fails with "the forward writes to 'queue'".
@@ -25,6 +26,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch import processor
 from wavelet._utils._torch.autograd import ActivationDropped, is_in_backward, not_a_users_hook
 from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import (
@@ -35,6 +37,7 @@ from wavelet._utils._torch.tensors import (
     unknown_higher_order,
 )
 from wavelet._utils.blame import delegate
+from wavelet.devices.products.widened import HALVES, can_be_widened, run_widened
 from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.cost import Cost, work_of
 from wavelet.waves.batch.operator_counts import OperatorCounts
@@ -49,7 +52,6 @@ MAX_KEPT_ELEMENTS = 64
 """The largest activation that `DroppedActivations` keeps. The loss's divisors and the weights of its terms fit."""
 
 OWN_BACKWARD = Refusal(Code.OWN_BACKWARD, "the loss function runs a backward of its own")
-_HALVES = (torch.bfloat16, torch.float16)
 _COPIES = ("clone", "cat", "stack", "index", "index_select", "gather", "embedding", "_to_copy", "copy_", "lift_fresh")
 """Operators that only move values, so that a result in 16 bits is exact unless an input has 32."""
 _READ_WEIGHTS = ("mm", "addmm", "convolution")
@@ -142,6 +144,7 @@ class Sandbox(EagerDispatchMode):
         lets_fsdp_work: whether FSDP may gather and free weights, since all ranks check together.
         allows_writes: whether what rule 1 undoes is no reason to refuse, as in an audit.
         may_write: tells whether that holds for a write to one tensor.
+        may_widen: whether there is memory for the copies of rule 5, which a budget has not measured.
 
     Attributes:
         counts, arrangements, random_branches: of the forward's operators.
@@ -159,12 +162,14 @@ class Sandbox(EagerDispatchMode):
         lets_fsdp_work: bool = False,
         allows_writes: bool = False,
         may_write: Callable[[Tensor], bool] = lambda tensor: False,
+        may_widen: bool = False,
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._model = model
         self._lets_fsdp_work = lets_fsdp_work
         self._allows_writes = allows_writes
         self._may_write = may_write
+        self._widens = may_widen and processor.lacks_16_bit_units()
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._allocated: set[int] = set()  # the ids of storages, as in the next
         self._rounded: set[int] = set()
@@ -203,7 +208,10 @@ class Sandbox(EagerDispatchMode):
             return self._masks.fill(args[0], arguments.get("p", _DEFAULT_KEEP))
         _set_dropout_to_zero(operator, arguments)
         positional = list(arguments.values())[: len(args)]
-        result = delegate(func, *positional, **{name: arguments[name] for name in kwargs})
+        if self._widens and can_be_widened(operator.name, args):
+            result = delegate(run_widened, func, args, kwargs)
+        else:
+            result = delegate(func, *positional, **{name: arguments[name] for name in kwargs})
         if self._masks.undecided is not None:
             self._masks.after(args, result)
         self._note(operator, args, arguments, result)
@@ -327,7 +335,7 @@ class Sandbox(EagerDispatchMode):
             self.counts.add_quantized(args[0], made[0])
         self.arrangements.add(operator.name, arguments)
         self.random_branches.add(operator.name, args, result)
-        if operator.name == "_to_copy" and isinstance(args[0], nn.Parameter) and made[0].dtype in _HALVES:
+        if operator.name == "_to_copy" and isinstance(args[0], nn.Parameter) and made[0].dtype in HALVES:
             self.casts_weights = True
         if operator.name in _READ_WEIGHTS and made and not self.freezes:
             self.freezes = not all(parameter.requires_grad for parameter in self._trained)
@@ -335,7 +343,7 @@ class Sandbox(EagerDispatchMode):
     def _follow_rounding(self, name: str, arguments: dict[str, Any], made: list[Tensor], written: list[Tensor]) -> None:
         """Mark the results as rounded if the operator computes in 16 bits, or if any of its inputs is marked."""
         results = (*made, *written)
-        has_half_result = any(tensor.dtype in _HALVES for tensor in results)
+        has_half_result = any(tensor.dtype in HALVES for tensor in results)
         if not has_half_result and not self._rounded:
             return
         inputs = [tensor for value in arguments.values() for tensor in _tensors_in(value)]

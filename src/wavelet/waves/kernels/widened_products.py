@@ -13,12 +13,11 @@ from torch.nn import functional as F
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.interception import not_intercepting
 from wavelet._utils._torch.tensors import is_plain_memory
-from wavelet.devices.products.widened import WidenedProduct
+from wavelet.devices.products.widened import HALVES, WidenedProduct
 from wavelet.waves.kernels.interface import Handler, Kernel
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
-HALVES = torch.bfloat16, torch.float16
 MIN_WEIGHTS = 4096
 """A smaller layer does not pay for the Python code around it. An adapter of rank 8 on 512 features does."""
 

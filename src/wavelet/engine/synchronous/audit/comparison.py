@@ -250,9 +250,9 @@ class BatchComparison:
         self._reference = self._run_plainly(batch)
         self._device.give_back()
 
-    def _run_plainly(self, batch: Any) -> Reference:
+    def _run_plainly(self, batch: Any, rounding: OtherRounding | None = None) -> Reference:
         traces, self._traces = self._traces, False
-        return run_plainly(self._workspace, self._device, batch, self._request, traces=traces)
+        return run_plainly(self._workspace, self._device, batch, self._request, traces=traces, rounding=rounding)
 
     def _errors_of(self, found: BatchOutcome) -> dict[str, float]:
         assert self._reference is not None
@@ -275,8 +275,8 @@ class BatchComparison:
         left = errors
         for index, sign in enumerate((1, -1)):
             if index == len(self._rounding):
-                with _inconclusive_if_it_raises(), OtherRounding(sign):
-                    disturbed = self._run_plainly(self._batch)
+                with _inconclusive_if_it_raises():
+                    disturbed = self._run_plainly(self._batch, OtherRounding(sign))
                 self._rounding.append(self._errors_of(disturbed.outcome))
             rounding = self._rounding[index]
             # A variable that differs between plain runs, such as a duration, says nothing about this way.

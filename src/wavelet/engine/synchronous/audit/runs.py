@@ -24,7 +24,7 @@ from wavelet.engine.synchronous.audit.logits import reusing_gradients
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_attributes, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.loss import run_loss
+from wavelet.engine.synchronous.loss import precision_of_checks, run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
@@ -32,6 +32,7 @@ from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.checks.projection import Projection, projected, projector
+from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
@@ -59,7 +60,13 @@ class Reference(NamedTuple):
 
 
 def run_plainly(
-    workspace: Workspace, device: Device, batch: Any, request: GradientRequest, *, traces: bool = False
+    workspace: Workspace,
+    device: Device,
+    batch: Any,
+    request: GradientRequest,
+    *,
+    traces: bool = False,
+    rounding: OtherRounding | None = None,
 ) -> Reference:
     """Run a batch as the plain loop does, in little memory. If it ``traces``, it finds all modules that it uses.
 
@@ -75,6 +82,8 @@ def run_plainly(
         stack.callback(activations.close)
         stack.enter_context(model.without_ddp())
         sandbox, state, loss_state = stack.enter_context(traceless(workspace, device, model.others.values()))
+        if rounding is not None:  # inside the sandbox, it sees each product in the precision that the loss asks for
+            stack.enter_context(rounding)
         state.add_named_by(workspace.options.loss)
         num_named = len(state.called)
         first_node = next_node_number()
@@ -163,7 +172,8 @@ def traceless(
     """Surround calls of the loss function that must leave no trace. ``watches`` is as for `rehearsal`."""
     model = workspace.model
     is_gathering = bool(model.sharded_modules())
-    sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True)
+    may_widen = precision_of_checks(workspace.options).may_widen
+    sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True, may_widen=may_widen)
     with ExitStack() as stack:
         stack.enter_context(eager())
         loss_state = stack.enter_context(LossState(workspace.options.loss, model.module))

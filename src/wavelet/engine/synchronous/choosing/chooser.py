@@ -21,7 +21,7 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.fast_paths import FastPaths, is_lasting
 from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS, Shortcuts
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.loss import is_autocast
+from wavelet.engine.synchronous.loss import is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
 from wavelet.exchange.counts import REPORTED
 from wavelet.waves import schedules
@@ -79,7 +79,7 @@ class Chooser:
         self._has_warned_of_calls = False
         self._has_warned_of_16_bits = False
         self.verdicts = {} if verdicts is None else verdicts
-        self.splitter = Splitter(model.module, options.loss, device, model.others, options.autocast)
+        self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         self.fast_paths = FastPaths(model, device, options)
 
         tuning = options.tuning

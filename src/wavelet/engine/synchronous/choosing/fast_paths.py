@@ -8,7 +8,7 @@ from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.loss import is_autocast
+from wavelet.engine.synchronous.loss import is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch import cost, sharing
 from wavelet.waves.batch.cost import elements_of
@@ -59,7 +59,8 @@ class FastPaths:
         self._options = options
         self._is_cpu = isinstance(device, Cpu)
         self._has_budget = options.request is not None
-        self.skipper = Skipper(model.module, options.loss, device, model.others, options.autocast, has_one_forward=True)
+        precision = precision_of_checks(options)
+        self.skipper = Skipper(model.module, options.loss, device, model.others, precision, has_one_forward=True)
         self.verdicts: dict[str, SkipVerdict] = {}
 
     def wants_skipping(self, context: BatchContext) -> bool:
