@@ -95,6 +95,12 @@ def test_dpo_with_lora(tmp_path):
     )
 
 
+def test_dpo_with_lora_skips_in_whole_batches_under_checkpointing(tmp_path):
+    data, whole = rows(21, "prompt", "chosen", "rejected"), {"microbatches": 1, "skip": True}
+    schedules = compare(tmp_path, "DPO", data, lora, whole, gradient_checkpointing=True)
+    assert all(each.computed < 1 for each in schedules)
+
+
 def test_reward_with_margins(tmp_path):
     data = rows(13, "chosen", "rejected", margin=[number / 10 for number in range(13)])
     assert all(each.microbatches > 1 for each in compare(tmp_path, "Reward", data))
