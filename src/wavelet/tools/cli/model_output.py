@@ -1,4 +1,4 @@
-"""Writes the trained model to the place that ``--model`` names."""
+"""Writes the trained model to the place that ``--output`` names."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def _check_folder(path: Path, force: bool) -> None:
             raise CommandError(f"{path} is not empty; add --force to overwrite the model in it")
         tempfile.TemporaryFile(dir=path if path.exists() else path.parent).close()
     except OSError as error:
-        raise CommandError(f"--model {path} must be a folder that can be written ({error.strerror})") from error
+        raise CommandError(f"--output {path} must be a folder that can be written ({error.strerror})") from error
 
 
 def _check_same_kind(path: Path, adapter_only: bool) -> None:
