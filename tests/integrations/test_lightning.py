@@ -18,6 +18,7 @@ from torchmetrics.classification import MulticlassAccuracy
 import wavelet
 from tests.exchange.ranks import command
 from tests.support import models
+from tests.waves.skipping.test_features import real_positions, series
 from wavelet.integrations import pytorch_lightning as other_name
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
 from wavelet.waves.batch import cost
@@ -574,3 +575,30 @@ def test_two_ranks_have_the_same_weights_and_resume_bitwise(tmp_path):
     for other in (second, resumed, also):
         models.assert_same(first, other)
     models.assert_same(apart, the_other)
+
+
+class OnFeatures(LightningModule):
+    """It passes no mask to any module, and keeps its losses."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net, self.losses = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 1)), []
+
+    def training_step(self, batch):
+        loss = self.net(batch["features"])[real_positions(batch)].square().mean()
+        self.losses.append(loss.detach())
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def test_a_step_that_keeps_its_losses_skips_padded_features():
+    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    ours, plain, strategy = OnFeatures(), OnFeatures(), WaveletStrategy()
+    for module, chosen in ((ours, strategy), (plain, "auto")):
+        trainer = Trainer(max_epochs=1, strategy=chosen, accelerator="cpu", **quiet)
+        trainer.fit(module, DataLoader(list(map(series, range(3))), batch_size=None))
+    torch.testing.assert_close(ours.losses, plain.losses)
+    assert strategy.last_schedule.computed < 1

@@ -56,6 +56,20 @@ MUTANTS = [
         f"{TESTS}::test_a_value_that_is_kept_only_outside_of_audits_is_the_plain_loops",
     ),
     Mutant(
+        "kept-independent",
+        "engine/synchronous/audit/comparison.py",
+        'raise Refused(Code.DIFFERENT_RESULT, f"the {min(names)}',
+        'Refused(Code.DIFFERENT_RESULT, f"the {min(names)}',
+        f"{TESTS}::test_a_slow_average_that_includes_the_padding_is_the_plain_loops",
+    ),
+    Mutant(
+        "kept-independence-required",
+        "engine/synchronous/audit/comparison.py",
+        "self._require_independent_values(candidate, found)",
+        "pass",
+        f"{TESTS}::test_a_slow_average_that_includes_the_padding_is_the_plain_loops",
+    ),
+    Mutant(
         "kept-without-audits",
         "engine/synchronous/choosing/fast_paths.py",
         "is_audited=tuning.audit is not None",

@@ -10,6 +10,13 @@ ODD = "tests/engine/synchronous/audit/test_odd_batches.py"
 
 MUTANTS = [
     Mutant(
+        "random-data",
+        "waves/checks/probe.py",
+        "self._start is None and sandbox.has_random_data()",
+        "False",
+        "tests/waves/checks/test_random_data.py::test_a_whole_batch_that_skips_draws_the_plain_loops_numbers",
+    ),
+    Mutant(
         "state-after-check",
         "waves/checks/probe.py",
         "LossState(self._loss, self._model)",

@@ -28,7 +28,11 @@ def bernoulli_mask(model, batch):
     return F.cross_entropy(features * torch.empty_like(features).bernoulli_(0.5), batch["classes"])
 
 
-@pytest.mark.parametrize("loss", [masking, stochastic_depth, bernoulli_mask])
+def masking_that_has_not_begun(model, batch):
+    return classify(model, {**batch, "ids": batch["ids"].masked_fill(torch.rand(batch["ids"].shape) < 0.0, 1)})
+
+
+@pytest.mark.parametrize("loss", [masking, stochastic_depth, bernoulli_mask, masking_that_has_not_begun])
 def test_a_whole_batch_that_skips_draws_the_plain_loops_numbers(loss):
     model = Text()
     with wavelet.Wavelet(model, None, loss) as engine:
@@ -42,6 +46,17 @@ def test_a_whole_batch_that_skips_draws_the_plain_loops_numbers(loss):
             assert torch.equal(state, torch.get_rng_state())
             assert path_of(engine.schedule) == "whole skipping", engine.schedule
     assert "the forward draws random numbers other than dropout masks" in engine.schedule.reason
+
+
+def test_a_dropout_mask_is_recognized_although_a_deferred_layer_runs_before_its_product():
+    def loss(model, batch):
+        hidden = model.words(batch["ids"])
+        branch = model.layers[0].out(hidden) * hidden.new_empty(len(hidden), 1, 1).bernoulli_(0.5) / 0.5
+        return F.cross_entropy(F.linear((hidden + branch)[:, 0], model.words.weight), batch["classes"])
+
+    with wavelet.Wavelet(Text(), None, loss, microbatches=1, skip=True) as engine:
+        engine.backward(texts())
+    assert path_of(engine.schedule) == "whole skipping", engine.schedule
 
 
 def test_dropout_and_an_idle_layer_drop_do_not_hide_coupled_samples():

@@ -160,6 +160,29 @@ def test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops(loss, on_from
     assert "'last'" in schedules[on_from].reason or "'kept' depends on the padding" in schedules[on_from].reason
 
 
+@pytest.mark.parametrize("is_on_module", [True, False])
+def test_a_slow_average_that_includes_the_padding_is_the_plain_loops(is_on_module):
+    """One step changes it by less than the tolerance."""
+
+    def loss(model, batch):
+        scores = logits(model, batch)
+        step = 1e-7 * scores.detach().double().square().mean()
+        if is_on_module:
+            model.average = model.average + step
+        else:
+            averages[0] = averages[0] + step
+        return loss_of(scores, batch)
+
+    model = Text(depth=1)
+    averages = [torch.ones((), dtype=torch.float64)]
+    model.average = averages[0]
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        engine.backward(texts())
+    change = (model.average if is_on_module else averages[0]) - 1
+    torch.testing.assert_close(1e7 * change, logits(model, texts()).detach().double().square().mean())
+    assert "depends on the padding" in engine.schedule.reason
+
+
 @pytest.mark.without_audits("that is the subject")
 def test_without_audits_no_value_may_be_kept():
     schedules = schedules_of(written_after_assignment, on_from=1, microbatches=1, skip=True)

@@ -5,11 +5,11 @@ drawn in the same way, but choose what the loss is a mean over. Turning that one
 mask counts as dropout only by what is done with it:
 
 1. It is drawn inside ``torch.nn``, which also has variants that scale in other ways, such as alpha dropout; or
-2. the very next operator divides it by ``keep``, which gives it a mean of one; or
-3. the very next operator multiplies it with another tensor, and the one after that divides the product by ``keep``.
+2. the next operator that uses it divides it by ``keep``, which gives it a mean of one; or
+3. that operator multiplies it with another tensor, and the very next one divides the product by ``keep``.
 
 Since that shows only afterwards, each mask first holds ``keep`` everywhere, which the division turns into one. If any
-other operator follows, the mask is drawn after all, and its product is computed again. For example, stochastic depth
+other operator uses it, the mask is drawn after all, and its product is computed again. For example, stochastic depth
 draws a mask of shape (batch, 1, 1) with ``keep=0.9`` and calls ``mask.div_(0.9)``, so the check sees ones.
 """
 
@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.tensors import storage_id, tree_leaves
 
 _PASSES_OPERATORS_ON = ("torch._", "torch.utils.", "wavelet.waves.", "wavelet._utils.")
 """The modules whose frames lie between an operator's caller and the sandbox."""
@@ -54,6 +55,7 @@ class DropoutMasks:
 
     def fill(self, mask: Tensor, keep: float) -> Tensor:
         """Stand in for ``mask.bernoulli_(keep)``."""
+        self.draw()
         if not _is_called_by_torch_nn():
             self.undecided = _Undecided(mask, keep)
         return mask.fill_(keep)
@@ -64,15 +66,18 @@ class DropoutMasks:
         if name == "detach" and saved_tensor_hooks() is not None:  # a hook saves an operand of the coming operator
             return
         mask, keep, _, product = self.undecided
+        if product is None and not _uses(args, mask):  # such as a deferred layer that is computed for the product
+            return
         if _divides(name, args, mask if product is None else product, keep):
             self.undecided = None
         elif product is not None or not _multiplies(name, args, mask):
             self.draw()
 
     def after(self, args: tuple[Any, ...], result: Tensor) -> None:
-        """Note the product, which is the only operator that `before` lets pass without a decision."""
+        """Note the product, which is the only use of the mask that `before` lets pass without a decision."""
         assert self.undecided is not None
-        self.undecided = self.undecided._replace(factors=args, product=result)
+        if _uses(args, self.undecided.mask):
+            self.undecided = self.undecided._replace(factors=args, product=result)
 
     def draw(self) -> None:
         """Take the last mask for no dropout, if it is still undecided."""
@@ -85,6 +90,12 @@ class DropoutMasks:
         mask.data.bernoulli_(keep)
         if product is not None:
             torch.mul(factors[0].data, factors[1].data, out=product.data)
+
+
+def _uses(args: tuple[Any, ...], mask: Tensor) -> bool:
+    """Whether an operator gets the memory of a mask, which may be a view of a larger tensor."""
+    tensors = (leaf for leaf in tree_leaves(args) if type(leaf) is Tensor and leaf.layout == torch.strided)
+    return storage_id(mask) in map(storage_id, tensors)
 
 
 def _divides(name: str, args: tuple[Any, ...], tensor: Tensor, keep: float) -> bool:

@@ -43,7 +43,7 @@ from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
-from wavelet.waves.refusal import Code, Refused, Scope
+from wavelet.waves.refusal import Code, Refusal, Refused, Scope
 
 TOLERANCE = 5e-5
 """The relative difference that counts as rounding in float32, whose sums depend on their order."""
@@ -55,6 +55,9 @@ FLOOR = 10
 """Once the checked samples are learned, their gradient and loss shrink, but their rounding errors do not. So a
 difference is measured against at least the size at the first check, divided by this."""
 
+_RANDOM_DATA = Refusal(
+    Code.RANDOM_NUMBERS, "the forward draws random numbers other than dropout masks, which would differ in microbatches"
+)
 _Extra = TypeVar("_Extra")
 
 
@@ -118,7 +121,7 @@ class Probe:
     def expect_one_forward(self, loss_state: LossState) -> None:
         """Check a feature under which the loss still runs once for each batch, so each forward starts from this state.
 
-        Otherwise the forwards stand for microbatches, which follow each other, and must not branch at random.
+        Otherwise the forwards stand for microbatches, which follow each other, and may draw nothing but dropout masks.
         """
         self._start = loss_state, RandomState(self._engine_device)
 
@@ -166,6 +169,8 @@ class Probe:
         if self._start is None and sandbox.random_branches.is_found:
             text = "the forward reads a random number, which each microbatch would draw anew"
             raise Refused(Code.RANDOM_NUMBERS, text)
+        if self._start is None and sandbox.has_random_data():
+            raise Refused(*_RANDOM_DATA)
         graph = Graph(loss)
         if reaches_back(graph, first_node):
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")

@@ -1,8 +1,8 @@
 """Noticing a forward that reads a random number in Python, as LayerDrop does to decide whether a layer runs.
 
 The plain loop decides once for the batch, and microbatches would each decide for themselves. No comparison of values
-shows that reliably, since all its forwards may happen to take the usual branch. Random numbers that meet the data, such
-as noise, are left to those comparisons, and only explain a difference that they find.
+shows that reliably, since all its forwards may happen to take the usual branch. The same holds for random
+numbers that meet the data, such as a mask whose rate is low or still zero.
 
 For example, ``if torch.rand([]) < 0.1`` draws, compares and reads. With ``< 0.0``, as in the many models whose
 LayerDrop is off, the answer is always the same, and so does not count.
@@ -80,8 +80,8 @@ class RandomBranches:
         )
 
     def _has_certain_answer(self, name: str, args: Sequence[Any]) -> bool:
-        """Whether a uniform number is compared with a bound that it never crosses."""
-        if name not in _COMPARISONS or isinstance(args[1], Tensor):
+        """Whether a single uniform number is compared with a bound that it never crosses."""
+        if name not in _COMPARISONS or isinstance(args[1], Tensor) or args[0].numel() != 1:
             return False
         return self._is_uniform[args[0].untyped_storage()] and not 0 < args[1] < 1
 

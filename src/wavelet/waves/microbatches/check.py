@@ -129,7 +129,6 @@ class Check:
 
     Attributes:
         operators: the kinds of autograd node whose backward it has run, and the kinds of `Arrangements`.
-        has_random_data: whether any of its forwards has had, as the sandbox tells.
     """
 
     def __init__(
@@ -158,7 +157,6 @@ class Check:
         self._gradient_samples: list[int] = []
         self._loss_samples: tuple[Rows, list[list[int]]] | None = None
         self.operators: set[str] = set()
-        self.has_random_data = False
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
         """Count the work in a forward of the two shortest samples."""
@@ -403,7 +401,6 @@ class Check:
             text = f"the loss is not linear in its sums and means, since it applies {terms.nonlinear} to them"
             raise Refused(Code.TERMS, text)
         self._freezes |= probed.sandbox.freezes
-        self.has_random_data |= probed.sandbox.has_random_data()
 
         weight, outputs = probed.extra
         reported = num_targets(loss) if weight is None else weight

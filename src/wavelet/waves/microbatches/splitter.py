@@ -33,9 +33,6 @@ from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Sco
 
 _TOO_FEW = Refusal(Code.TOO_FEW_SAMPLES, "the batch has too few samples to split")
 _UNDECIDED = Refusal(Code.TERMS, "the check could not tell what the loss is a mean over", scope=Scope.UNTIL_RETRY)
-_RANDOM_DATA = Refusal(
-    Code.RANDOM_NUMBERS, "the forward draws random numbers other than dropout masks, which would differ in microbatches"
-)
 _TOLD_BY_FORWARDS = (REPORTED, DIVISOR)
 _MAX_MIN_ROWS = 2
 """A loss that raises on a single sample, as after ``squeeze()``, gets microbatches of at least so many."""
@@ -269,8 +266,7 @@ def _try_sides(
             evidence = check.compare_gradients(rows, evidence, can_repeat=request.can_repeat)
             return check.compare_losses(rows, evidence, request.checked_groups)
         except Mismatch as error:
-            is_due_to_chance = check.has_random_data and error.refusal.code is not Code.READS_PADDING
-            return _RANDOM_DATA._replace(scope=error.refusal.scope) if is_due_to_chance else error.refusal
+            return error.refusal
         except Refused:
             raise
         except Exception as error:

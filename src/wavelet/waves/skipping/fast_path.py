@@ -109,12 +109,15 @@ class FastPath:
         return str(sorted(part.value for part in self.parts))
 
     @contextmanager
-    def forward(self, batch: Any, *, measuring: bool = False) -> Iterator[None]:
+    def forward(self, batch: Any, *, measuring: bool = False, original: Any = None) -> Iterator[None]:
         """Surround a call of the loss function.
 
-        A forward that is ``measuring`` packs and computes every token, which takes the most memory.
+        A forward that is ``measuring`` packs and computes every token, which takes the most memory. If the batch is a
+        copy, the loss may compute on the ``original``, as those of the trainers do.
         """
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
+        if self.skips and self.has_features and not measuring:
+            self._adopt_features(mode, batch, original)
         reading_masks: AbstractContextManager[None] = nullcontext()
         if isinstance(mode, Skipping):
             reading_masks = mode.reading_masks(self.masked, has_features=self.has_features)
@@ -223,12 +226,13 @@ class FastPath:
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.padding_ids)
-        mode = Skipping(ledger, padding, is_on_gpu=self.is_on_gpu, early=self.early)
-        if padding is not None and self.has_features:
-            for features, real in padding.features:
+        return Skipping(ledger, padding, is_on_gpu=self.is_on_gpu, early=self.early)
+
+    def _adopt_features(self, mode: Rewriting, *batches: Any) -> None:
+        for batch in batches:
+            for features, real in Padding(batch, self.padding_ids).features:
                 if features.dim() > 2:  # samples of audio pass a convolution first, and then come with a mask
                     mode.adopt(features, Layout(real, 0))
-        return mode
 
     def _require_unseen_inputs(self) -> None:
         """Fail if the user can still read the gradient of an input whose prefixes are shared.

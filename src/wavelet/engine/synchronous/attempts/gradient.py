@@ -193,6 +193,7 @@ class BatchGradient:
         choice, fast, inside = self._choice, self._choice.fast, self._choice.inside
         if choice.prepare is not None:
             choice.prepare()
+        original = batch
         if self._may_be_repeated:
             # A loss function may change its batch, as by popping the labels, and a repeat needs it as it was.
             batch = move(batch, None, copy=True)
@@ -203,7 +204,7 @@ class BatchGradient:
             self._model.without_ddp(bypassed) if self._bypasses_ddp else nullcontext(),
             nullcontext() if self._verifier is None else self._verifier.forward(),
             nullcontext() if inside is None else inside.forward(fast),
-            nullcontext() if fast is None else fast.forward(batch),
+            nullcontext() if fast is None else fast.forward(batch, original=original),
         ):
             loss, weight, outputs = run_loss(self._model, self._options, batch)
         if fast is not None:

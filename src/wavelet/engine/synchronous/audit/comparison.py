@@ -5,6 +5,8 @@
 3. Skipped tokens hold outliers, so that even a maximum over the padding shows. If the loss cannot take those, as a
    logarithm of probabilities cannot, they hold the extremes of the real tokens instead.
 4. A difference above the tolerance still passes if other rounding moves the plain loop's own result about as far.
+5. A moving average or a running sum changes so little in one step that the tolerance would hide a fault. So a kept
+   value must also stay exactly the same when the skipped tokens hold other values.
 """
 
 from __future__ import annotations
@@ -15,10 +17,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from torch import Tensor
+
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import parts
-from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS, STATE, BatchOutcome, differences
+from wavelet.engine.synchronous.audit.outcome import (
+    GRADIENT,
+    LOSS,
+    STATE,
+    BatchOutcome,
+    differences,
+    keeps_numbers,
+    unequal_kept_values,
+)
 from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.audit.runs import NotFinite, Reference, candidate_for, run_candidate, run_plainly
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
@@ -118,8 +130,10 @@ class BatchComparison:
             Exception: whatever the attempt raises.
         """
         with self._with_more_samples_if_inconclusive():
-            difference = self._difference(candidate, self._errors_of(self._run_candidate(candidate)))
+            found = self._run_candidate(candidate)
+            difference = self._difference(candidate, self._errors_of(found))
         if difference.is_rounding:
+            self._require_independent_values(candidate, found)
             self._record.note_range(self._fills_in_range)
         return difference
 
@@ -179,6 +193,26 @@ class BatchComparison:
                 self._fills_in_range = True
                 raise AuditAgain from None
             raise
+
+    def _require_independent_values(self, candidate: Attempt, found: BatchOutcome) -> None:
+        """Raise `Refused` if rule 5 is broken. Stand-ins that must stay in range leave no other values to try."""
+        if not found.has_outliers or self._fills_in_range or not keeps_numbers(found):
+            return
+
+        def unequal_in_another_run(*, fills_in_range: bool) -> set[str]:
+            assert self._reference is not None
+            assert candidate.choice.fast is not None
+            is_trial = candidate.choice.fast.is_trial
+            attempt = candidate_for(
+                self._workspace, candidate.choice, self._request, is_trial=is_trial, fills_in_range=fills_in_range
+            )
+            return unequal_kept_values(found, run_candidate(attempt, self._device, self._reference), self._paddings())
+
+        names = unequal_in_another_run(fills_in_range=True)
+        if names:  # a duration differs in any case
+            names -= unequal_in_another_run(fills_in_range=False)
+        if names:
+            raise Refused(Code.DIFFERENT_RESULT, f"the {min(names)} depends on the padding", Feature.TOKENS)
 
     def _difference(self, candidate: Attempt, errors: dict[str, float]) -> Difference:
         fast = candidate.choice.fast
@@ -256,9 +290,11 @@ class BatchComparison:
 
     def _errors_of(self, found: BatchOutcome) -> dict[str, float]:
         assert self._reference is not None
+        return differences(self._workspace.model.module, found, self._reference.outcome, self._paddings())
+
+    def _paddings(self) -> list[Tensor]:
         fields = fields_of(self._batch)
-        paddings = [side.padding(fields) for side in find_sides(self._batch, self._context.padding_ids)]
-        return differences(self._workspace.model.module, found, self._reference.outcome, paddings)
+        return [side.padding(fields) for side in find_sides(self._batch, self._context.padding_ids)]
 
     def _is_rounded(self, result: str) -> bool:
         """Whether a result may have passed through 16 bits. A metric in 16 bits must not excuse a wrong gradient."""

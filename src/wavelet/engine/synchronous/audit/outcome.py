@@ -99,6 +99,25 @@ def differences(
     for name, output in wanted.outputs.items():
         error = _largest_error(found.outputs.get(name, ()), output, paddings, has_outliers=found.has_outliers)
         errors[f"output {name!r}"] = error / _NOT_AVERAGED
+    errors |= _errors_of_kept_values(found, wanted, paddings)
+    # NaN is the worst error of all, but compares as false with any.
+    return {name: math.inf if math.isnan(error) else error for name, error in errors.items()}
+
+
+def keeps_numbers(outcome: BatchOutcome) -> bool:
+    """Whether a forward has kept anything on modules, or more than counters in the user's variables."""
+    in_variables = (tensor() for tensors in outcome.state.values() for tensor in tensors)
+    return any((outcome.attributes or {}).values()) or any(tensor.is_floating_point() for tensor in in_variables)
+
+
+def unequal_kept_values(first: BatchOutcome, second: BatchOutcome, paddings: Sequence[Tensor]) -> set[str]:
+    """Return the names of the kept values that differ at all between two runs of one way."""
+    errors = _errors_of_kept_values(first, second, [*paddings, *first.paddings])
+    return {name for name, error in errors.items() if error != 0}
+
+
+def _errors_of_kept_values(found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]) -> dict[str, float]:
+    errors = {}
     for name in found.state.keys() & wanted.state.keys():
         error = _largest_error(found.state[name], wanted.state[name], paddings, has_outliers=found.has_outliers)
         errors[f"{STATE}{name!r}"] = error / _NOT_AVERAGED
@@ -107,8 +126,7 @@ def differences(
             # A later forward may read any part of it, so even its padding counts.
             ours, plain = found.attributes.get(name, ()), wanted.attributes.get(name, ())
             errors[f"attribute {name!r}"] = _largest_error(ours, plain, (), has_outliers=True) / _NOT_AVERAGED
-    # NaN is the worst error of all, but compares as false with any.
-    return {name: math.inf if math.isnan(error) else error for name, error in errors.items()}
+    return errors
 
 
 def _gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome) -> float:
