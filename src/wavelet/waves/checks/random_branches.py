@@ -1,8 +1,8 @@
-"""Noticing a forward that reads a random number in Python, as LayerDrop does to decide whether a layer runs.
+"""Noticing a forward that reads a random number in Python, as LayerDrop does, or mixes one into its data.
 
 The plain loop decides once for the batch, and microbatches would each decide for themselves. No comparison of values
-shows that reliably, since all its forwards may happen to take the usual branch. The same holds for random
-numbers that meet the data, such as a mask whose rate is low or still zero.
+shows that reliably, since all its forwards may happen to take the usual branch. The same holds for random numbers that
+meet the data, such as a mask whose rate is low or still zero.
 
 For example, ``if torch.rand([]) < 0.1`` draws, compares and reads. With ``< 0.0``, as in the many models whose
 LayerDrop is off, the answer is always the same, and so does not count.
