@@ -69,13 +69,9 @@ def show(table: Table, console: Console | None = None) -> None:
     from rich.text import Text
 
     target = console or RichConsole(highlight=False)
-    grid = RichTable(
-        title=Text(table.title, style="bold"),
-        title_justify="left",
-        box=box.SIMPLE_HEAD,
-        pad_edge=False,
-        padding=(0, 1),
-    )
+    if table.title:  # as the table's own, it would be wrapped at the table's width
+        target.print(Text(table.title, style="bold"))
+    grid = RichTable(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1))
     for name in table.columns:
         grid.add_column(Text(name), justify="right" if name in table.numbers else "left", overflow="fold")
     for section in table.sections:
