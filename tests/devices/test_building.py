@@ -110,6 +110,13 @@ def test_so_is_one_that_forbids_running_code(load, home, tmp_path):
     assert load(outside_home).parent.parent == tmp_path / "tmp"
 
 
+def test_a_home_that_has_become_usable_gets_its_own_library(load, home, tmp_path):
+    (tmp_path / "home").touch()
+    built_but_not_loaded(load)
+    (tmp_path / "home").unlink()
+    assert load()[0].parent == home
+
+
 def test_without_any_folder_the_remedy_is_named(load):
     for folder in library_cache.folders():
         folder.parent.mkdir(parents=True, exist_ok=True)

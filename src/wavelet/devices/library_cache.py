@@ -36,12 +36,19 @@ def folders() -> list[Path]:
 
 
 def find(name: str) -> list[Path]:
-    """Return the libraries of this name that are safe to load. Each compiler may have left another."""
+    """Return the libraries of this name that are safe to load. Each compiler may have left another.
+
+    A folder that has none but could take one ends the search, so that a usable home gets its own copy.
+    """
     found: list[Path] = []
     for folder in folders():
         with suppress(OSError):
+            if not found:
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             if _is_private(folder):
                 found += filter(_is_intact, sorted(folder.glob(f"{name}-*.so")))
+                if not found and os.access(folder, os.W_OK):
+                    break
     return found
 
 
