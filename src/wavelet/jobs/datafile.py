@@ -14,7 +14,7 @@ from wavelet.jobs.data.chats import Chat, has_answer, holds_chats
 from wavelet.jobs.data.class_folders import read_class_folders
 from wavelet.jobs.data.columns import choose_columns
 from wavelet.jobs.data.conversations import find_companions, read_conversations
-from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, normalize
+from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, as_written, normalize
 from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.records import FileContents, read_files
 from wavelet.jobs.data.rows import RowSelection
@@ -229,7 +229,8 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
     ignored = (*(name for name in all_columns if name not in used), *examples.ignored)
     unknown = [name for name in request.ignored if name not in ignored and name.partition(".")[0] not in in_templates]
     if unknown and not request.like:
-        raise ValueError(f"its columns are {', '.join(all_columns)}: correct --ignore-column {unknown[0]}")
+        listed = ", ".join(map(as_written, all_columns))
+        raise ValueError(f"its columns are {listed}: correct --ignore-column {unknown[0]}")
     return replace(examples, columns=columns, ignored=tuple(dict.fromkeys(ignored)), left_out=dict(rows.left_out))
 
 
@@ -274,7 +275,8 @@ def _choose(records: Sequence[Record], present: Sequence[str], request: _Request
         raise ValueError(f"the column {both[0]} is both used and ignored: leave out one of its options")
     if like and like.columns.text and set(like.columns.names()) <= set(present):
         asked = like.columns
-    return choose_columns(records, present, asked, request.task)
+    chosen = choose_columns(records, present, asked, request.task)
+    return Columns(*(next((column for column in present if column == name), name) for name in chosen))  # as written
 
 
 def _leave_out_incomplete(rows: RowSelection, columns: Columns, contents: FileContents) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
+from wavelet.jobs.data.names import as_written
 from wavelet.jobs.data.values import printable
 from wavelet.jobs.datafile import Examples
 
@@ -57,11 +58,11 @@ def _reading(examples: Examples) -> Iterator[str]:
     if len(examples.files) > 1:
         yield f"Files: {_first_of([str(file) for file in examples.files], _NUM_FILES_SHOWN)}"
     columns = examples.columns
-    used = [f"{name} ({columns.option(role)})" for role, name in columns._asdict().items() if name]
-    used += [name if name == role else f"{name} ({role})" for role, name in examples.companions.items()]
+    used = [f"{as_written(name)} ({columns.option(role)})" for role, name in columns._asdict().items() if name]
+    used += [as_written(name) + ("" if name == role else f" ({role})") for role, name in examples.companions.items()]
     if used:
         yield f"Columns used: {', '.join(used)}"
-        yield f"Columns ignored: {', '.join(examples.ignored) or 'none'}"
+        yield f"Columns ignored: {', '.join(map(as_written, examples.ignored)) or 'none'}"
     if examples.left_out:
         yield f"Rows left out: {', '.join(f'{count:,} {reason}' for reason, count in examples.left_out.items())}"
 

@@ -235,7 +235,7 @@ def test_an_unknown_header_is_advised_by_its_names_and_never_trained_on(read, re
     content = "Same\t#1 ID\tLeft\tRight\n" + "".join(
         f"{n % 2}\t9{n}\tIt rains a lot.\tRain falls now.\n" for n in range(4)
     )
-    examples, _ = remedies(content, "--pair '{right}'", "tsv")
+    examples, _ = remedies(content, "--pair '{Right}'", "tsv")
     assert (examples.pairs, examples.labels) == (["Rain falls now."] * 4, ["0", "1", "0", "1"])
     with pytest.warns(DataWarning, match="taken for a header"):
         assert read(content, "tsv", "--text-column 3 --label-column 1").classes == ["0", "1"]

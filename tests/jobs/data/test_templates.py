@@ -11,6 +11,7 @@ from tests.jobs.conftest import remedies_in
 from tests.jobs.data_files import ASKED, MESSAGES, as_parquet, lines
 from wavelet._utils.text.warnings import DataWarning
 from wavelet.jobs import FineTuning
+from wavelet.jobs.summary import summarize
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*only (line|row)")
 
@@ -58,7 +59,7 @@ def test_fields(read, template, text):
         ("{age.__class__}", "no row has a value for {age.__class__}"),
         ("{note.upper()}", "no row has a value"),
         ("{age} {note!r:>9}", "no row has a value for {note!r:>9}"),
-        ("{agee}", "no column is named agee. These are its fields:\n  {tree_name} "),
+        ("{agee}", "no column is named agee. These are its fields:\n  {Tree Name} "),
         ("{leaf.colours}.", "write {leaf.colours[0]} for its first item"),
         ("{leaf}.", "name a field, such as {leaf.Shape}"),
         ("{age", "which is no field"),
@@ -162,12 +163,38 @@ def test_no_column_of_ids_or_addresses_is_offered(read, name, values, suffix):
     assert not [offer for offer in offers if "--label" in offer or "--answer" in offer]
 
 
+CALLS = [
+    {"Caller Name": ("Ada", "Bo")[n % 2], "What-Happened": f"The {tree} has lost its leaves.", "Team": "abc"[n // 2]}
+    for n, tree in enumerate(TREES)
+]
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "csv"])
+def test_each_possible_label_is_offered_under_the_name_that_the_file_gives_it(read, suffix):
+    content = lines(*CALLS) if suffix == "jsonl" else as_csv(CALLS)
+    offer = "`--text '{What-Happened}' --label '{Caller Name}'` to classify (unless the label is {Team})"
+    with pytest.raises(ValueError, match=re.escape(offer)):
+        read(content, suffix)
+    examples = read(content, suffix, flags="--text '{What-Happened}' --label '{team}'")
+    assert examples.labels == [call["Team"] for call in CALLS]
+    assert summarize(examples, 6, 0)[2:4] == [
+        "Columns used: What-Happened (--text-column), Team (--label-column)",
+        "Columns ignored: Caller Name",
+    ]
+
+
+def test_a_column_that_is_named_as_a_label_is_offered_first(read):
+    rows = [{"Category" if name == "Team" else name: value for name, value in call.items()} for call in CALLS]
+    with pytest.raises(ValueError, match=re.escape("'{Category}'` to classify (unless the label is {Caller Name})")):
+        read(lines(*rows))
+
+
 def test_a_table_of_three_unknown_columns(remedies):
     rows = [
         {"Subject": f"About my {tree}", "Body": f"The {tree} has lost its leaves.", "Desk": ("care", "sales")[n // 3]}
         for n, tree in enumerate(TREES)
     ]
-    classifying, generating, _ = remedies(as_csv(rows), r"\{desk\} +'care'", "csv")
+    classifying, generating, _ = remedies(as_csv(rows), r"\{Desk\} +'care'", "csv")
     columns = [[row[name] for row in rows] for name in rows[0]]
     assert [classifying.texts, classifying.pairs, classifying.labels] == columns
     assert contents(generating) == [[row["Subject"], row["Body"]] for row in rows]

@@ -71,6 +71,22 @@ def test_schedules_are_those_of_transformers(flags, name, accumulate):
     assert train(f"job.py --epochs 3 {flags}")["losses"] == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (f"encoder {DATA}", ["3", "17"]),
+        (f"encoder {DATA} --accumulate 2", ["2", "25"]),
+        (f"encoder {DATA} --epochs 1", []),
+        (f"encoder {DATA} --steps 2", []),
+        ("job.py", []),
+    ],
+)
+def test_a_default_run_of_few_updates_advises_more_epochs(arguments, advice, capsys):
+    train(arguments)
+    found = re.search(r"only (\d+) updates.*--epochs (\d+)", "".join(capsys.readouterr()))
+    assert list(found.groups() if found else ()) == advice
+
+
 def test_bf16():
     expected, exact = (list(plain_loop(load("job.py"), 4, bf16=bf16)) for bf16 in (True, False))
     assert train("job.py --bf16")["losses"] == pytest.approx(expected, rel=1e-5) != exact

@@ -6,6 +6,7 @@ import re
 import shlex
 import unicodedata
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 TEXT_COLUMNS = ("text", "sentence", "content", "question", "review")
@@ -34,12 +35,21 @@ CHOICE_COLUMNS = ("choices", "options", "endings")
 REASONING_COLUMNS = ("thinking", "reasoning", "reasoning_content", "rationale", "cot", "complex_cot")
 
 _MAX_NAME_LENGTH = 1000
+_NUM_REMEMBERED_NAMES = 1024
+"""Each record of a JSON file repeats the names, and shares one object for each."""
 
 
 class TemplateName(str):
     """The text of a template, as the name of the column that it fills."""
 
     __slots__ = ()
+
+
+class _ColumnName(str):
+    """A normalized name that remembers how its file spells it."""
+
+    __slots__ = ("written",)
+    written: str
 
 
 class Columns(NamedTuple):
@@ -56,7 +66,8 @@ class Columns(NamedTuple):
 
     def flags(self) -> str:
         """Return the command-line options that choose these columns."""
-        return " ".join(f"{self.option(role)} {shlex.quote(name)}" for role, name in self._asdict().items() if name)
+        chosen = {role: as_written(name) for role, name in self._asdict().items() if name}
+        return " ".join(f"{self.option(role)} {shlex.quote(name)}" for role, name in chosen.items())
 
     def option(self, role: str) -> str:
         """Return the option that gives a role its column or its template."""
@@ -72,13 +83,26 @@ def normalize(name: str) -> str:
     return re.sub(r"[\s_-]+", "_", unicodedata.normalize("NFC", name).strip()).casefold()
 
 
+@lru_cache(maxsize=_NUM_REMEMBERED_NAMES)
+def column_name(cell: str) -> str:
+    """Return the normalized name of a column, from which `as_written` gets the user's spelling back."""
+    name = _ColumnName(normalize(cell))
+    name.written = " ".join(cell.split())
+    return name
+
+
+def as_written(name: str) -> str:
+    """Return a column's name as messages show it."""
+    return name.written if isinstance(name, _ColumnName) else name
+
+
 def column_names(cells: Sequence[str], place: str) -> list[str]:
     """Normalize a header.
 
     Raises:
         ValueError: two columns have the same name.
     """
-    names, seen = list(map(normalize, cells)), set()
+    names, seen = list(map(column_name, cells)), set()
     for name in filter(None, names):
         if name in seen:
             raise ValueError(f"{place} has two columns named {name!r}: rename one")

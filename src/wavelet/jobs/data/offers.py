@@ -8,7 +8,7 @@ from typing import Any
 
 from wavelet.jobs.data import names
 from wavelet.jobs.data.identifiers import is_identifying
-from wavelet.jobs.data.names import Columns, TemplateName, normalize
+from wavelet.jobs.data.names import Columns, TemplateName, as_written, column_name, normalize
 from wavelet.jobs.data.values import Record, as_number, is_blank, is_messages, spread
 
 _MAX_FIELDS = 30
@@ -42,7 +42,8 @@ def offers(records: Sequence[Record], task: str | None) -> str:
     found = []
     if task != "lm" and inputs and (task or not set(named_answers) - set(classes)):
         scores = [path for path, values in fields.items() if _are_scores(values)]
-        found += _predicting(inputs, sorted(classes, key=lambda path: len(set(fields[path]))), scores, task)
+        classes.sort(key=lambda path: (normalize(path) not in names.LABEL_COLUMNS, len(set(fields[path]))))
+        found += _predicting(inputs, classes, scores, task)
     if task in (None, "lm"):
         chats = [path for path, values in fields.items() if is_messages(values[0])]
         found += _generating(texts, named_answers, chats)
@@ -52,10 +53,17 @@ def offers(records: Sequence[Record], task: str | None) -> str:
 def _predicting(inputs: Sequence[str], classes: Sequence[str], scores: Sequence[str], task: str | None) -> list[str]:
     columns = Columns(*map(_template, inputs)) if len(inputs) == 2 else Columns(_template(*inputs))
     if classes and task != "regression":
-        return [f"`{columns._replace(label=_template(classes[0])).flags()}` to classify"]
+        return [f"`{columns._replace(label=_template(classes[0])).flags()}` to classify{_other_labels(classes)}"]
     if task != "classification" and (numbers := scores or (classes if task else ())):
-        return [f"`{columns._replace(label=_template(numbers[0])).flags()} --task regression` to predict a number"]
+        options = columns._replace(label=_template(numbers[0])).flags()
+        return [f"`{options} --task regression` to predict a number{_other_labels(numbers)}"]
     return []
+
+
+def _other_labels(candidates: Sequence[str]) -> str:
+    """Only the user knows which column is to be predicted."""
+    others = " or ".join(map(_template, candidates[1:]))
+    return f" (unless the label is {others})" if others else ""
 
 
 def _generating(texts: Sequence[str], named_answers: Sequence[str], chats: Sequence[str]) -> list[str]:
@@ -75,9 +83,11 @@ def _template(*paths: str) -> TemplateName:
 
 def _fields(records: Sequence[Record]) -> _Fields:
     fields: _Fields = {}
+    first_spellings: dict[str, str] = {}
     for _, values in spread(records):
         for name, value in values.items():
-            for path, leaf in () if isinstance(name, TemplateName) else _leaves(name, value, _MAX_DEPTH):
+            for written, leaf in () if isinstance(name, TemplateName) else _leaves(as_written(name), value, _MAX_DEPTH):
+                path = first_spellings.setdefault(normalize(written), written)
                 if path in fields or len(fields) < _MAX_FIELDS:
                     fields.setdefault(path, []).append(leaf)
     return fields
@@ -89,7 +99,7 @@ def _leaves(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
     is_chat = is_messages(value) and isinstance(value[0], dict) and bool(value[0].keys() & {"role", "from"})
     if isinstance(value, dict):
         for key, field in value.items():
-            yield from _leaves(f"{path}.{normalize(key)}", field, depth - 1)
+            yield from _leaves(f"{path}.{as_written(column_name(key))}", field, depth - 1)
     elif isinstance(value, list) and not is_chat:
         yield from _leaves(f"{path}[0]", value[0], depth - 1)
     else:
@@ -103,11 +113,11 @@ def _shortened(value: Any) -> str:
 
 def _could_be_learned(path: str, values: Sequence[Any]) -> bool:
     is_writable = not re.search("[{}`]", path)
-    return is_writable and not is_identifying(path.rpartition(".")[2].removesuffix("[0]"), values)
+    return is_writable and not is_identifying(normalize(path).rpartition(".")[2].removesuffix("[0]"), values)
 
 
 def _is_named_as_answer(path: str) -> bool:
-    return any(part in _ANSWER_NAMES for part in re.split(r"[.[]", path))
+    return any(part in _ANSWER_NAMES for part in re.split(r"[.[]", normalize(path)))
 
 
 def _are_strings(values: Sequence[Any]) -> bool:

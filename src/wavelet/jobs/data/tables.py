@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names
-from wavelet.jobs.data.names import Columns, column_names, normalize
+from wavelet.jobs.data.names import Columns, column_name, column_names, normalize
 from wavelet.jobs.data.offers import offers, show_and_offer
 from wavelet.jobs.data.values import Record, as_number, printable, spread
 
@@ -189,7 +189,7 @@ def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: b
     task = "classification" if could_be_prose else None
     if not body or is_like_data or any(len(cell) > _MAX_NAME_LENGTH or as_number(cell) is not None for cell in first):
         return f"{problem}, so add a header or use the columns' numbers. {show_and_offer(numbered, task)}{prose}"
-    named = [("", {normalize(name): cell for name, cell in zip(first, row, strict=True) if name}) for row in body]
+    named = [("", {column_name(name): cell for name, cell in zip(first, row, strict=True) if name}) for row in body]
     by_numbers = offers(numbered[1:], task).partition(" to ")[0] or "{1}"
     return (
         f"{problem}. {show_and_offer(named, task)}. If the first line is no header, use the columns' numbers, as in "

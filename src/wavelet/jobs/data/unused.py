@@ -16,7 +16,7 @@ from wavelet.jobs.data import forms, names
 from wavelet.jobs.data.chats import other_fields
 from wavelet.jobs.data.choices import has_choices
 from wavelet.jobs.data.identifiers import IDENTIFYING_NAME, are_identifiers
-from wavelet.jobs.data.names import Columns
+from wavelet.jobs.data.names import Columns, as_written
 from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, text_in
 
 _BOOKKEEPING = re.compile(
@@ -200,7 +200,8 @@ def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen:
     if not chosen.pair:
         both = chosen._replace(pair=name) if has_target else chosen._replace(answer=name)
         uses.append(f"`{both.flags()}{rest}` to train on both")
-    return [*uses, f"`{chosen._replace(text=name).flags()}{task}{rest}` to use it in place of {chosen.text}"]
+    replaced = as_written(chosen.text or "")
+    return [*uses, f"`{chosen._replace(text=name).flags()}{task}{rest}` to use it in place of {replaced}"]
 
 
 def _using_decisions(records: Sequence[Record], name: str, chosen: Columns, rest: str) -> str:
@@ -215,12 +216,13 @@ def _using_decisions(records: Sequence[Record], name: str, chosen: Columns, rest
 
 def _refusal(kind: str, doubtful: Sequence[str], uses: Sequence[str]) -> str:
     plural = len(doubtful) > 1
+    listed = ", ".join(map(as_written, doubtful))
     ignoring = f"`{_ignoring(doubtful).strip()}` to ignore {'them' if plural else 'it'}"
     return (
-        f"{kind}{'s' if plural else ''} {', '.join(doubtful)} would be ignored, but could change what an example "
+        f"{kind}{'s' if plural else ''} {listed} would be ignored, but could change what an example "
         f"means. Give {', '.join(uses)}{', or ' if uses else ''}{ignoring}"
     )
 
 
 def _ignoring(doubtful: Sequence[str], *, but: str | None = None) -> str:
-    return "".join(f" --ignore-column {shlex.quote(name)}" for name in doubtful if name != but)
+    return "".join(f" --ignore-column {shlex.quote(as_written(name))}" for name in doubtful if name != but)

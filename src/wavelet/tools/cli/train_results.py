@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json as json_format
+import math
 from typing import Any
 
 from wavelet._utils.text.tables import Table, mebibytes, show, significant
@@ -13,6 +14,10 @@ from wavelet.tools.cli.options import CommandError, about, first_batches
 from wavelet.tools.cli.ranks import num_ranks
 from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay
 from wavelet.tools.report.outputfile import OutputFile
+from wavelet.tools.report.progress import tell
+
+_FEW_UPDATES = 50
+"""At the default learning rate, fewer hardly move a pretrained model or its new head."""
 
 
 def document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:
@@ -99,6 +104,16 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
         print(f"Schedule: {options['schedule']}")
     if engine:
         _show_sending(engine)
+
+
+def advise_more_epochs(num_steps: int | None, accumulate: int) -> None:
+    """Say so if the default of one epoch, which has ``num_steps`` batches, is too short to learn much."""
+    num_updates = math.ceil((num_steps or 0) / accumulate)
+    if 0 < num_updates < _FEW_UPDATES:
+        tell(
+            f"One epoch of this data has only {num_updates} update{'s' * (num_updates > 1)}, so the model has probably "
+            f"learned little. Try --epochs {math.ceil(_FEW_UPDATES / num_updates)} or more."
+        )
 
 
 def _show_sending(engine: Wavelet) -> None:
