@@ -26,6 +26,7 @@ from wavelet.tools.report.machine import peak_resident_bytes
 BANKING = "banking77-train.csv"
 GSM8K = "gsm8k-test.jsonl"
 PEER = "batch_rebalance"
+FLOAT32 = "bf16=False"
 
 
 @dataclass
@@ -87,7 +88,7 @@ class TrainerSide:
         if self.name == PEER:  # the same samples in a step, sorted into two microbatches of equal cost
             batch //= 2
             quiet |= {"train_sampling_strategy": "batch_rebalance", "gradient_accumulation_steps": 2}
-        if in_float32:
+        if in_float32 or self.name == FLOAT32:
             quiet["bf16"] = False
         args = config(self.folder, per_device_train_batch_size=batch, max_steps=self.steps, use_cpu=True, **quiet)
         made = kind(args=args, callbacks=[Turns()], **given)

@@ -22,11 +22,11 @@ from wavelet.tools.bench.turns import Spread, speedups
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from helpers.trainer_cases import CASES
-from helpers.trainer_sides import BANKING, GSM8K, PEER, TrainerSide, run_sides
+from helpers.trainer_sides import BANKING, FLOAT32, GSM8K, PEER, TrainerSide, run_sides
 
 RANKS = {"sft-two-ranks": 2}
-WITH_PEER = ("trainer",)
-"""The cases that also run with ``train_sampling_strategy="batch_rebalance"``."""
+PEERS = {"trainer": PEER, "sft-defaults": FLOAT32, "dpo-defaults": FLOAT32}
+"""The setting that speeds a case up without Wavelet, which then runs as a third side."""
 
 
 def train_case(side: dict[str, Any], case: str) -> None:
@@ -37,14 +37,15 @@ def train_case(side: dict[str, Any], case: str) -> None:
 def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
     """Compare a case without and with Wavelet. If a side fails, return its output as ``error``."""
     title, _, per_round = CASES[case]
-    sources = {"unmodified": None, "wavelet": "", **dict.fromkeys([PEER] * (case in WITH_PEER))}
+    peers = [PEERS[case]] if case in PEERS else []
+    sources = {"unmodified": None, "wavelet": "", **dict.fromkeys(peers)}
     try:
         reports = run_sides(train_case, sources, data, rounds + 1, per_round, RANKS.get(case, 1), case=case)
     except RunFailed as failure:
         return {"title": title, "error": f"{failure.reason}\n{failure.details}"}
-    peer = {PEER: relative(reports["unmodified"], reports[PEER])} if PEER in reports else {}
+    of_peers = {peer: relative(reports["unmodified"], reports[peer]) for peer in peers}
     found = relative(reports["unmodified"], reports["wavelet"])
-    return {"title": title, **found, **peer, "steps_per_round": per_round, "rounds": reports}
+    return {"title": title, **found, **of_peers, "steps_per_round": per_round, "rounds": reports}
 
 
 def relative(plain: list[Any], other: list[Any]) -> dict[str, Any]:
@@ -86,8 +87,9 @@ def main() -> None:
 
 def report(cases: dict[str, Any]) -> None:
     rows = []
-    for found in cases.values():
-        for title, row in ((found["title"], found), (f"`{PEER}` in place of Wavelet", found.get(PEER, {}))):
+    for case, found in cases.items():
+        peer = PEERS.get(case, "")
+        for title, row in ((found["title"], found), (f"`{peer}` in place of Wavelet", found.get(peer, {}))):
             if "speed" in row:
                 speed, first, memory = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
                 rows.append([title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, memory])
