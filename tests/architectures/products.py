@@ -10,12 +10,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 FIRST_FACTOR = {"mm": 0, "bmm": 0, "addmm": 1, "addmm_": 1, "baddbmm": 1}
 """Its place among the arguments of each product."""
+IS_TRANSPOSED = 6
+"""The place of that flag among the arguments of a convolution."""
 COPIES = {"clone", "_to_copy", "index"}
 """What these make of a weight is still a weight: broadcast, cast, or chosen for each token."""
 
 
 class ProductCounter(TorchDispatchMode):
-    """Counts matrix products and the grouped products of experts, but no convolutions.
+    """Counts matrix products, the grouped products of experts, and convolutions over a sequence.
 
     A batched product counts only if a factor is a weight, which leaves out attention's own two.
     """
@@ -38,6 +40,8 @@ class ProductCounter(TorchDispatchMode):
             group_ends = args[2] if len(args) > 2 else kwargs.get("offs")
             num_rows = left.shape[:-1].numel() if group_ends is None else int(group_ends[-1])
             self.multiplications += num_rows * right.shape[-2:].numel()
+        elif name == "convolution" and result.dim() == 3 and not args[IS_TRANSPOSED]:
+            self.multiplications += result.numel() * args[1].shape[1:].numel()
         elif name in COPIES and self._is_weight(args[0]):
             self._weights[address(result)] = result  # holding it keeps its address unique
         return result

@@ -38,7 +38,7 @@ def violations(record: Record) -> Iterator[tuple[str, str]]:
       also in float64 if the model runs in it. Float64 gets no channels-last convolutions, so it does not test those.
     - crash: the engine raises an error, hangs or ends the process.
     - miscount: under the squared loss, ``schedule.computed`` is far from an independent count of the forward's matrix
-      products. The count leaves out attention's own products and convolutions.
+      products. The count leaves out attention's own products and the convolutions of images.
     - padding blamed: a reason says that the result depends on the padding, but the plain loop's does not.
     """
     for loss in LOSSES if is_built(record) else ():

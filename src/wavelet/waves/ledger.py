@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -25,6 +26,17 @@ CHANNELS_LAST = Feature.CHANNELS_LAST
 NEEDS_SKIPPED = "the result needs activations that would be skipped"
 """That need not be a dependence on the padding's tokens. A model may put zeros there, which a convolution reads."""
 COMPILED_FUNCTION = Refusal(Code.COMPILED, "the loss calls a compiled function", TOKENS)
+
+
+class StandIns(enum.Enum):
+    """The values that an audit puts at skipped tokens."""
+
+    OUTLIERS = enum.auto()
+    """Beyond those of all real tokens."""
+    EXTREMES = enum.auto()
+    """The largest or the smallest of them."""
+    COPIES = enum.auto()
+    """Those of a real token, as outside of audits."""
 
 
 @dataclass
@@ -55,7 +67,7 @@ class Ledger:
         parts: those that may be used.
         is_trial: whether a few samples stand for a batch, so that each part is used however little it saves.
         has_outliers: whether skipped tokens get values that stand out, as in an audit.
-        fills_in_range: whether those stay within the range of the real tokens' values.
+        stand_ins: which values those are.
         is_bounded: whether a forward must take no more memory than one that was measured.
         is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
         has_dropout: whether the fast dropout drops anything.
@@ -81,7 +93,7 @@ class Ledger:
         *,
         is_trial: bool = False,
         has_outliers: bool = False,
-        fills_in_range: bool = False,
+        stand_ins: StandIns = StandIns.OUTLIERS,
         is_bounded: bool = False,
         is_lenient: bool = False,
         has_dropout: bool = True,
@@ -89,7 +101,7 @@ class Ledger:
         self.parts = parts
         self.is_trial = is_trial
         self.has_outliers = has_outliers
-        self.fills_in_range = fills_in_range
+        self.stand_ins = stand_ins
         self.is_bounded = is_bounded
         self.is_lenient = is_lenient
         self.has_dropout = has_dropout

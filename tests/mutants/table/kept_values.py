@@ -4,6 +4,7 @@ from ..mutant import Mutant
 
 TESTS = "tests/waves/skipping/test_kept_values.py"
 DEPENDS = f"{TESTS}::test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops"
+INCOMPARABLE = f"{TESTS}::test_an_object_that_no_audit_can_compare_holds_the_plain_loops_values"
 
 MUTANTS = [
     Mutant(
@@ -25,14 +26,14 @@ MUTANTS = [
         "waves/checks/kept_values.py",
         "return isinstance(leaf, _SIMPLE)",
         "return True",
-        DEPENDS,
+        INCOMPARABLE,
     ),
     Mutant(
         "kept-other-changes",
         "waves/microbatches/forward_verification.py",
         "if name := first_other_change(changes):",
         'if name := "":',
-        DEPENDS,
+        INCOMPARABLE,
     ),
     Mutant(
         "kept-covered",
@@ -67,6 +68,13 @@ MUTANTS = [
         "engine/synchronous/audit/comparison.py",
         "self._require_independent_values(candidate, found)",
         "pass",
+        f"{TESTS}::test_a_slow_average_that_includes_the_padding_is_the_plain_loops",
+    ),
+    Mutant(
+        "kept-independent-in-range",
+        "engine/synchronous/audit/comparison.py",
+        "else StandIns.COPIES",
+        "else self._stand_ins",
         f"{TESTS}::test_a_slow_average_that_includes_the_padding_is_the_plain_loops",
     ),
     Mutant(

@@ -13,6 +13,20 @@ MUTANTS = [
         f"{TESTS}::test_silence_at_the_end_of_a_sequence_is_no_padding",
     ),
     Mutant(
+        "lengths-budget",
+        "engine/synchronous/choosing/fast_paths.py",
+        "not self._has_budget and not self._model.is_sharded",
+        "not self._model.is_sharded",
+        f"{TESTS}::test_features_are_not_skipped_under_a_budget",
+    ),
+    Mutant(
+        "lengths-sharded",
+        "engine/synchronous/choosing/fast_paths.py",
+        " and not self._model.is_sharded and",
+        " and",
+        "tests/waves/skipping/test_skipping_ranks.py::test_sharded_ranks_skip_no_features",
+    ),
+    Mutant(
         "lengths-repeatable",
         "engine/synchronous/choosing/fast_paths.py",
         " and context.can_repeat",

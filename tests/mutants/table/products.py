@@ -3,6 +3,7 @@
 from ..mutant import Mutant
 
 KERNEL = "waves/kernels/products.py"
+CALLS = "waves/kernels/linear_calls.py"
 FUNCTION = "devices/products/function.py"
 LEFT_TO_TORCH = "tests/waves/kernels/test_products.py::test_what_it_would_get_wrong_is_left_to_torch"
 DERIVATIVES = (
@@ -18,6 +19,13 @@ MUTANTS = [
         "tests/waves/kernels/test_products.py::test_under_a_budget_trained_layers_stay_with_torch",
     ),
     Mutant(
+        "products-widened-under-budget",
+        "engine/synchronous/loss.py",
+        "may_widen=options.request is None",
+        "may_widen=True",
+        "tests/waves/kernels/test_widened_products.py::test_checks_and_audits_make_float32_copies_only_without_a_budget",
+    ),
+    Mutant(
         "products-no-gradient",
         FUNCTION,
         "set_materialize_grads(False)",
@@ -25,7 +33,9 @@ MUTANTS = [
         "tests/devices/test_products.py::test_a_layer_that_gets_no_gradient_passes_none_on",
     ),
     Mutant("products-second-derivative-by-weight", FUNCTION, "factor = ctx.weight", "pass", DERIVATIVES),
-    Mutant("products-named-arguments", KERNEL, " or kwargs:", ":", LEFT_TO_TORCH),
+    Mutant("products-named-arguments", CALLS, "if kwargs or (", "if (", LEFT_TO_TORCH),
+    Mutant("products-factors", CALLS, "len(args) != 3", "False", LEFT_TO_TORCH),
+    Mutant("products-shapes", KERNEL, " and call.has_layer_shapes()", "", LEFT_TO_TORCH),
     Mutant("products-autocast", KERNEL, ' or torch.is_autocast_enabled("cpu")', "", LEFT_TO_TORCH),
     Mutant("products-dtype", KERNEL, " and tensor.dtype == torch.float32", "", LEFT_TO_TORCH),
     Mutant("products-second-derivative", FUNCTION, " and not torch.is_grad_enabled()", "", DERIVATIVES),

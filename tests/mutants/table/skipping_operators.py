@@ -171,7 +171,7 @@ MUTANTS = [
     Mutant(
         "deferred-outliers",
         ROWS,
-        "if ledger.has_outliers:",
+        "if ledger.has_outliers and ledger.stand_ins is not StandIns.COPIES:",
         "if False:",
         f"{SKIPPING_TESTS}::test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens",
     ),

@@ -90,6 +90,20 @@ def test_a_check_rounds_as_torch_does_without_its_slow_kernel(name, may_widen):
     assert slow.count == (not may_widen)
 
 
+@pytest.mark.parametrize("budget", [None, "16MiB"])
+def test_checks_and_audits_make_float32_copies_only_without_a_budget(budget, monkeypatch):
+    def noting(sandbox, *args, **kwargs):
+        initialize(sandbox, *args, **kwargs)
+        widens.add(sandbox._widens)
+
+    initialize, widens = Sandbox.__init__, set()
+    monkeypatch.setattr(Sandbox, "__init__", noting)
+    with wavelet.Wavelet(Text(width=64), None, classify, autocast=torch.bfloat16, budget=budget) as engine:
+        engine.backward(texts())
+    assert engine.schedule.audit is not None
+    assert any(widens) == (budget is None)
+
+
 @pytest.mark.parametrize("reentrant", [None, False, True])
 @pytest.mark.parametrize("skip", [False, True])
 def test_training_under_autocast_has_the_plain_loops_gradient(skip, reentrant):

@@ -89,6 +89,11 @@ def counting_its_calls(model, batch):
     return classify(model, batch)
 
 
+def counting_in_an_attribute(model, batch):
+    vars(model.words)["calls"].add_(1)
+    return classify(model, batch)
+
+
 def keeping_a_list(model, batch):
     vars(model)["sizes"].append(len(batch["ids"]))  # no code names the list, so only the modules' snapshot has it
     return classify(model, batch)
@@ -133,6 +138,7 @@ REFUSED_BY_THE_CHECK = {
     "own backward": (with_a_backward_of_its_own, "runs a backward of its own"),
     "running statistics": (with_running_statistics, "updates running statistics"),
     "outside tensor": (counting_its_calls, "writes to a tensor outside the model"),
+    "attribute": (counting_in_an_attribute, "writes to 'words.calls'"),
     "list": (keeping_a_list, "the forward changes 'sizes'"),
     "other terms": (with_a_faint_term_in_whole_batches, "has other terms in a microbatch"),
     "hidden statistic": (with_a_faint_statistic, "statistics of the whole batch"),
@@ -146,7 +152,7 @@ REFUSED_BY_THE_CHECK = {
 def test_the_check_keeps_the_batch_whole(case):
     loss, reason = REFUSED_BY_THE_CHECK[case]
     model = Text(depth=1)
-    model.sizes = []
+    model.sizes, model.words.calls = [], torch.tensor(0)
     with wavelet.Wavelet(model, None, loss, **SPLIT_ONLY) as engine:
         assert_plain(engine, model, loss, texts(padding="none"), path="whole")
     assert reason in engine.schedule.reason

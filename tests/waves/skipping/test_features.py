@@ -129,6 +129,12 @@ def test_features_are_skipped_only_in_a_batch_that_can_be_repeated(monkeypatch):
         assert_plain(engine, model, masked_loss, series(), path="whole")
 
 
+def test_features_are_not_skipped_under_a_budget():
+    model = Encoder()
+    with wavelet.Wavelet(model, None, masked_loss, budget="8MiB", skip=True) as engine:
+        assert_plain(engine, model, masked_loss, series(), path="split trimmed")
+
+
 def test_zeros_that_nothing_marks_as_padding_are_named():
     def loss(model, batch):
         return F.cross_entropy(model.head(model.first(batch["features"]).mean(1)), batch["classes"])

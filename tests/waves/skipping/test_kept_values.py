@@ -160,12 +160,38 @@ def test_a_value_that_depends_on_skipped_tokens_is_the_plain_loops(loss, on_from
     assert "'last'" in schedules[on_from].reason or "'kept' depends on the padding" in schedules[on_from].reason
 
 
+class Statistic:
+    def __init__(self, mean):
+        self.mean = mean
+
+
+def test_an_object_that_no_audit_can_compare_holds_the_plain_loops_values():
+    """The attribute has passed an audit with another value, and no new line of torch code runs."""
+
+    def loss(model, batch):
+        scores = logits(model, batch)
+        statistic, num_tokens = Statistic(scores.detach().mean()), batch["attention_mask"].sum()
+        setattr(model, "last", statistic if model.is_on else num_tokens)  # noqa: B010  (so it is not loss state)
+        return loss_of(scores, batch)
+
+    model = Text(depth=1)
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        for model.is_on, path in ((False, "whole skipping"), (True, "whole")):
+            engine.backward(texts())
+            assert path_of(engine.schedule) == path
+    torch.testing.assert_close(model.last.mean, logits(model, texts()).detach().mean())
+    assert "the forward changes 'last'" in engine.schedule.reason
+
+
+@pytest.mark.parametrize("needs_range", [False, True])
 @pytest.mark.parametrize("is_on_module", [True, False])
-def test_a_slow_average_that_includes_the_padding_is_the_plain_loops(is_on_module):
+def test_a_slow_average_that_includes_the_padding_is_the_plain_loops(is_on_module, needs_range):
     """One step changes it by less than the tolerance."""
 
     def loss(model, batch):
         scores = logits(model, batch)
+        if needs_range and scores.detach().abs().max() > limit:
+            raise ValueError("the scores are out of range")
         step = 1e-7 * scores.detach().double().square().mean()
         if is_on_module:
             model.average = model.average + step
@@ -174,6 +200,7 @@ def test_a_slow_average_that_includes_the_padding_is_the_plain_loops(is_on_modul
         return loss_of(scores, batch)
 
     model = Text(depth=1)
+    limit = 1.5 * logits(model, texts()).detach().abs().max()
     averages = [torch.ones((), dtype=torch.float64)]
     model.average = averages[0]
     with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:

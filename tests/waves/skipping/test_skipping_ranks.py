@@ -191,6 +191,20 @@ def train_on_features(rank, size):
     return [each.detach() for each in model.parameters()], shares
 
 
+def share_of_sharded_features(rank, size):
+    schedule_as_large()
+    model = encoder()
+    model.forward = lambda batch: masked_loss(model, batch)
+    fully_shard(model)
+    with wavelet.Wavelet(model, None, lambda model, batch: model(batch), microbatches=1, skip=True) as engine:
+        engine.backward(series(rank))
+    return engine.schedule.computed
+
+
+def test_sharded_ranks_skip_no_features():
+    assert run(share_of_sharded_features, 2) == [1, 1]
+
+
 def test_ranks_skip_padded_features_and_correct_one_that_reads_them():
     model = encoder()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

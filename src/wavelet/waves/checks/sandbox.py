@@ -317,7 +317,13 @@ class Sandbox(EagerDispatchMode):
         self._writes.save(tensor)
 
     def _name_of(self, written: Tensor) -> str:
-        for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers()):
+        attributes = (
+            (f"{path}.{name}".lstrip("."), value)
+            for path, module in self._model.named_modules()
+            for name, value in vars(module).items()
+            if isinstance(value, Tensor)
+        )
+        for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers(), *attributes):
             if _storage_of(tensor) == _storage_of(written):
                 return repr(name)
         return "a tensor outside the model"

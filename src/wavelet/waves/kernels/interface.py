@@ -26,6 +26,7 @@ class Kernel(ABC):
         feature: names it in ``engine.schedule.rewritten`` and in refusals.
         option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
         runs_beside_skipping: whether it is also used in forwards that skip tokens.
+        needs_16_bits: whether only a forward that computes in 16 bits can gain from it.
         added_operators: the class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
             missing name may cost a repeated batch, which is reported as a changed loss.
     """
@@ -33,6 +34,7 @@ class Kernel(ABC):
     feature: ClassVar[Feature]
     option: ClassVar[str | None] = None
     runs_beside_skipping: ClassVar[bool] = True
+    needs_16_bits: ClassVar[bool] = False
     added_operators: ClassVar[frozenset[str]] = frozenset()
 
     def __init__(self, ledger: Ledger) -> None:

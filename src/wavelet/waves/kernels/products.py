@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from wavelet._utils._torch.interception import not_intercepting
 from wavelet._utils._torch.modules import parameter_table
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.products import native
 from wavelet.devices.products.function import FastProduct
 from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.kernels.linear_calls import LinearCall
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
@@ -28,7 +28,7 @@ MIN_TRAINED_WORK = 5e7
 
 
 class FastProducts(Kernel):
-    """Computes the linear layers of one forward. Those that skip tokens call `fast_product` themselves."""
+    """Computes the linear layers of one forward. Those that skip tokens call `registry.multiply`."""
 
     feature = Feature.FAST_PRODUCTS
     option = "fast_products"
@@ -46,24 +46,13 @@ class FastProducts(Kernel):
 
 def fast_product(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
     """Return the result of ``F.linear``, ``torch.addmm`` or ``torch.mm``; None to leave the call to torch."""
-    if FastProducts.feature not in ledger.parts or kwargs:
+    call = LinearCall.of(func, args, kwargs) if FastProducts.feature in ledger.parts else None
+    if call is None or not _is_supported(call) or native.native_product() is None:
         return None
-    if func is torch.addmm:
-        bias, inputs, weight = args
-    else:
-        inputs, weight = args[:2]
-        bias = args[2] if len(args) > 2 else None
-    transposes = func is F.linear
-    if not _is_supported(inputs, weight, bias, transposes=transposes) or native.native_product() is None:
+    if call.weight.requires_grad and not _suits_training(ledger, call.inputs, call.weight):
         return None
-    if weight.requires_grad and not _suits_training(ledger, inputs, weight):
-        return None
-
     ledger.used.add(FastProducts.feature)
-    with not_intercepting():  # it is no function of the user's
-        tokens = inputs.flatten(0, -2)
-        result: Tensor = FastProduct.apply(bias, tokens, weight, transposes)  # type: ignore[no-untyped-call]
-        return result if inputs.dim() == 2 else result.view(*inputs.shape[:-1], -1)
+    return call.computed_by(FastProduct, torch.float32)
 
 
 def _suits_training(ledger: Ledger, inputs: Tensor, weight: Tensor) -> bool:
@@ -72,15 +61,12 @@ def _suits_training(ledger: Ledger, inputs: Tensor, weight: Tensor) -> bool:
     return inputs.shape[:-1].numel() * weight.numel() >= MIN_TRAINED_WORK
 
 
-def _is_supported(inputs: Tensor, weight: Tensor, bias: Tensor | None, *, transposes: bool) -> bool:
-    if not _is_float32(inputs) or inputs.shape[:-1].numel() < MIN_TOKENS:
+def _is_supported(call: LinearCall) -> bool:
+    if not _is_float32(call.inputs) or call.inputs.shape[:-1].numel() < MIN_TOKENS:
         return False
-    if not _is_large_matrix(weight) or torch.is_autocast_enabled("cpu"):
+    if not _is_large_matrix(call.weight) or torch.is_autocast_enabled("cpu"):
         return False
-    num_inputs, num_outputs = weight.shape[::-1] if transposes else weight.shape
-    if inputs.size(-1) != num_inputs or not (transposes or inputs.dim() == 2):  # torch will say what is wrong
-        return False
-    return bias is None or (_is_float32(bias) and bias.shape == (num_outputs,))
+    return (call.bias is None or _is_float32(call.bias)) and call.has_layer_shapes()
 
 
 def _is_large_matrix(weight: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from torch.autograd.function import BackwardCFunction
@@ -12,12 +13,20 @@ from wavelet.waves.kernels.activations import FusedGelu
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.interface import Kernel, give_plain_gradients
-from wavelet.waves.kernels.products import FastProducts
-from wavelet.waves.kernels.widened_products import WidenedProducts
+from wavelet.waves.kernels.products import FastProducts, fast_product
+from wavelet.waves.kernels.widened_products import WidenedProducts, widened_product
 from wavelet.waves.ledger import Ledger
 
 KERNELS: list[type[Kernel]] = [ChannelsLast, FastAttention, FastProducts, WidenedProducts, FusedGelu]
 """If two handle the same operator, the earlier one is asked first."""
+
+
+def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Return the result of a linear layer that skips tokens, by the first kernel that takes it, or else by torch."""
+    for product in (fast_product, widened_product):
+        if (result := product(ledger, func, args, kwargs)) is not None:
+            return result
+    return func(*args, **kwargs)
 
 
 def protect_custom_backwards(outputs: Any, ledger: Ledger) -> None:

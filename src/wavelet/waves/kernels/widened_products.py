@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch import processor
-from wavelet._utils._torch.interception import not_intercepting
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.products.widened import HALVES, WidenedProduct
 from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.kernels.linear_calls import LinearCall
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
@@ -23,10 +23,11 @@ MIN_WEIGHTS = 4096
 
 
 class WidenedProducts(Kernel):
-    """Computes the 16-bit linear layers of one forward. Those that skip tokens call `widened_product` themselves."""
+    """Computes the 16-bit linear layers of one forward. Those that skip tokens call `registry.multiply`."""
 
     feature = Feature.WIDENED_PRODUCTS
     option = "fast_products"
+    needs_16_bits = True
     added_operators = frozenset({"WidenedProductBackward"})
 
     @staticmethod
@@ -39,36 +40,22 @@ class WidenedProducts(Kernel):
 
 def widened_product(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
     """Return the result of ``F.linear``, ``torch.addmm`` or a product of matrices; None to leave the call to torch."""
-    if kwargs or WidenedProducts.feature not in ledger.parts:
+    call = LinearCall.of(func, args, kwargs) if WidenedProducts.feature in ledger.parts else None
+    if call is None:
         return None
-    if func is torch.addmm and len(args) == 3:
-        bias, inputs, weight = args
-    elif func is not torch.addmm:
-        inputs, weight = args[:2]
-        bias = args[2] if len(args) > 2 else None
-    else:  # the deprecated form, with factors among its arguments
+    dtype = _dtype_of_product(call)
+    if dtype is None or call.weight.numel() < MIN_WEIGHTS or not call.has_layer_shapes():
         return None
-    dtype = _dtype_of_product([inputs, weight] if bias is None else [inputs, weight, bias])
-    if dtype is None or weight.dim() != 2 or weight.numel() < MIN_WEIGHTS:
-        return None
-    transposes = func is F.linear
-    num_inputs, num_outputs = weight.shape[::-1] if transposes else weight.shape
-    has_tokens = inputs.dim() == 2 or (transposes and inputs.dim() > 2)
-    if not has_tokens or inputs.size(-1) != num_inputs or (bias is not None and bias.shape != (num_outputs,)):
-        return None
-
     ledger.used.add(WidenedProducts.feature)
-    with not_intercepting():  # it is no function of the user's
-        tokens = inputs.flatten(0, -2).to(dtype)
-        result: Tensor = WidenedProduct.apply(bias, tokens, weight, transposes)  # type: ignore[no-untyped-call]
-        return result if inputs.dim() == 2 else result.view(*inputs.shape[:-1], num_outputs)
+    return call.computed_by(WidenedProduct, dtype)
 
 
-def _dtype_of_product(operands: Sequence[Tensor]) -> torch.dtype | None:
-    """Return the 16-bit dtype in which torch would multiply these on a CPU, if it would."""
+def _dtype_of_product(call: LinearCall) -> torch.dtype | None:
+    """Return the 16-bit dtype in which torch would compute a call on a CPU, if it would."""
     is_cast = torch.is_autocast_enabled("cpu")
-    dtype = torch.get_autocast_dtype("cpu") if is_cast else operands[1].dtype
+    dtype = torch.get_autocast_dtype("cpu") if is_cast else call.weight.dtype
     if dtype not in HALVES:
         return None
+    operands = [operand for operand in (call.inputs, call.weight, call.bias) if operand is not None]
     accepted = (torch.float32, *HALVES) if is_cast else (dtype,)
     return dtype if all(is_plain_memory(operand) and operand.dtype in accepted for operand in operands) else None

@@ -18,7 +18,7 @@ from wavelet.waves.checks.history import operators_of, require_checked_operators
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
+from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger, StandIns
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
@@ -43,7 +43,7 @@ class FastPath:
         parts: those that are on.
         padding_ids: the token ids that may mean padding.
         sharded: the modules whose weights FSDP gathers in this forward, which then always runs to its end.
-        is_trial, has_outliers, fills_in_range: as for the `Ledger`.
+        is_trial, has_outliers, stand_ins: as for the `Ledger`.
         is_bounded: whether the forward must take no more memory than a `measuring` one of the same shapes.
         gates: the modules before which a budget may let the forward wait.
         verifies: False if a failure must not end the forward, as when an attempt that has failed is repeated.
@@ -61,7 +61,7 @@ class FastPath:
     sharded: Sequence[nn.Module] = ()
     is_trial: bool = False
     has_outliers: bool = False
-    fills_in_range: bool = False
+    stand_ins: StandIns = StandIns.OUTLIERS
     is_bounded: bool = False
     gates: Sequence[nn.Module] = ()
     verifies: bool = True
@@ -77,7 +77,7 @@ class FastPath:
             self.parts,
             is_trial=self.is_trial,
             has_outliers=self.has_outliers,
-            fills_in_range=self.fills_in_range,
+            stand_ins=self.stand_ins,
             is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout,

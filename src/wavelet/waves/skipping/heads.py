@@ -18,8 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet.waves.kernels.products import fast_product
-from wavelet.waves.kernels.widened_products import widened_product
+from wavelet.waves.kernels.registry import multiply
 from wavelet.waves.ledger import CHUNKS
 from wavelet.waves.skipping.long_sums import with_enough_rows
 from wavelet.waves.skipping.rows import PendingRows, TokenRows, down_to_linear
@@ -116,10 +115,8 @@ def _with_early_gradient(head: PendingRows, rows: Tensor, inputs: Tensor, labels
     of_logits = log_probabilities.exp_().neg_().scatter_(1, labels, -of_labels.expm1())
 
     def through_head(left: Tensor) -> Tensor:
-        product = fast_product(head.ledger, torch.mm, (left, weight), {})
-        if product is None:
-            product = widened_product(head.ledger, torch.mm, (left, weight), {})
-        return left @ weight if product is None else product
+        product: Tensor = multiply(head.ledger, torch.matmul, (left, weight), {})
+        return product
 
     gradients = with_enough_rows(through_head, of_logits, len(weight))
     # The second term is zero, but gives the inputs those gradients in the backward.

@@ -35,8 +35,7 @@ from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.layouts import MIN_SHARED, Layout, Padding
 from wavelet.waves.kernels.dropout import Mask
-from wavelet.waves.kernels.products import fast_product
-from wavelet.waves.kernels.widened_products import widened_product
+from wavelet.waves.kernels.registry import multiply
 from wavelet.waves.ledger import (
     DROPOUT,
     FUSED_HEADS,
@@ -594,8 +593,4 @@ def _run_linear_layer(
 
 
 def _multiply(ledger: Ledger, func: Any, before: Any, after: Any, kwargs: Any, rows: Tensor) -> Any:
-    args = *before, rows, *after
-    result = fast_product(ledger, func, args, kwargs)
-    if result is None:
-        result = widened_product(ledger, func, args, kwargs)
-    return func(*args, **kwargs) if result is None else result
+    return multiply(ledger, func, (*before, rows, *after), kwargs)

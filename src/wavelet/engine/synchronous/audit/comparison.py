@@ -42,6 +42,7 @@ from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANC
 from wavelet.waves.checks.projection import norm_of
 from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault, who_raised
+from wavelet.waves.ledger import StandIns
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.sizing import most_samples
@@ -105,7 +106,7 @@ class BatchComparison:
         self._request = GradientRequest.constant(request.estimate or 1.0, request.multiplier)
         self._max_samples = max_samples
         self._traces = is_first
-        self._fills_in_range = record.fills_in_range
+        self._stand_ins = record.stand_ins
         self._batch: Any = None  # or the part of it that the reference is of
         self._reference: Reference | None = None
         self._rounding: list[dict[str, float]] = []  # the errors of each run with other rounding
@@ -117,9 +118,7 @@ class BatchComparison:
             with self._with_more_samples_if_inconclusive():
                 choice = self._run_reference(choice)
         is_trial = self.share < 1 or self._context.tuning.audit is None
-        return candidate_for(
-            self._workspace, choice, self._request, is_trial=is_trial, fills_in_range=self._fills_in_range
-        )
+        return candidate_for(self._workspace, choice, self._request, is_trial=is_trial, stand_ins=self._stand_ins)
 
     def compare(self, candidate: Attempt) -> Difference:
         """Run the attempt, and return how it differs from the plain loop.
@@ -134,7 +133,7 @@ class BatchComparison:
             difference = self._difference(candidate, self._errors_of(found))
         if difference.is_rounding:
             self._require_independent_values(candidate, found)
-            self._record.note_range(self._fills_in_range)
+            self._record.note_stand_ins(self._stand_ins)
         return difference
 
     @contextmanager
@@ -181,7 +180,7 @@ class BatchComparison:
             return run_candidate(candidate, self._device, self._reference)
         except Exception as error:
             fast = candidate.choice.fast
-            may_try_in_range = fast is not None and fast.ledger.has_padding and not self._fills_in_range
+            may_try_in_range = fast is not None and fast.ledger.has_padding and fast.stand_ins is StandIns.OUTLIERS
             # A NaN at one microbatch's padding passes for a gradient there, and ends the attempt before the next.
             is_read = isinstance(error, Refused) and error.refusal.code is Code.READS_PADDING
             may_be_nan = isinstance(error, NotFinite) or (is_read and not candidate.choice.split.is_whole)
@@ -190,27 +189,28 @@ class BatchComparison:
                 if self.share < 1 and feature is Feature.SPLIT and (scope is Scope.THIS_BATCH or code is Code.OUTPUT):
                     raise Inconclusive(f"in a part of it {error}") from None
             elif may_try_in_range and (may_be_nan or is_due_to_the_loss(error)):
-                self._fills_in_range = True
+                self._stand_ins = StandIns.EXTREMES
                 raise AuditAgain from None
             raise
 
     def _require_independent_values(self, candidate: Attempt, found: BatchOutcome) -> None:
-        """Raise `Refused` if rule 5 is broken. Stand-ins that must stay in range leave no other values to try."""
-        if not found.has_outliers or self._fills_in_range or not keeps_numbers(found):
+        """Raise `Refused` if rule 5 is broken."""
+        if not found.has_outliers or not keeps_numbers(found):
             return
 
-        def unequal_in_another_run(*, fills_in_range: bool) -> set[str]:
+        def unequal_in_another_run(stand_ins: StandIns) -> set[str]:
             assert self._reference is not None
             assert candidate.choice.fast is not None
             is_trial = candidate.choice.fast.is_trial
             attempt = candidate_for(
-                self._workspace, candidate.choice, self._request, is_trial=is_trial, fills_in_range=fills_in_range
+                self._workspace, candidate.choice, self._request, is_trial=is_trial, stand_ins=stand_ins
             )
             return unequal_kept_values(found, run_candidate(attempt, self._device, self._reference), self._paddings())
 
-        names = unequal_in_another_run(fills_in_range=True)
+        milder = StandIns.EXTREMES if self._stand_ins is StandIns.OUTLIERS else StandIns.COPIES
+        names = unequal_in_another_run(milder)
         if names:  # a duration differs in any case
-            names -= unequal_in_another_run(fills_in_range=False)
+            names -= unequal_in_another_run(self._stand_ins)
         if names:
             raise Refused(Code.DIFFERENT_RESULT, f"the {min(names)} depends on the padding", Feature.TOKENS)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from wavelet.engine.synchronous.audit.parts import MeasuredSize
 from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, CheckSchedule
+from wavelet.waves.ledger import StandIns
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit
@@ -25,7 +26,7 @@ class AuditRecord:
         widths: for each field, the most elements per sample in an audited batch.
         first_weights: their fingerprint at the first audit, until they have moved.
         size: of the plain loop under a budget. It only saves time, as does the next, so neither is stored.
-        fills_in_range: whether the loss cannot take outliers at the padding.
+        stand_ins: the values at the padding. Not every loss can take outliers.
     """
 
     timing: CheckSchedule = field(default_factory=CheckSchedule)
@@ -36,7 +37,7 @@ class AuditRecord:
     widths: dict[str, float] = field(default_factory=dict)
     first_weights: float | None = None
     size: MeasuredSize = field(default_factory=MeasuredSize)
-    fills_in_range: bool = False
+    stand_ins: StandIns = StandIns.OUTLIERS
 
     @property
     def awaits_update(self) -> bool:
@@ -67,9 +68,9 @@ class AuditRecord:
         """Remember how many samples the budget has had room for."""
         self.size = size
 
-    def note_range(self, fills_in_range: bool) -> None:
+    def note_stand_ins(self, stand_ins: StandIns) -> None:
         """Remember the values at the padding with which an audit has passed."""
-        self.fills_in_range = fills_in_range
+        self.stand_ins = stand_ins
 
     def note_new_program(self) -> None:
         """Have each way and each trait audited again."""

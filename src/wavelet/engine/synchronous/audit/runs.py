@@ -36,6 +36,7 @@ from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
+from wavelet.waves.ledger import StandIns
 from wavelet.waves.microbatches.weighting import weighted
 from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.refusal import Code, Feature, Refused
@@ -121,11 +122,11 @@ class NotFinite(Refused):
 
 
 def candidate_for(
-    workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, fills_in_range: bool
+    workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, stand_ins: StandIns
 ) -> Attempt:
     """Return an attempt in the chosen way, of which neither the other ranks nor the earlier gradients get anything."""
     fast = choice.fast and replace(
-        choice.fast, has_dropout=False, has_outliers=True, is_trial=is_trial, fills_in_range=fills_in_range
+        choice.fast, has_dropout=False, has_outliers=True, is_trial=is_trial, stand_ins=stand_ins
     )
     inside = choice.inside and replace(choice.inside)
     return Attempt(workspace, choice._replace(fast=fast, inside=inside), request, LocalPeers(), is_repeated=True)

@@ -263,8 +263,8 @@ class FastPaths:
         """Return the features of the kernels that are switched on and suit the model."""
         kernels = [kernel for kernel in KERNELS if kernel.runs_beside_skipping or not beside_skipping]
         switched_on = [kernel for kernel in kernels if self._options.tuning.is_on(kernel.option)]
-        features = {kernel.feature for kernel in switched_on if kernel.suits(self._model.modules)}
-        return features if self.has_16_bits(context) else features - {Feature.WIDENED_PRODUCTS}
+        suitable = [kernel for kernel in switched_on if kernel.suits(self._model.modules)]
+        return {kernel.feature for kernel in suitable if not kernel.needs_16_bits or self.has_16_bits(context)}
 
     def _against_fast_path(self, context: BatchContext) -> Refusal | None:
         """Return why no operator may be rewritten in this kind of batch, if none may."""
