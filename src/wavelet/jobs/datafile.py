@@ -284,11 +284,13 @@ def _leave_out_incomplete(rows: RowSelection, columns: Columns, contents: FileCo
     for column in needed.names():
         for file, present in contents.columns_by_file.items():
             if column not in present and not isinstance(column, TemplateName):
-                raise ValueError(f"{file} has no column {column!r}, unlike the other files: give files of one form")
+                raise ValueError(
+                    f"{file} has no column {as_written(column)!r}, unlike the other files: give files of one form"
+                )
         rows.leave_out_blank(column)
     target = columns.label or columns.answer
     if target is not None and target in contents.class_names:  # among named classes, -1 means "no label"
-        rows.leave_out(lambda record: record[1][target] == -1, f"no value for {target!r}")
+        rows.leave_out(lambda record: record[1][target] == -1, f"no value for {as_written(target)!r}")
 
 
 def _conversations(

@@ -78,7 +78,7 @@ def test_pairs(read):
 
 def test_a_longer_ignored_text_stops(remedies):
     row = {"text": "Broken", "full story": "It broke in a week.", "label": "bad"}
-    both, other, alone = remedies(lines(row), "full_story would be ignored")
+    both, other, alone = remedies(lines(row), "full story would be ignored")
     assert (both.texts, both.pairs) == (["Broken"], ["It broke in a week."])
     assert (other.texts, other.pairs, alone.texts, alone.pairs) == (["It broke in a week."], None, ["Broken"], None)
     both, other, alone = remedies(lines({"question": "Why?", "why": "It is cold."}), "ignored", flags="--task lm")

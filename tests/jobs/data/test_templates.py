@@ -183,6 +183,18 @@ def test_each_possible_label_is_offered_under_the_name_that_the_file_gives_it(re
     ]
 
 
+def test_a_note_among_scores_leads_to_leaving_its_row_out(read):
+    stars = ["1.5", "2", "n/a", "2", "1.5", "2"]
+    content = as_csv([{"Note": call["What-Happened"], "Stars / 5": n} for call, n in zip(CALLS, stars, strict=True)])
+    flags = ""
+    for _ in range(2):
+        with pytest.raises(ValueError, match="Stars / 5") as refusal:
+            read(content, "csv", flags=flags)
+        flags += f" {remedies_in(refusal)[0]}"
+    examples = read(content, "csv", flags=flags)
+    assert (examples.scores, examples.left_out) == ([1.5, 2, 2, 1.5, 2], {"with Stars / 5=n/a": 1})
+
+
 def test_a_column_that_is_named_as_a_label_is_offered_first(read):
     rows = [{"Category" if name == "Team" else name: value for name, value in call.items()} for call in CALLS]
     with pytest.raises(ValueError, match=re.escape("'{Category}'` to classify (unless the label is {Caller Name})")):

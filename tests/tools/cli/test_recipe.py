@@ -83,7 +83,7 @@ def test_schedules_are_those_of_transformers(flags, name, accumulate):
 )
 def test_a_default_run_of_few_updates_advises_more_epochs(arguments, advice, capsys):
     train(arguments)
-    found = re.search(r"only (\d+) updates.*--epochs (\d+)", "".join(capsys.readouterr()))
+    found = re.search(r"only (\d+) updates.*--epochs (\d+) --force", "".join(capsys.readouterr()))
     assert list(found.groups() if found else ()) == advice
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from wavelet.jobs.data import names
-from wavelet.jobs.data.names import Columns, normalize
+from wavelet.jobs.data.names import Columns, as_written, normalize
 from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.values import Record, as_number, filled, is_messages
 
@@ -48,11 +48,11 @@ def check_lists(records: Sequence[Record], columns: Columns) -> None:
     if _is_flat_list(text):
         _check_tokenized(columns.names())
     if _is_flat_list(text) and (tags := _tags_beside(records, columns.text)):
-        raise ValueError(f"{tags} has a label for each word of {columns.text}. {TOKEN_CLASSIFICATION}")
+        raise _labels_for_words(tags, columns.text or "")
     if _has_several_labels(records, columns.label or ""):
-        raise ValueError(f"{columns.label} holds a list of labels. {MULTI_LABEL}")
+        raise _several_labels(columns.label or "")
     if isinstance(text, dict):
-        raise ValueError(f"{columns.text} holds an object. {show_and_offer(records, None)}")
+        raise ValueError(f"{as_written(columns.text or '')} holds an object. {show_and_offer(records, None)}")
 
 
 def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:
@@ -65,9 +65,17 @@ def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked:
     for name in present:
         first = next(iter(filled(sample, name)), None)
         if _is_flat_list(first) and (tags := _tags_beside(sample, name)):
-            raise ValueError(f"{tags} has a label for each word of {name}. {TOKEN_CLASSIFICATION}")
+            raise _labels_for_words(tags, name)
         if name in names.LABEL_COLUMNS and _has_several_labels(sample, name):
-            raise ValueError(f"{name} holds a list of labels. {MULTI_LABEL}")
+            raise _several_labels(name)
+
+
+def _labels_for_words(tags: str, words: str) -> ValueError:
+    return ValueError(f"{as_written(tags)} has a label for each word of {as_written(words)}. {TOKEN_CLASSIFICATION}")
+
+
+def _several_labels(column: str) -> ValueError:
+    return ValueError(f"{as_written(column)} holds a list of labels. {MULTI_LABEL}")
 
 
 def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) -> str:

@@ -126,7 +126,9 @@ def _are_strings(values: Sequence[Any]) -> bool:
 
 def _are_texts(values: Sequence[Any]) -> bool:
     """A short string that never changes is a note about the file."""
-    return _are_strings(values) and (_is_prose(values) or len(values) == 1 or len(set(values)) > 1)
+    if not _are_strings(values) or _are_scores(values):
+        return False
+    return _is_prose(values) or len(values) == 1 or len(set(values)) > 1
 
 
 def _is_prose(texts: Sequence[str]) -> bool:
@@ -135,11 +137,11 @@ def _is_prose(texts: Sequence[str]) -> bool:
 
 
 def _are_scores(values: Sequence[Any]) -> bool:
-    """Whole numbers that never repeat are more likely ids."""
-    numbers = [as_number(value) for value in values]
-    if None in numbers or len(set(numbers)) == 1:
+    """Whole numbers that never repeat are more likely ids. A few cells may hold a note such as ``n/a``."""
+    numbers = [number for number in map(as_number, values) if number is not None]
+    if len(numbers) <= len(values) / 2 or len(set(numbers)) == 1:
         return False
-    return any(number and not number.is_integer() for number in numbers)
+    return not all(number.is_integer() for number in numbers)
 
 
 def _are_classes(values: Sequence[Any]) -> bool:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data.names import normalize
+from wavelet.jobs.data.names import as_written, column_name
 from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, printable, spelling
 
 _NUM_VALUES_SHOWN = 10
@@ -21,7 +21,7 @@ def parse_condition(condition: str) -> tuple[str, str]:
     column, _, value = condition.partition("=")
     if not (column.strip() and value.strip()):
         raise ValueError(f"--drop-rows {condition} makes no sense: give COLUMN=VALUE, such as label=-1.")
-    return normalize(column), spelling(value)
+    return column_name(column), spelling(value)
 
 
 class RowSelection:
@@ -45,7 +45,8 @@ class RowSelection:
             ValueError: no row is left, or none matches although one must.
         """
         column, value = parse_condition(condition)
-        dropped = self._remove(lambda record: spelling(record[1].get(column)) == value, f"with {column}={value}")
+        reason = f"with {as_written(column)}={value}"
+        dropped = self._remove(lambda record: spelling(record[1].get(column)) == value, reason)
         if not self.records:
             raise ValueError(f"--drop-rows {condition} leaves no example: leave it out")
         if dropped:
@@ -53,14 +54,13 @@ class RowSelection:
         if dropped or not must_match:
             return
         values = list(dict.fromkeys(map(spelling, filled(self.records, column))))[:_NUM_VALUES_SHOWN]
-        known = (
-            f"values such as {', '.join(values)}" if values else f"the columns {', '.join(columns_of(self.records))}"
-        )
+        columns = ", ".join(map(as_written, columns_of(self.records)))
+        known = f"values such as {', '.join(values)}" if values else f"the columns {columns}"
         raise ValueError(f"--drop-rows {condition} matches no row, and the data has {known}: correct the option")
 
     def leave_out_blank(self, column: str) -> None:
         """Leave out the rows without a value in `column`, as `leave_out` does."""
-        self.leave_out(lambda record: is_blank(record[1].get(column)), f"no value for {column!r}")
+        self.leave_out(lambda record: is_blank(record[1].get(column)), f"no value for {as_written(column)!r}")
 
     def leave_out(self, is_lacking: Callable[[Record], bool], lack: str) -> None:
         """Leave out incomplete rows with a warning. `lack` says what they have, such as ``no answer``.

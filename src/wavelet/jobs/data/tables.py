@@ -90,7 +90,7 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
     if _begins_with_header(first_rows):
         return _records(lines, start, delimiter, has_header=True)
     missing = " and ".join(group[-1] for group in groups)
-    problem = f"no header has the columns {missing}" if groups else "no header with known names was found"
+    problem = f"no header has the columns {missing}" if groups else "the names of its columns are not recognized"
     if not is_table:
         problem = f"its lines {'have tabs' if has_tabs else 'seem to have labels'}, but {problem}"
     raise ValueError(_no_header(rows, problem, could_be_prose=not is_table))
