@@ -15,7 +15,9 @@ MORE_PADDING = 5
 
 
 def blames_padding(reason: str) -> bool:
-    return re.search(r"(depends on|reads)[^;]* padding", reason) is not None
+    """Whether it says so of the result. An attribute may keep the padding although no result depends on it."""
+    of_result = re.sub(r"the attribute '[^']*' depends on the padding", "", reason)
+    return re.search(r"(depends on|reads)[^;]* padding", of_result) is not None
 
 
 def with_other_content(batch: Batch) -> Batch:

@@ -42,6 +42,17 @@ def test_a_loss_that_reads_a_gradient_sees_the_plain_loops(options, path, accumu
     assert paths == [path] * 2 + [path if is_harmless else "whole"] * 2
 
 
+@pytest.mark.parametrize(("options", "path"), WAYS)
+def test_converting_a_module_to_its_own_dtype_is_no_read_of_a_gradient(options, path):
+    """The router of Switch Transformers does so in each forward."""
+
+    def loss(model, batch):
+        model.layers[0].float()
+        return classify(model, batch)
+
+    assert paths_of(loss, options, accumulates=True) == [path] * 4
+
+
 @pytest.mark.parametrize("factor", [1.0, 0.5])
 @pytest.mark.parametrize(("options", "path"), WAYS)
 def test_a_write_through_numpy_happens_once(options, path, factor):

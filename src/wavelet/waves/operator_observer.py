@@ -32,6 +32,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.modules import is_converting_module
 from wavelet._utils._torch.tensors import has_storage, storage_id
 from wavelet._utils.blame import delegate
 from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
@@ -196,7 +197,7 @@ class OperatorObserver:
         elif func in _ALIASES and args:
             self._note_parameter(args[0])
         elif func == _GET_GRADIENT:
-            self.reads_gradient |= isinstance(args[0], nn.Parameter)
+            self.reads_gradient |= isinstance(args[0], nn.Parameter) and not is_converting_module()
         elif func in _TO_NUMPY and has_own_storage(args[0]) and self._is_parameter(storage_id(args[0])):
             self._log.save(args[0])
             self._with_numpy.append((args[0].data, args[0].data.clone()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -20,6 +21,11 @@ member_tables = operator.attrgetter("_modules", "_parameters", "_buffers")
 _HOOK_KEY = -1
 """Registering a hook would give it a new key each time, under which compiled code would be compiled again."""
 _local = threading.local()
+
+
+def is_converting_module() -> bool:
+    """Return whether this thread is inside ``Module.to`` or a similar method, which also converts the gradients."""
+    return any(frame.f_code is nn.Module._apply.__code__ for frame, _ in traceback.walk_stack(None))
 
 
 def has_forward_hooks(module: nn.Module) -> bool:
