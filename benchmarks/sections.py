@@ -21,7 +21,7 @@ LOGS = ROOT / "build" / "bench"
 LAST_RELEASE = "65ef36a"
 
 _SHORT = "benchmarks/pretrained/run.py DATA --cases"
-_LONG = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --loops --rounds 6 --cases"
+_LONG = "benchmarks/pretrained/run.py DATA --json benchmarks/pretrained/long.json --cases"
 _BETWEEN_AUDITS = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
 _SCHEDULES = "benchmarks/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/audits/run.py DATA --cases"

@@ -1,6 +1,6 @@
-"""The default's speed and memory in this tree, relative to an earlier commit's and to the plain loop's.
+"""The default's speed and memory in this tree, relative to an earlier commit's.
 
-python benchmarks/last_release/run.py COMMIT DATA [--cases minilm dpo] [--loops] [--between-checks] [--json FILE]
+python benchmarks/last_release/run.py COMMIT DATA [--cases minilm dpo] [--between-checks] [--json FILE]
 python benchmarks/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with their checks
 
 DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
@@ -25,9 +25,8 @@ from typing import Any
 import torch
 
 import wavelet
-from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, load, suite
-from wavelet.jobs.loops import PlainLoop, WavesLoop
+from wavelet.jobs.loops import WavesLoop
 from wavelet.tools.bench.scripts import print_markdown, read_cases, run_script, spread, store_case
 from wavelet.tools.bench.turns import speedups
 
@@ -43,22 +42,16 @@ TRAINERS = "trainer", "sft-lora", "dpo"
 def own_loop(name: str, side: TrainerSide, run_steps: int) -> None:
     """Train a pretrained job. Its last turn makes the checks of the remaining batches, without training on them."""
     torch.set_flush_denormal(True)
-    if side.name == "tuned":
-        install_pool()
     job = load(name, seed=0, fine_tuning=FineTuning(str(side.data)))
-    if side.name == "tuned":
-        for group in job.optimizer.param_groups:
-            group.update(fused=True, foreach=None)
-    loop = WavesLoop(job) if side.in_waves else PlainLoop(job)
-    engine = getattr(loop, "engine", None)
+    loop = WavesLoop(job)
+    engine = loop.engine
     batches = iter(wavelet.LoaderPosition(job.loader))
     trained = list(itertools.islice(batches, side.steps - side.per_round))
     side.wait()
     for batch in trained:
         side.stepped(loop.step(batch)(), engine)
-    if engine is not None:
-        for batch in itertools.islice(batches, max(0, run_steps - len(trained))):
-            check_without_training(engine.runtime, batch)
+    for batch in itertools.islice(batches, max(0, run_steps - len(trained))):
+        check_without_training(engine.runtime, batch)
     for _ in range(side.per_round):
         side.stepped(0.0, engine)
 
@@ -95,16 +88,11 @@ def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, 
     per_round = suite.JOBS[case].steps if is_job else CASES[case][2]
     run_steps = RUN_STEPS if charges else 0
     reports = run_sides(train, sources, data, rounds + 1 + is_job, per_round, case=case, run_steps=run_steps)
-    others = {name: summary_of(each, per_round, is_job=is_job, charges=charges) for name, each in reports.items()}
-    now = others.pop("now")
-    relative = {
-        name: {"speeds": speedups(now["steps"], over=other["steps"]), "memory": now["peak_bytes"] / other["peak_bytes"]}
-        for name, other in others.items()
-    }
+    before, now = (summary_of(reports[name], per_round, is_job=is_job, charges=charges) for name in ("before", "now"))
     return {
-        "speeds": relative["before"]["speeds"],
-        "over": relative,
-        "check_shares": {"before": others["before"]["check_share"], "now": now["check_share"]},
+        "speeds": speedups(now["steps"], over=before["steps"]),
+        "memory": now["peak_bytes"] / before["peak_bytes"],
+        "check_shares": {"before": before["check_share"], "now": now["check_share"]},
         "rounds": reports,
     }
 
@@ -119,13 +107,6 @@ def report_start(cases: list[str], sources: dict[str, str | None], data: Path, r
     print_markdown("Seconds of the first two steps", ["Case", "Before", "Now", "Now over before"], rows)
 
 
-def mean_over(cases: dict[str, Any], other: str) -> str:
-    """Format the geometric means of the speed and of the memory."""
-    relative = [case["over"][other] for case in cases.values()]
-    speed = statistics.geometric_mean(statistics.median(each["speeds"]) for each in relative)
-    return f"{speed:.2f} / {statistics.geometric_mean(each['memory'] for each in relative):.2f}"
-
-
 def share_harness(earlier: Path) -> None:
     """Give an earlier tree the same jobs and the same harness, which import the library under its paths."""
     from wavelet._moved import PATHS  # not at the top, since the earlier tree imports this script too
@@ -138,7 +119,8 @@ def share_harness(earlier: Path) -> None:
         path = match[0]
         while not path.startswith(shared) and not has_module(earlier, path):
             moved = max((new for new in old_paths if f"{path}.".startswith(f"{new}.")), key=len, default=None)
-            if moved is None:  # it is new, so the earlier tree's workers must not import this file
+            if moved is None:
+                add_new_module(path, earlier)
                 break
             path = old_paths[moved] + path.removeprefix(moved)
         return path
@@ -147,6 +129,14 @@ def share_harness(earlier: Path) -> None:
         shutil.copytree(Path(wavelet.__file__).parent / package, earlier / package, dirs_exist_ok=True)
         for file in (earlier / package).rglob("*.py"):
             file.write_text(re.sub(r"(?<=from wavelet\.)[\w.]+", as_imported, file.read_text("utf-8")), "utf-8")
+
+
+def add_new_module(path: str, earlier: Path) -> None:
+    """Copy a module that the harness imports. If its whole package is new, the earlier workers must not need it."""
+    file = Path(*path.split(".")).with_suffix(".py")
+    source = Path(wavelet.__file__).parent / file
+    if source.is_file() and (earlier / file).parent.is_dir():
+        shutil.copy(source, earlier / file)
 
 
 def has_module(package: Path, path: str) -> bool:
@@ -160,22 +150,17 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("--cases", nargs="+", choices=[*suite.JOBS, *CASES], default=[*suite.IN_MEAN, *TRAINERS])
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--json", type=Path, help="long.json with --loops, short.json with --between-checks")
-    parser.add_argument("--loops", action="store_true", help="also run the plain loop, as written and tuned")
+    parser.add_argument("--json", type=Path, help="by default results.json beside this script")
     parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
     parser.add_argument("--start", action="store_true", help="time only the first two steps")
     given = parser.parse_args()
-    if given.loops and not set(given.cases) <= suite.JOBS.keys():
-        parser.error("--loops takes only the pretrained jobs; benchmarks/trainers/run.py has the unmodified trainers")
-    loops = ("written", "tuned") if given.loops else ()
-    name = "short.json" if given.between_checks else "long.json" if given.loops else "results.json"
-    path = given.json or Path(__file__).with_name(name)
+    path = given.json or Path(__file__).with_name("results.json")
     with tempfile.TemporaryDirectory() as folder:
         archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[2])
         shutil.unpack_archive(f"{folder}/tree.zip", folder)
         share_harness(Path(folder, "src", "wavelet"))
-        sources = {"before": f"{folder}/src", "now": "", **dict.fromkeys(loops)}
+        sources = {"before": f"{folder}/src", "now": ""}
         if given.start:
             report_start(given.cases, sources, given.data, given.rounds)
             return
@@ -183,20 +168,21 @@ def main() -> None:
             found = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
             store_case(path, case, {"before": given.commit, "between_checks": given.between_checks, **found})
             print(f"{case}: {found['rounds']['now'][-1]['schedule']}", flush=True)
-    report(read_cases(path), given.commit, ["before", *loops])
+    report(read_cases(path), given.commit, between_checks=given.between_checks)
 
 
-def report(stored: dict[str, Any], commit: str, others: list[str]) -> None:
-    """Print the cases that were compared with this commit and with these systems."""
-    cases = {name: case for name, case in stored.items() if case.get("before") == commit and [*case["over"]] == others}
+def report(stored: dict[str, Any], commit: str, *, between_checks: bool) -> None:
+    """Print the cases that were compared with this commit, and in this way."""
+    way = commit, between_checks
+    cases = {name: case for name, case in stored.items() if (case["before"], case["between_checks"]) == way}
     rows = []
     for name, case in cases.items():
-        cells = (f"{spread(over['speeds'])} / {over['memory']:.2f}" for over in case["over"].values())
         shares = (f"{share:.1%}" for share in case["check_shares"].values())
-        rows.append([f"`{name}`", *cells, *shares])
-    rows.append(["Geometric mean", *(mean_over(cases, other) for other in others), "", ""])
-    columns = ["Case", *(f"Over {other}" for other in others), "Checks before", "Checks"]
-    print_markdown(f"Speed / memory, where before is {commit}", columns, rows)
+        rows.append([f"`{name}`", spread(case["speeds"]), f"{case['memory']:.2f}", *shares])
+    speed = statistics.geometric_mean(statistics.median(case["speeds"]) for case in cases.values())
+    memory = statistics.geometric_mean(case["memory"] for case in cases.values())
+    rows.append(["Geometric mean", f"{speed:.2f}", f"{memory:.2f}", "", ""])
+    print_markdown(f"Relative to {commit}", ["Case", "Speed", "Memory", "Checks before", "Checks"], rows)
 
 
 if __name__ == "__main__":
