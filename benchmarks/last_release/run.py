@@ -125,8 +125,9 @@ def share_harness(earlier: Path) -> None:
             path = old_paths[moved] + path.removeprefix(moved)
         return path
 
+    library = shutil.ignore_patterns("balanced.py")  # it lies among the jobs, but needs the engine of its own tree
     for package in shared:
-        shutil.copytree(Path(wavelet.__file__).parent / package, earlier / package, dirs_exist_ok=True)
+        shutil.copytree(Path(wavelet.__file__).parent / package, earlier / package, ignore=library, dirs_exist_ok=True)
         for file in (earlier / package).rglob("*.py"):
             file.write_text(re.sub(r"(?<=from wavelet\.)[\w.]+", as_imported, file.read_text("utf-8")), "utf-8")
 
