@@ -43,7 +43,7 @@ def test_the_data_is_shown_before_torch_is_imported(tmp_path):
     shown = [
         "Reading the data.",
         "Task: language modelling with the loss on the answers",
-        "Columns used: {tree}? (--prompt), use (--answer-column)",
+        "Columns used: {tree}? (--prompt), Use (--answer-column)",
         "Columns ignored: none",
         "Examples: 18 for training, 2 for validation",
         "The first example:",
