@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -10,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor, nn
 
 from wavelet.devices.host import Alarms
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 
 TOKENS = Feature.TOKENS
@@ -26,17 +26,6 @@ CHANNELS_LAST = Feature.CHANNELS_LAST
 NEEDS_SKIPPED = "the result needs activations that would be skipped"
 """That need not be a dependence on the padding's tokens. A model may put zeros there, which a convolution reads."""
 COMPILED_FUNCTION = Refusal(Code.COMPILED, "the loss calls a compiled function", TOKENS)
-
-
-class StandIns(enum.Enum):
-    """The values that an audit puts at skipped tokens."""
-
-    OUTLIERS = enum.auto()
-    """Beyond those of all real tokens."""
-    EXTREMES = enum.auto()
-    """The largest or the smallest of them."""
-    COPIES = enum.auto()
-    """Those of a real token, as outside of audits."""
 
 
 @dataclass
@@ -66,8 +55,7 @@ class Ledger:
     Args:
         parts: those that may be used.
         is_trial: whether a few samples stand for a batch, so that each part is used however little it saves.
-        has_outliers: whether skipped tokens get values that stand out, as in an audit.
-        stand_ins: which values those are.
+        stand_ins: the values at skipped tokens in a run that is compared with the plain loop; None in any other.
         is_bounded: whether a forward must take no more memory than one that was measured.
         is_lenient: whether the forward must not raise for a failure, since other ranks wait for it.
         has_dropout: whether the fast dropout drops anything.
@@ -92,15 +80,13 @@ class Ledger:
         parts: Collection[Feature],
         *,
         is_trial: bool = False,
-        has_outliers: bool = False,
-        stand_ins: StandIns = StandIns.OUTLIERS,
+        stand_ins: StandIns | None = None,
         is_bounded: bool = False,
         is_lenient: bool = False,
         has_dropout: bool = True,
     ) -> None:
         self.parts = parts
         self.is_trial = is_trial
-        self.has_outliers = has_outliers
         self.stand_ins = stand_ins
         self.is_bounded = is_bounded
         self.is_lenient = is_lenient

@@ -103,8 +103,8 @@ MUTANTS = [
     Mutant(
         "attention-outliers",
         KERNEL,
-        "if self._ledger.has_outliers:",
-        "if False:",
+        "write_stand_ins(self._ledger.stand_ins,",
+        "write_stand_ins(None,",
         f"{IN_ENGINE}::test_skipped_queries_are_zero_but_stand_out_in_a_check",
     ),
     Mutant(

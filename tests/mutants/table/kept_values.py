@@ -73,7 +73,7 @@ MUTANTS = [
     Mutant(
         "kept-independent-in-range",
         "engine/synchronous/audit/comparison.py",
-        "else StandIns.COPIES",
+        "else StandIns.USUAL",
         "else self._stand_ins",
         f"{TESTS}::test_a_slow_average_that_includes_the_padding_is_the_plain_loops",
     ),

@@ -23,8 +23,8 @@ MUTANTS = [
     Mutant(
         "audit-outliers",
         RUNS,
-        "has_outliers=True",
-        "has_outliers=False",
+        "is_trial=is_trial, stand_ins=stand_ins",
+        "is_trial=is_trial, stand_ins=StandIns.USUAL",
         f"{SKIPPING_TESTS}::test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens",
     ),
     Mutant(

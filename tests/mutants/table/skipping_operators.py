@@ -171,8 +171,8 @@ MUTANTS = [
     Mutant(
         "deferred-outliers",
         ROWS,
-        "if ledger.has_outliers and ledger.stand_ins is not StandIns.COPIES:",
-        "if False:",
+        "write_stand_ins(ledger.stand_ins, dense, layout)",
+        "pass",
         f"{SKIPPING_TESTS}::test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens",
     ),
     Mutant(

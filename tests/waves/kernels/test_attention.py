@@ -32,6 +32,7 @@ from wavelet.devices.building import find_compiler
 from wavelet.tools.cli import diagnoses
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.dropout import Mask
@@ -141,6 +142,28 @@ def test_the_cost_model_makes_fewer_microbatches_since_skipped_padding_costs_les
 
     monkeypatch.setattr(cost.Cost, "overhead", lambda *_, **__: 100)  # in elements of the batch
     assert num_microbatches(True) < num_microbatches(False)
+
+
+@pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}], ids=["packed", "padded"])
+def test_a_slow_average_of_its_output_is_the_plain_loops(options):
+    """The average includes the skipped queries, and one step changes it by less than the audit's tolerance."""
+
+    def averaging(layer, x, mask):
+        attended = layer.attend(x, mask)
+        if layer is model.layers[0]:
+            model.average = model.average + 1e-7 * attended.detach().double().square().mean()
+        return x + layer.out(attended)
+
+    def change_in(step):
+        model.average = torch.ones((), dtype=torch.float64)
+        step(long_texts())
+        return 1e7 * (model.average - 1)
+
+    model = Transformer(call=averaging)
+    wanted = change_in(partial(next_token, model))
+    with wavelet.Wavelet(model, None, next_token, **WHOLE, **options) as engine:
+        torch.testing.assert_close(change_in(engine.backward), wanted, rtol=1e-5, atol=0)
+    assert "'average' depends on the padding" in engine.schedule.reason
 
 
 def test_packed_texts_get_it_although_nothing_is_skipped():
@@ -341,7 +364,7 @@ def test_skipped_queries_are_zero_but_stand_out_in_a_check():
     query, mask, layout = torch.randn(2, 2, 10, 4, requires_grad=True), real[:, None, None], Layout(real, 0)
     plain = F.scaled_dot_product_attention(query, query, query, mask)
     torch.testing.assert_close(attend(query, mask, layout), plain * real[:, None, :, None])
-    in_check = attend(query, mask, layout, kernel=new_kernel(has_outliers=True))
+    in_check = attend(query, mask, layout, kernel=new_kernel(stand_ins=StandIns.OUTLIERS))
     assert (in_check[1, :, 4:].abs() > plain[1, :, :4].abs().amax(1, keepdim=True)).all()
     # Without a gradient nothing would show that they are read.
     torch.testing.assert_close(attend(query.detach(), mask, layout), plain)

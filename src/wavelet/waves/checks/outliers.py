@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+
 import numpy
 import torch
 from torch import Tensor
@@ -13,18 +15,31 @@ _OUTLIER_FACTOR = 3
 """A real value plus this many times the largest magnitude lies outside of all real values. Any factor above 2 does."""
 
 
-def make_outliers(dense: Tensor, layout: Layout, token_dims: int = 1, *, in_range: bool = False) -> None:
-    """Move each feature of the skipped tokens beyond all other values, or only to the largest or smallest of them.
+class StandIns(enum.Enum):
+    """The values that an audit puts at skipped tokens."""
+
+    OUTLIERS = enum.auto()
+    """Beyond those of all real tokens."""
+    EXTREMES = enum.auto()
+    """The largest or the smallest of them."""
+    USUAL = enum.auto()
+    """As outside of audits: those of a real token, or zeros in attention's output."""
+
+
+def write_stand_ins(stand_ins: StandIns | None, dense: Tensor, layout: Layout, token_dims: int = 1) -> None:
+    """Replace the usual values of the skipped tokens, if ``stand_ins`` asks for others.
 
     The first ``token_dims`` dimensions count the tokens. It writes in place, so that a budget needs no more room.
     """
+    if stand_ins in (None, StandIns.USUAL):
+        return
     values = dense.data  # a backward that has saved them reads no skipped token
     dims = tuple(range(token_dims))
     largest, smallest = values.amax(dims), values.amin(dims)
     generator = numpy.random.default_rng(0)  # torch's generator must not advance
     signs = torch.from_numpy(generator.choice([-1, 1], layout.size)) * ~layout.real
     signs = send(signs, layout.device).view(*values.shape[:token_dims], *[1] * largest.dim())
-    if in_range:
+    if stand_ins is StandIns.EXTREMES:
         torch.where(signs > 0, largest, values, out=values)
         torch.where(signs < 0, smallest, values, out=values)
     else:

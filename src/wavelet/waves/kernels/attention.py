@@ -32,7 +32,7 @@ from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import make_outliers
+from wavelet.waves.checks.outliers import write_stand_ins
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.interface import Handler, Kernel
 from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, Ledger
@@ -227,8 +227,8 @@ class FastAttention(Kernel):
         assert output.grad_fn is not None
         self._ledger.note_padding()
         output.grad_fn.register_prehook(partial(_verify_padding_is_unread, self._ledger, layout))
-        if self._ledger.has_outliers:  # a maximum might pass over zeros where the plain loop takes the padding's values
-            make_outliers(output.transpose(1, 2), layout, token_dims=2)
+        # A maximum might pass over zeros where the plain loop takes the padding's values.
+        write_stand_ins(self._ledger.stand_ins, output.transpose(1, 2), layout, token_dims=2)
         return output
 
 

@@ -15,10 +15,11 @@ from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.devices import map_tensors
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.checks.history import operators_of, require_checked_operators
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger, StandIns
+from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
@@ -43,7 +44,7 @@ class FastPath:
         parts: those that are on.
         padding_ids: the token ids that may mean padding.
         sharded: the modules whose weights FSDP gathers in this forward, which then always runs to its end.
-        is_trial, has_outliers, stand_ins: as for the `Ledger`.
+        is_trial, stand_ins: as for the `Ledger`.
         is_bounded: whether the forward must take no more memory than a `measuring` one of the same shapes.
         gates: the modules before which a budget may let the forward wait.
         verifies: False if a failure must not end the forward, as when an attempt that has failed is repeated.
@@ -60,8 +61,7 @@ class FastPath:
     padding_ids: Sequence[int] = ()
     sharded: Sequence[nn.Module] = ()
     is_trial: bool = False
-    has_outliers: bool = False
-    stand_ins: StandIns = StandIns.OUTLIERS
+    stand_ins: StandIns | None = None
     is_bounded: bool = False
     gates: Sequence[nn.Module] = ()
     verifies: bool = True
@@ -76,12 +76,16 @@ class FastPath:
         self.ledger = Ledger(
             self.parts,
             is_trial=self.is_trial,
-            has_outliers=self.has_outliers,
             stand_ins=self.stand_ins,
             is_bounded=self.is_bounded,
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout,
         )
+
+    @property
+    def is_compared(self) -> bool:
+        """Whether the result is compared with the plain loop's, as in an audit."""
+        return self.stand_ins is not None
 
     @property
     def skips(self) -> bool:
@@ -168,7 +172,7 @@ class FastPath:
                 text = "a custom autograd function is called in a way that skipping cannot see"
                 self.ledger.stop(Code.HIDDEN_CODE, text, leaf.part)
         require_gradient_in_masked_calls(self.ledger, graph)
-        if is_whole and self.has_outliers:  # an audit, which is a better judge of them than the check
+        if is_whole and self.is_compared:  # an audit, which is a better judge of them than the check
             self.verdict.operators.update(operators_of(graph))
         elif is_whole and not self.is_trial:
             with self.verifying():
@@ -177,8 +181,8 @@ class FastPath:
     def require_compared_values(self) -> None:
         """Verify that an audit has compared each kind of value that the forward has kept, unless this is one."""
         places = self.ledger.kept_in - self.verdict.kept_in if self.is_audited else self.ledger.kept_in
-        is_being_compared = self.is_audited and self.has_outliers
-        if places and not is_being_compared:
+        is_audit = self.is_audited and self.is_compared
+        if places and not is_audit:
             self.ledger.stop(Code.CHANGES_STATE, f"the forward changes {min(places)!r}, which no audit covers")
 
     def announce(self, graph: Graph) -> None:
@@ -204,7 +208,7 @@ class FastPath:
         if refusal.feature.is_part_of_fast_path and refusal.feature is not TOKENS:
             self.verdict.refuse_parts([refusal])
             return [refusal]
-        if self.skips and self.has_outliers:  # the next batch's audit would only fail again
+        if self.skips and self.is_compared:  # the next batch's audit would only fail again
             self.verdict.refuse(refusal._replace(scope=Scope.UNTIL_NEXT_CHECK))
         elif self.skips:
             self.verdict.note_failure(refusal)
@@ -213,7 +217,7 @@ class FastPath:
     def refusal_for(self, error: Exception, where: str) -> Refusal:
         """Return what an error says. An extension that reads the memory of queries raises only if they stay packed."""
         refusal = refusal_for(error, "the loss", where)
-        has_plain_loop_passed = self.is_trial or self.has_outliers
+        has_plain_loop_passed = self.is_trial or self.is_compared
         if refusal.code is Code.RAISED and has_plain_loop_passed and self.ledger.has_arranged:
             return refusal.of(PACKED_ATTENTION)
         return refusal

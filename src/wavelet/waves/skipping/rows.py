@@ -25,8 +25,8 @@ from torch import Tensor
 from wavelet._utils._torch.tensors import reshaped_in_place
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import make_outliers
-from wavelet.waves.ledger import NEEDS_SKIPPED, PREFIXES, Ledger, StandIns
+from wavelet.waves.checks.outliers import write_stand_ins
+from wavelet.waves.ledger import NEEDS_SKIPPED, PREFIXES, Ledger
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.postponed import CallContext, TensorType, recording
 
@@ -75,8 +75,7 @@ class TokenRows:
         with self._modes():
             dense = values.index_select(0, layout.on_device.packed_row)
             # A copy only ties with a real token, so a maximum would not show that it reads it.
-            if ledger.has_outliers and ledger.stand_ins is not StandIns.COPIES:
-                make_outliers(dense, layout, in_range=ledger.stand_ins is StandIns.EXTREMES)
+            write_stand_ins(ledger.stand_ins, dense, layout)
 
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:

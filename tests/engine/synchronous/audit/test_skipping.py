@@ -11,6 +11,7 @@ import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_plain, classify, logits, next_token, path_of, pooled, texts
 from wavelet.engine.synchronous.audit import comparison, parts
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.skipping import rows
 
 WHOLE = {"microbatches": 1, "skip": True}
@@ -173,8 +174,8 @@ class TestBriefAudits:
         batch["labels"][:2, 2:] = -100
         batch["ids"][2, 3:] = batch["attention_mask"][2, 3:] = 0
         batch["labels"][2, 3:] = -100
-        outliers = []
-        monkeypatch.setattr(rows, "make_outliers", lambda *args, **kwargs: outliers.append(args))
+        written = []
+        monkeypatch.setattr(rows, "write_stand_ins", lambda stand_ins, *_: written.append(stand_ins))
         schedule = self.trained(classify, [batch], budget="1GiB")
         assert schedule.audit.share == 0.25
-        assert outliers
+        assert StandIns.OUTLIERS in written

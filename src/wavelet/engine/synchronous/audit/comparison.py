@@ -38,11 +38,11 @@ from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows, fields_of
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.checks.projection import norm_of
 from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault, who_raised
-from wavelet.waves.ledger import StandIns
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.sizing import most_samples
@@ -207,7 +207,7 @@ class BatchComparison:
             )
             return unequal_kept_values(found, run_candidate(attempt, self._device, self._reference), self._paddings())
 
-        milder = StandIns.EXTREMES if self._stand_ins is StandIns.OUTLIERS else StandIns.COPIES
+        milder = StandIns.EXTREMES if self._stand_ins is StandIns.OUTLIERS else StandIns.USUAL
         names = unequal_in_another_run(milder)
         if names:  # a duration differs in any case
             names -= unequal_in_another_run(self._stand_ins)

@@ -30,13 +30,13 @@ from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.checks.projection import Projection, projected, projector
 from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
-from wavelet.waves.ledger import StandIns
 from wavelet.waves.microbatches.weighting import weighted
 from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.refusal import Code, Feature, Refused
@@ -125,9 +125,7 @@ def candidate_for(
     workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, stand_ins: StandIns
 ) -> Attempt:
     """Return an attempt in the chosen way, of which neither the other ranks nor the earlier gradients get anything."""
-    fast = choice.fast and replace(
-        choice.fast, has_dropout=False, has_outliers=True, is_trial=is_trial, stand_ins=stand_ins
-    )
+    fast = choice.fast and replace(choice.fast, has_dropout=False, is_trial=is_trial, stand_ins=stand_ins)
     inside = choice.inside and replace(choice.inside)
     return Attempt(workspace, choice._replace(fast=fast, inside=inside), request, LocalPeers(), is_repeated=True)
 

@@ -29,6 +29,7 @@ from wavelet.engine.synchronous.inside.poison import reaches_other_samples
 from wavelet.waves.batch.cost import Cost, work_of
 from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import operators_of
+from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.checks.probe import Probe, probing
 from wavelet.waves.checks.projection import Projection
 from wavelet.waves.checks.sampling import at_quantiles
@@ -270,7 +271,7 @@ def _is_padding_unread(whole: ModuleCall, cut: ModuleCall, finding: Finding, fas
     if fast is None:
         return False
     all_rows = whole.piece(list(range(whole.size)))
-    trial = replace(fast, is_trial=True, has_outliers=True, has_dropout=False)
+    trial = replace(fast, is_trial=True, stand_ins=StandIns.OUTLIERS, has_dropout=False)
     with Sandbox(whole.module), DroppedActivations(whole.module):
         plain = leaves_of(whole.run(all_rows, {}).result)
         with trial.microbatch(whole.tensors, (), measuring=False):
