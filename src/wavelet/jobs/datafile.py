@@ -272,11 +272,12 @@ def _choose(records: Sequence[Record], present: Sequence[str], request: _Request
         raise ValueError(f"no column is named {request.system}: correct --system")
     present = [name for name in present if name != request.system]
     if both := [name for name in (*asked, request.reasoning) if name in request.ignored]:
-        raise ValueError(f"the column {both[0]} is both used and ignored: leave out one of its options")
+        raise ValueError(f"the column {as_written(both[0])} is both used and ignored: leave out one of its options")
     if like and like.columns.text and set(like.columns.names()) <= set(present):
         asked = like.columns
     chosen = choose_columns(records, present, asked, request.task)
-    return Columns(*(next((column for column in present if column == name), name) for name in chosen))  # as written
+    in_file: dict[str | None, str] = {column: column for column in present}  # these remember their spelling
+    return Columns(*(in_file.get(name, name) for name in chosen))
 
 
 def _leave_out_incomplete(rows: RowSelection, columns: Columns, contents: FileContents) -> None:

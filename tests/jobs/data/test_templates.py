@@ -183,6 +183,20 @@ def test_each_possible_label_is_offered_under_the_name_that_the_file_gives_it(re
     ]
 
 
+def test_a_field_that_records_spell_differently_is_shown_once(read):
+    rows = [{("Tree Note" if n < 3 else "tree_note"): call["What-Happened"]} | call for n, call in enumerate(CALLS)]
+    with pytest.raises(ValueError, match="These are its fields") as refusal:
+        read(lines(*rows))
+    shown = re.findall(r"^  \{(.*?)\}", str(refusal.value), re.MULTILINE)
+    assert shown == ["Tree Note", *CALLS[0]]
+
+
+def test_columns_of_zeros_and_ones_are_named_as_the_file_names_them(read):
+    rows = [{"Note": call["What-Happened"], "Is Dry": n % 2, "Is Old": n // 3} for n, call in enumerate(CALLS)]
+    with pytest.raises(ValueError, match="Is Dry, Is Old look like one label each"):
+        read(as_csv(rows), "csv")
+
+
 def test_a_note_among_scores_leads_to_leaving_its_row_out(read):
     stars = ["1.5", "2", "n/a", "2", "1.5", "2"]
     content = as_csv([{"Note": call["What-Happened"], "Stars / 5": n} for call, n in zip(CALLS, stars, strict=True)])

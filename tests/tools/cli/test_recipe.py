@@ -87,6 +87,13 @@ def test_a_default_run_of_few_updates_advises_more_epochs(arguments, advice, cap
     assert list(found.groups() if found else ()) == advice
 
 
+def test_the_advice_on_epochs_can_be_followed_beside_checkpoints(capsys):
+    arguments = ["train", "encoder", *DATA.split(), "--save", "run"]
+    assert run(arguments) == 0
+    advice = re.search("Train it again with `(.*?)`", "".join(capsys.readouterr()))[1]
+    assert run([*arguments, *advice.split()]) == 0
+
+
 def test_bf16():
     expected, exact = (list(plain_loop(load("job.py"), 4, bf16=bf16)) for bf16 in (True, False))
     assert train("job.py --bf16")["losses"] == pytest.approx(expected, rel=1e-5) != exact

@@ -281,3 +281,16 @@ def test_each_call_of_the_loss_finds_the_bookkeeping_undone():
         engine.backward(texts())
     assert path_of(engine.schedule) == "whole skipping", engine.schedule
     assert set(found) == {0}
+
+
+def test_a_write_is_named_although_the_forward_has_kept_a_deferred_tensor():
+    def loss(model, batch):
+        model.kept = scores = logits(model, batch)
+        if type(scores) is not torch.Tensor:  # only the audit's candidate gets here
+            calls.add_(1)
+        return loss_of(scores, batch)
+
+    model, calls = Text(depth=1), torch.tensor(0)
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        engine.backward(texts())
+    assert "writes to a tensor outside the model" in engine.schedule.reason

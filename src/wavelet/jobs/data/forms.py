@@ -83,7 +83,9 @@ def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) ->
     sample = records[:_NUM_SAMPLED]
     columns = {name: filled(sample, name) for name in present}
     found = [name for name, values in columns.items() if values and all(as_number(v) in (0, 1) for v in values)]
-    return f". The columns {', '.join(found)} look like one label each. {MULTI_LABEL}" if len(found) > 1 else ""
+    if len(found) < 2:
+        return ""
+    return f". The columns {', '.join(map(as_written, found))} look like one label each. {MULTI_LABEL}"
 
 
 def _check_tokenized(columns: Sequence[str]) -> None:

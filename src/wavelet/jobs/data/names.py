@@ -105,6 +105,6 @@ def column_names(cells: Sequence[str], place: str) -> list[str]:
     names, seen = list(map(column_name, cells)), set()
     for name in filter(None, names):
         if name in seen:
-            raise ValueError(f"{place} has two columns named {name!r}: rename one")
+            raise ValueError(f"{place} has two columns named {as_written(name)!r}: rename one")
         seen.add(name)
     return names

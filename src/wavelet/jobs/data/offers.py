@@ -86,7 +86,9 @@ def _fields(records: Sequence[Record]) -> _Fields:
     first_spellings: dict[str, str] = {}
     for _, values in spread(records):
         for name, value in values.items():
-            for written, leaf in () if isinstance(name, TemplateName) else _leaves(as_written(name), value, _MAX_DEPTH):
+            if isinstance(name, TemplateName):  # it is no column of the file
+                continue
+            for written, leaf in _leaves(as_written(name), value, _MAX_DEPTH):
                 path = first_spellings.setdefault(normalize(written), written)
                 if path in fields or len(fields) < _MAX_FIELDS:
                     fields.setdefault(path, []).append(leaf)
@@ -137,7 +139,7 @@ def _is_prose(texts: Sequence[str]) -> bool:
 
 
 def _are_scores(values: Sequence[Any]) -> bool:
-    """Whole numbers that never repeat are more likely ids. A few cells may hold a note such as ``n/a``."""
+    """Whether most cells are numbers, and not all of those whole, as ids are. The others may be notes like ``n/a``."""
     numbers = [number for number in map(as_number, values) if number is not None]
     if len(numbers) <= len(values) / 2 or len(set(numbers)) == 1:
         return False

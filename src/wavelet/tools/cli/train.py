@@ -269,7 +269,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         train_results.draw(loaded, loop.engine, outcome, page, traced)
     train_results.show_result(loaded, loop, options, outcome, agreement)
     if is_pretrained(job) and not (steps or epochs):
-        has_output = any((output, target, page, traced))
+        has_output = any((output, target, page, traced, save))
         train_results.advise_more_epochs(training.num_steps(loaded, steps, epochs), accumulate, has_output=has_output)
     if output is not None:
         tell("\n".join(["To load the result in Python:\n", *output.loading_lines(loaded)]))

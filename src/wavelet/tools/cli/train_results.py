@@ -17,7 +17,7 @@ from wavelet.tools.report.outputfile import OutputFile
 from wavelet.tools.report.progress import tell
 
 _FEW_UPDATES = 50
-"""At the default learning rate, fewer hardly move a pretrained model or its new head."""
+"""A rule of thumb. After about this many, MiniLM has less than half of the accuracy of an epoch on Banking77."""
 
 
 def document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:

@@ -321,7 +321,7 @@ class Sandbox(EagerDispatchMode):
             (f"{path}.{name}".lstrip("."), value)
             for path, module in self._model.named_modules()
             for name, value in vars(module).items()
-            if type(value) is Tensor  # a deferred one has no storage
+            if isinstance(value, Tensor)
         )
         for name, tensor in (*self._model.named_parameters(), *self._model.named_buffers(), *attributes):
             if _storage_of(tensor) == _storage_of(written):
