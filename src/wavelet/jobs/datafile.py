@@ -271,7 +271,7 @@ def _choose(records: Sequence[Record], present: Sequence[str], request: _Request
     if request.system and request.system not in present:
         raise ValueError(f"no column is named {request.system}: correct --system")
     present = [name for name in present if name != request.system]
-    if both := [name for name in (*asked, request.reasoning) if name in request.ignored]:
+    if both := [name for name in (*asked, request.reasoning) if name and name in request.ignored]:
         raise ValueError(f"the column {as_written(both[0])} is both used and ignored: leave out one of its options")
     if like and like.columns.text and set(like.columns.names()) <= set(present):
         asked = like.columns
