@@ -70,6 +70,7 @@ PATHS: dict[str, str] = {
     "updates.rules": "waves.update_rules",
     "waves.checks.counts": "waves.batch.operator_counts",
     "waves.checks.module_state": "waves.checks.module_changes",
+    "waves.checks.outliers": "waves.checks.stand_ins",
     "waves.microbatches.cost": "waves.batch.cost",
     "waves.microbatches.module_state": "waves.checks.module_state",
     "waves.microbatches.outputs": "waves.microbatches.merging",

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor, nn
 
 from wavelet.devices.host import Alarms
-from wavelet.waves.checks.outliers import StandIns
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 
 TOKENS = Feature.TOKENS

@@ -108,6 +108,20 @@ MUTANTS = [
         f"{IN_ENGINE}::test_skipped_queries_are_zero_but_stand_out_in_a_check",
     ),
     Mutant(
+        "attention-stand-ins-vary",
+        KERNEL,
+        "write_stand_ins(self._ledger.stand_ins,",
+        "write_stand_ins(self._ledger.stand_ins and type(self._ledger.stand_ins).OUTLIERS,",
+        f"{IN_ENGINE}::test_a_slow_average_of_its_output_is_the_plain_loops[padded]",
+    ),
+    Mutant(
+        "attention-extremes-of-real-queries",
+        "waves/checks/stand_ins.py",
+        "torch.where(signs != 0, values[first_real].clone(), values, out=values)",
+        "pass",
+        f"{IN_ENGINE}::test_the_extremes_at_skipped_queries_are_those_of_the_real_ones",
+    ),
+    Mutant(
         "attention-frozen-queries",
         KERNEL,
         "layout if has_gradient else None",

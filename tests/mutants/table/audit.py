@@ -40,7 +40,7 @@ MUTANTS = [
     Mutant(
         "audit-buffers",
         "engine/synchronous/audit/outcome.py",
-        "_largest_error(found.buffers, wanted.buffers, (), has_outliers=False)",
+        "_largest_error(found.buffers, wanted.buffers, (), has_stand_ins=False)",
         "0.0",
         f"{FAULTS}::test_a_fault_that_shows_only_in_a_buffer_is_caught",
     ),

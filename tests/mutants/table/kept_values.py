@@ -17,8 +17,8 @@ MUTANTS = [
     Mutant(
         "kept-padding-counts",
         "engine/synchronous/audit/outcome.py",
-        "_largest_error(ours, plain, (), has_outliers=True)",
-        "_largest_error(ours, plain, paddings, has_outliers=True)",
+        "_largest_error(ours, plain, (), has_stand_ins=True)",
+        "_largest_error(ours, plain, paddings, has_stand_ins=True)",
         DEPENDS,
     ),
     Mutant(

@@ -29,7 +29,7 @@ MUTANTS = [
     ),
     Mutant(
         "audit-extremes",
-        "waves/checks/outliers.py",
+        "waves/checks/stand_ins.py",
         "torch.where(signs > 0, largest, values, out=values)",
         "pass",
         f"{FALSE_REFUSALS}::test_a_maximum_over_the_padding_still_shows_beside_such_a_loss",
@@ -51,7 +51,7 @@ MUTANTS = [
     Mutant(
         "audit-integer-outputs",
         OUTCOME,
-        "(plain.is_complex() or not has_outliers)",
+        "(plain.is_complex() or not has_stand_ins)",
         "True",
         f"{AUDITED}::test_an_output_of_any_type_that_reads_the_padding_keeps_all_tokens[integers]",
     ),

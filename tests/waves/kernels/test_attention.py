@@ -26,14 +26,16 @@ from tests.support.texts import (
 )
 from tests.support.torch_versions import IS_OLDEST, TICK_TOCK, fully_shard
 from wavelet.devices import allocator
+from wavelet.devices.attention.function import Settings
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.building import find_compiler
 from wavelet.tools.cli import diagnoses
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import StandIns
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.graph import Graph
+from wavelet.waves.kernels import attention
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.ledger import Ledger
@@ -144,8 +146,8 @@ def test_the_cost_model_makes_fewer_microbatches_since_skipped_padding_costs_les
     assert num_microbatches(True) < num_microbatches(False)
 
 
-@pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}], ids=["packed", "padded"])
-def test_a_slow_average_of_its_output_is_the_plain_loops(options):
+@pytest.mark.parametrize(("options", "is_packed"), [({}, True), ({"budget": "1GiB"}, False)], ids=["packed", "padded"])
+def test_a_slow_average_of_its_output_is_the_plain_loops(options, is_packed, monkeypatch):
     """The average includes the skipped queries, and one step changes it by less than the audit's tolerance."""
 
     def averaging(layer, x, mask):
@@ -159,11 +161,18 @@ def test_a_slow_average_of_its_output_is_the_plain_loops(options):
         step(long_texts())
         return 1e7 * (model.average - 1)
 
+    def noting_rows(**settings):
+        were_packed.add(settings["rows"] is not None)
+        return Settings(**settings)
+
+    were_packed = set()
+    monkeypatch.setattr(attention, "Settings", noting_rows)
     model = Transformer(call=averaging)
     wanted = change_in(partial(next_token, model))
     with wavelet.Wavelet(model, None, next_token, **WHOLE, **options) as engine:
         torch.testing.assert_close(change_in(engine.backward), wanted, rtol=1e-5, atol=0)
     assert "'average' depends on the padding" in engine.schedule.reason
+    assert were_packed == {is_packed}
 
 
 def test_packed_texts_get_it_although_nothing_is_skipped():
@@ -368,6 +377,15 @@ def test_skipped_queries_are_zero_but_stand_out_in_a_check():
     assert (in_check[1, :, 4:].abs() > plain[1, :, :4].abs().amax(1, keepdim=True)).all()
     # Without a gradient nothing would show that they are read.
     torch.testing.assert_close(attend(query.detach(), mask, layout), plain)
+
+
+def test_the_extremes_at_skipped_queries_are_those_of_the_real_ones():
+    real = torch.arange(10) < torch.tensor([[2], [10]])
+    query, mask = (torch.rand(2, 2, 10, 4) + 1).requires_grad_(), real[:, None, None]
+    at_real = F.scaled_dot_product_attention(query, query, query, mask).transpose(1, 2)[real]
+    in_check = attend(query, mask, Layout(real, 0), kernel=new_kernel(stand_ins=StandIns.EXTREMES))
+    torch.testing.assert_close(in_check[0, :, 2:].amin(1), at_real.amin(0))
+    torch.testing.assert_close(in_check[0, :, 2:].amax(1), at_real.amax(0))
 
 
 def test_under_a_budget_the_memory_does_not_depend_on_the_mask():

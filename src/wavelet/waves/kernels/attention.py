@@ -32,7 +32,7 @@ from wavelet.devices.attention.ranges import Ranges
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import write_stand_ins
+from wavelet.waves.checks.stand_ins import write_stand_ins
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.interface import Handler, Kernel
 from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, Ledger

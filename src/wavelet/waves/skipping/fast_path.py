@@ -15,7 +15,7 @@ from wavelet._utils._torch.wrappers import begin_backward
 from wavelet.devices import map_tensors
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.checks.history import operators_of, require_checked_operators
-from wavelet.waves.checks.outliers import StandIns
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.registry import KERNELS

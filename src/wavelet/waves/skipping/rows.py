@@ -25,7 +25,7 @@ from torch import Tensor
 from wavelet._utils._torch.tensors import reshaped_in_place
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.checks.outliers import write_stand_ins
+from wavelet.waves.checks.stand_ins import write_stand_ins
 from wavelet.waves.ledger import NEEDS_SKIPPED, PREFIXES, Ledger
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.postponed import CallContext, TensorType, recording

@@ -11,7 +11,7 @@ import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_plain, classify, logits, next_token, path_of, pooled, texts
 from wavelet.engine.synchronous.audit import comparison, parts
-from wavelet.waves.checks.outliers import StandIns
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.skipping import rows
 
 WHOLE = {"microbatches": 1, "skip": True}

@@ -38,10 +38,10 @@ from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows, fields_of
-from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.checks.projection import norm_of
 from wavelet.waves.checks.rounding import MAX_ROUNDING, ROUNDING_MARGIN, OtherRounding
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault, who_raised
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.memory.heap import record_heap
@@ -195,7 +195,7 @@ class BatchComparison:
 
     def _require_independent_values(self, candidate: Attempt, found: BatchOutcome) -> None:
         """Raise `Refused` if rule 5 is broken."""
-        if not found.has_outliers or not keeps_numbers(found):
+        if not found.has_stand_ins or not keeps_numbers(found):
             return
 
         def unequal_in_another_run(stand_ins: StandIns) -> set[str]:

@@ -48,7 +48,7 @@ class BatchOutcome(NamedTuple):
         buffers: the model's, after the forward.
         state: the numbers that the forward has left in the user's variables and objects, by their names.
         attributes: likewise, the values that it has kept on modules; None if they are not to be compared.
-        has_outliers: whether any skipped token has held them.
+        has_stand_ins: whether any token was skipped, so that made-up values have stood in for it.
         paddings: those that the forward has skipped, and that the batch does not show.
     """
 
@@ -58,7 +58,7 @@ class BatchOutcome(NamedTuple):
     buffers: Sequence[Kept]
     state: Mapping[str, Sequence[Kept]]
     attributes: Mapping[str, Sequence[Kept]] | None
-    has_outliers: bool = False
+    has_stand_ins: bool = False
     paddings: Sequence[Tensor] = ()
 
     @property
@@ -91,13 +91,13 @@ def differences(
     errors = {
         GRADIENT: _gradient_error(model, found, wanted),
         LOSS: abs(found.loss - wanted.loss) / max(abs(wanted.loss), _SMALL),
-        "buffers": _largest_error(found.buffers, wanted.buffers, (), has_outliers=False),
+        "buffers": _largest_error(found.buffers, wanted.buffers, (), has_stand_ins=False),
     }
     paddings = [*paddings, *found.paddings]
-    if found.has_outliers and needs_padding(wanted.outputs):
+    if found.has_stand_ins and needs_padding(wanted.outputs):
         paddings = ()
     for name, output in wanted.outputs.items():
-        error = _largest_error(found.outputs.get(name, ()), output, paddings, has_outliers=found.has_outliers)
+        error = _largest_error(found.outputs.get(name, ()), output, paddings, has_stand_ins=found.has_stand_ins)
         errors[f"output {name!r}"] = error / _NOT_AVERAGED
     errors |= _errors_of_kept_values(found, wanted, paddings)
     # NaN is the worst error of all, but compares as false with any.
@@ -119,13 +119,13 @@ def unequal_kept_values(first: BatchOutcome, second: BatchOutcome, paddings: Seq
 def _errors_of_kept_values(found: BatchOutcome, wanted: BatchOutcome, paddings: Sequence[Tensor]) -> dict[str, float]:
     errors = {}
     for name in found.state.keys() & wanted.state.keys():
-        error = _largest_error(found.state[name], wanted.state[name], paddings, has_outliers=found.has_outliers)
+        error = _largest_error(found.state[name], wanted.state[name], paddings, has_stand_ins=found.has_stand_ins)
         errors[f"{STATE}{name!r}"] = error / _NOT_AVERAGED
     if found.attributes is not None and wanted.attributes is not None:
         for name in found.attributes.keys() | wanted.attributes.keys():
             # A later forward may read any part of it, so even its padding counts.
             ours, plain = found.attributes.get(name, ()), wanted.attributes.get(name, ())
-            errors[f"attribute {name!r}"] = _largest_error(ours, plain, (), has_outliers=True) / _NOT_AVERAGED
+            errors[f"attribute {name!r}"] = _largest_error(ours, plain, (), has_stand_ins=True) / _NOT_AVERAGED
     return errors
 
 
@@ -147,27 +147,27 @@ def _numbers_in(output: Any) -> list[Tensor]:
 
 
 def _largest_error(
-    found: Sequence[Kept], wanted: Sequence[Kept], paddings: Sequence[Tensor], *, has_outliers: bool
+    found: Sequence[Kept], wanted: Sequence[Kept], paddings: Sequence[Tensor], *, has_stand_ins: bool
 ) -> float:
     if len(found) != len(wanted):
         return math.inf
     pairs = zip(found, wanted, strict=True)
-    return max((_error(ours(), plain(), paddings, has_outliers=has_outliers) for ours, plain in pairs), default=0.0)
+    return max((_error(ours(), plain(), paddings, has_stand_ins=has_stand_ins) for ours, plain in pairs), default=0.0)
 
 
-def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor], *, has_outliers: bool) -> float:
-    """Rounding may change an integer, such as an argmax, altogether. So those count only if outliers may reach them."""
+def _error(ours: Tensor, plain: Tensor, paddings: Sequence[Tensor], *, has_stand_ins: bool) -> float:
+    """Rounding may change an integer, such as an argmax, altogether. So those count only if stand-ins reach them."""
     is_float = plain.is_floating_point()
     if plain.is_nested or plain.layout != torch.strided:
         return 0.0
     if ours.shape != plain.shape:
         return math.inf
-    if not is_float and (plain.is_complex() or not has_outliers):
+    if not is_float and (plain.is_complex() or not has_stand_ins):
         return 0.0
     ours, plain = torch.atleast_1d(ours, plain) if is_float else torch.atleast_1d(ours.double(), plain.double())
     padding = _padding_of(ours, paddings)
     # Skipping may change only the padding of features, such as logits. A caller may well add up any other values.
-    if has_outliers and not (is_float and ours.dim() == 3):
+    if has_stand_ins and not (is_float and ours.dim() == 3):
         padding = None
     ignores_zeros = padding is None and bool(paddings) and ours.dim() > 1  # which trimming has left
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from wavelet.engine.synchronous.audit.parts import MeasuredSize
 from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, CheckSchedule
-from wavelet.waves.checks.outliers import StandIns
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
 from wavelet.waves.schedules import Audit

@@ -30,11 +30,11 @@ from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
-from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.checks.projection import Projection, projected, projector
 from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.weighting import weighted
@@ -118,7 +118,7 @@ def run_plainly(
 
 
 class NotFinite(Refused):
-    """An attempt with outliers has a loss or a gradient that is not finite, although the plain loop's is."""
+    """An attempt with stand-ins has a loss or a gradient that is not finite, although the plain loop's is."""
 
 
 def candidate_for(
@@ -147,7 +147,7 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
         outputs = kept_outputs(shares.outputs, None)
         buffers = kept(buffers_of(model), None)
         fast = attempt.choice.fast
-        has_outliers = fast is not None and fast.ledger.has_padding
+        has_stand_ins = fast is not None and fast.ledger.has_padding
         paddings = () if fast is None else fast.ledger.paddings
         is_one_call = attempt.choice.split.is_whole and attempt.choice.inside is None
         skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
@@ -156,8 +156,8 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
         attributes = kept_attributes(modules.changes(), None) if may_keep_values else None
         gradient = projection_of(reference.trained)
         loss = shares.loss().item()
-        outcome = BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_outliers, paddings)
-        if has_outliers and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
+        outcome = BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_stand_ins, paddings)
+        if has_stand_ins and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
             text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
             raise NotFinite(Code.DIFFERENT_RESULT, text, Feature.TOKENS)
         attempt.verify()

@@ -29,11 +29,11 @@ from wavelet.engine.synchronous.inside.poison import reaches_other_samples
 from wavelet.waves.batch.cost import Cost, work_of
 from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import operators_of
-from wavelet.waves.checks.outliers import StandIns
 from wavelet.waves.checks.probe import Probe, probing
 from wavelet.waves.checks.projection import Projection
 from wavelet.waves.checks.sampling import at_quantiles
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
+from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
 from wavelet.waves.outputs import is_same_output

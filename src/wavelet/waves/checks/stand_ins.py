@@ -1,4 +1,4 @@
-"""The extreme values that an audit puts at skipped tokens, so that a loss which reads them changes."""
+"""The values that stand in for skipped tokens. An audit varies them, so that a loss which reads them changes."""
 
 from __future__ import annotations
 
@@ -35,10 +35,13 @@ def write_stand_ins(stand_ins: StandIns | None, dense: Tensor, layout: Layout, t
         return
     values = dense.data  # a backward that has saved them reads no skipped token
     dims = tuple(range(token_dims))
-    largest, smallest = values.amax(dims), values.amin(dims)
     generator = numpy.random.default_rng(0)  # torch's generator must not advance
     signs = torch.from_numpy(generator.choice([-1, 1], layout.size)) * ~layout.real
-    signs = send(signs, layout.device).view(*values.shape[:token_dims], *[1] * largest.dim())
+    signs = send(signs, layout.device).view(*values.shape[:token_dims], *[1] * (values.dim() - token_dims))
+    # The zeros in attention's output may lie outside of the real tokens' range, so they must not count for it.
+    first_real = numpy.unravel_index(int(layout.live[0]), values.shape[:token_dims])
+    torch.where(signs != 0, values[first_real].clone(), values, out=values)
+    largest, smallest = values.amax(dims), values.amin(dims)
     if stand_ins is StandIns.EXTREMES:
         torch.where(signs > 0, largest, values, out=values)
         torch.where(signs < 0, smallest, values, out=values)
