@@ -78,3 +78,8 @@ def test_choosing_columns(read):
 def test_errors_name_the_cause(read, content, suffix, message):
     with pytest.raises(ValueError, match=message):
         read(content, suffix, classes="ab")
+
+
+def test_a_repeated_column_is_named_as_the_file_spells_it(read):
+    with pytest.raises(ValueError, match="two columns named 'Tree Note'"):
+        read("text,tree_note,Tree Note\nx,a,b\n", "csv")

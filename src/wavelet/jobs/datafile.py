@@ -271,12 +271,12 @@ def _choose(records: Sequence[Record], present: Sequence[str], request: _Request
     if request.system and request.system not in present:
         raise ValueError(f"no column is named {request.system}: correct --system")
     present = [name for name in present if name != request.system]
-    if both := [name for name in (*asked, request.reasoning) if name and name in request.ignored]:
+    in_file: dict[str | None, str] = {column: column for column in present}  # these remember their spelling
+    if both := [in_file.get(name, name) for name in (*asked, request.reasoning) if name and name in request.ignored]:
         raise ValueError(f"the column {as_written(both[0])} is both used and ignored: leave out one of its options")
     if like and like.columns.text and set(like.columns.names()) <= set(present):
         asked = like.columns
     chosen = choose_columns(records, present, asked, request.task)
-    in_file: dict[str | None, str] = {column: column for column in present}  # these remember their spelling
     return Columns(*(in_file.get(name, name) for name in chosen))
 
 

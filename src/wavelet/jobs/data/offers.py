@@ -139,7 +139,10 @@ def _is_prose(texts: Sequence[str]) -> bool:
 
 
 def _are_scores(values: Sequence[Any]) -> bool:
-    """Whether most cells are numbers, and not all of those whole, as ids are. The others may be notes like ``n/a``."""
+    """Whether most cells are numbers that vary, and at least one has a fraction.
+
+    A column of whole numbers is more likely to hold ids. The cells that are no numbers may be notes such as ``n/a``.
+    """
     numbers = [number for number in map(as_number, values) if number is not None]
     if len(numbers) <= len(values) / 2 or len(set(numbers)) == 1:
         return False

@@ -269,8 +269,8 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         train_results.draw(loaded, loop.engine, outcome, page, traced)
     train_results.show_result(loaded, loop, options, outcome, agreement)
     if is_pretrained(job) and not (steps or epochs):
-        has_output = any((output, target, page, traced, save))
-        train_results.advise_more_epochs(training.num_steps(loaded, steps, epochs), accumulate, has_output=has_output)
+        needs_force = any((output, target, page, traced, save))  # another run would overwrite their files
+        train_results.advise_more_epochs(training.num_steps(loaded, steps, epochs), accumulate, needs_force=needs_force)
     if output is not None:
         tell("\n".join(["To load the result in Python:\n", *output.loading_lines(loaded)]))
     if outcome.failure:

@@ -106,11 +106,11 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
         _show_sending(engine)
 
 
-def advise_more_epochs(num_steps: int | None, accumulate: int, *, has_output: bool) -> None:
+def advise_more_epochs(num_steps: int | None, accumulate: int, *, needs_force: bool) -> None:
     """Say so if the default of one epoch, which has ``num_steps`` batches, is too short to learn much."""
     num_updates = math.ceil((num_steps or 0) / accumulate)
     if 0 < num_updates < _FEW_UPDATES:
-        options = f"--epochs {math.ceil(_FEW_UPDATES / num_updates)}{' --force' if has_output else ''}"
+        options = f"--epochs {math.ceil(_FEW_UPDATES / num_updates)}{' --force' if needs_force else ''}"
         tell(
             f"One epoch of this data has only {num_updates} update{'s' * (num_updates > 1)}, so the model has probably "
             f"learned little. Train it again with `{options}`, or with more epochs."
