@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 import wavelet
 import wavelet.testing
+from tests.support.audit_reference import reference_error
 
 from .batches import Batch
 from .cases import Case, describe, find_case
@@ -34,6 +35,7 @@ def examine(name: str, waves: int = 1) -> Iterator[Record]:
         return
     style = "images" if case.style == "text" and "pixel_values" in case.batches["right"] else case.style  # by a recipe
     yield {"class": type(case.model).__name__, "task": case.task, "input": style, "has_recipe": name in RECIPES}
+    yield {"reference_error": reference_error(copy.deepcopy(case.model), own_loss, case.batches["right"])}
     yield {"squared": run_loss(case._replace(wanted=list(map(squared, case.wanted))), squared_loss, counts=True)}
     torch.set_num_threads(waves)  # each wave needs a thread
     yield {"own": run_loss(case, own_loss)}

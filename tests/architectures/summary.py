@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from .plain import TOLERANCE
 from .results import LOSSES, Record
 
 MAX_MISCOUNT = 0.05
@@ -40,7 +41,10 @@ def violations(record: Record) -> Iterator[tuple[str, str]]:
     - miscount: under the squared loss, ``schedule.computed`` is far from an independent count of the forward's matrix
       products. The count leaves out attention's own products and the convolutions of images.
     - padding blamed: a reason says that the result depends on the padding, but the plain loop's does not.
+    - wrong reference: the audit's plain loop differs from a real one on the first batch.
     """
+    if record.get("reference_error", 0) > TOLERANCE:
+        yield "wrong reference", f"by {record['reference_error']:.2g}"
     for loss in LOSSES if is_built(record) else ():
         run = record[loss]
         if run["outcome"] == "crash":
@@ -88,7 +92,7 @@ def summary(records: list[Record]) -> str:
         f"Without a recipe, {counts([record for record in built if not record['has_recipe']])}.",
     ]
     found = sorted((record["name"], *violation) for record in built for violation in violations(record))
-    for heading in ("wrong", "crash", "miscount", "padding blamed"):
+    for heading in ("wrong", "crash", "miscount", "padding blamed", "wrong reference"):
         entries = [f"  {name}: {details}" for name, kind, details in found if kind == heading]
         lines += [f"{heading}: {len(entries)}", *entries]
     return "\n".join(lines)

@@ -27,4 +27,5 @@ def test_an_architecture_is_compared_counted_and_listed(tmp_path):
 
     record["squared"]["steps"][0]["computed"] += 0.1
     record["squared"]["padding"] = {"content": 0.0}
-    assert [kind for kind, _ in violations(record)] == ["miscount", "padding blamed"]
+    record["reference_error"] += 0.1
+    assert [kind for kind, _ in violations(record)] == ["wrong reference", "miscount", "padding blamed"]

@@ -370,8 +370,10 @@ def test_an_audit_copies_each_storage_to_the_host_once_and_keeps_the_strides_tha
     mask = torch.rand(8, 1, 64, 48).to(CUDA)[..., :41].expand(-1, 4, -1, -1)
     spill = spilling.Spill(may_fill_gpu=False)
     first, second = spill.pack(mask), spill.pack(mask[1:])
-    assert first.copy is second.copy
-    assert first.copy.nbytes == mask.untyped_storage().nbytes()
+    spill.move_all()
+    assert first.contents is second.contents
+    assert first.contents.tensor.is_cpu
+    assert first.contents.tensor.nbytes == mask.untyped_storage().nbytes()
     for packed, wanted in ((first, mask), (second, mask[1:])):
         assert spill.unpack(packed).stride() == wanted.stride()
         assert torch.equal(spill.unpack(packed), wanted)

@@ -6,6 +6,7 @@ FAULTS = "tests/engine/synchronous/audit/test_faults.py"
 LATE_STATE = "tests/engine/synchronous/audit/test_late_state.py"
 LIMITS = "tests/engine/synchronous/audit/test_limits.py"
 RANKS = "tests/engine/synchronous/audit/test_ranks.py"
+REFERENCE = "tests/engine/synchronous/audit/test_reference.py"
 TIMING = "tests/engine/synchronous/audit/test_timing.py"
 
 MUTANTS = [
@@ -190,6 +191,13 @@ MUTANTS = [
         "        self.require_complete()\n",
         "",
         f"{LIMITS}::test_a_small_disk_makes_it_audit_fewer_samples",
+    ),
+    Mutant(
+        "audit-early-spill",
+        "engine/synchronous/audit/spilling.py",
+        "if is_only_user_of_storage(contents.tensor):",
+        "if True:",
+        f"{REFERENCE}::test_a_write_that_autograd_does_not_count_reaches_the_backward",
     ),
     Mutant(
         "audit-full-host",

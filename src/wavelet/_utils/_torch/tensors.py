@@ -67,6 +67,13 @@ def storage_id(tensor: Tensor) -> int:
     return int(tensor.untyped_storage()._cdata)
 
 
+def is_only_user_of_storage(tensor: Tensor) -> bool:
+    """Return whether no other tensor shares a strided tensor's storage."""
+    storage = tensor.untyped_storage()
+    num_users = torch._C._storage_Use_Count(storage._cdata) - 1  # the Python object of the storage counts too
+    return num_users == 1
+
+
 def has_storage(tensor: Tensor) -> bool:
     """Return whether a tensor has a storage. Those inside ``torch.vmap`` have none."""
     return torch._C._has_storage(tensor)

@@ -71,7 +71,9 @@ def kept(tensors: Iterable[Tensor], spill: Spill | None) -> list[Kept]:
     """Keep tensors for a comparison, in a file if one is given."""
     if spill is None:
         return [tensor.detach for tensor in tensors]
-    return [partial(spill.unpack, spill.pack(tensor)) for tensor in tensors]
+    packed = [spill.pack(tensor) for tensor in tensors]
+    spill.move_all()  # before any write to them is undone
+    return [partial(spill.unpack, tensor) for tensor in packed]
 
 
 def kept_outputs(outputs: Mapping[str, Any], spill: Spill | None) -> dict[str, list[Kept]]:

@@ -1,5 +1,9 @@
 """Keeping tensors in a temporary file, or in the host's memory if they are on a GPU.
 
+A backward reads what a saved tensor's storage holds by then, and autograd does not notice every write in between. A
+GRU, for example, saves its first gate and then computes the second in the same storage. So a storage is moved only once
+no other tensor uses it. Its values are final then, and moving it earlier would free no memory anyway.
+
 The file has no name, so nothing is left behind even if the process is killed.
 """
 
@@ -13,6 +17,7 @@ import tempfile
 import weakref
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,7 +27,7 @@ from torch import Tensor, UntypedStorage
 
 from wavelet._utils._torch.autograd import not_a_users_hook
 from wavelet._utils._torch.interception import saved_tensor_hooks, without_modes
-from wavelet._utils._torch.tensors import has_storage, storage_id, version_of, without_dispatch_modes
+from wavelet._utils._torch.tensors import has_storage, is_only_user_of_storage, storage_id, without_dispatch_modes
 from wavelet.waves.memory.available import available_bytes
 
 MIN_SPILLED_BYTES = 2**16
@@ -36,24 +41,25 @@ _ON_DISK = "/var/tmp"
 """Linux keeps this folder on a disk even where it has ``/tmp`` in memory."""
 
 
-class _InFile(NamedTuple):
-    """Where a tensor's storage is in the file, and how the tensor views it."""
+@dataclass(eq=False)
+class _Contents:
+    """The bytes of a storage from ``device``. They are in a flat ``tensor``, or else at ``start`` in the file."""
 
-    start: int
-    size: int
-    dtype: torch.dtype
-    view: tuple[Any, ...]
-
-
-class _OnHost(NamedTuple):
-    """A flat copy of a tensor's storage, and how the tensor views it. CUDA's attention needs its mask's strides."""
-
-    copy: Tensor
+    tensor: Tensor | None
     device: torch.device
-    view: tuple[Any, ...]
+    size: int
+    start: int = 0
 
 
-Packed = Tensor | _InFile | _OnHost
+class _View(NamedTuple):
+    """How a tensor views its storage. CUDA's attention needs the strides of its mask."""
+
+    contents: _Contents
+    dtype: torch.dtype
+    geometry: tuple[Any, ...]
+
+
+Packed = Tensor | _View
 
 
 class Spill:
@@ -72,10 +78,8 @@ class Spill:
         self._end = 0
         self._room_on_host: float | None = None  # known from the first copy on
         self._failure: OSError | None = None
-        # Several operators may save one storage. For each, this has its version and where it was then written.
-        self._written: weakref.WeakKeyDictionary[UntypedStorage, tuple[int, int]] = weakref.WeakKeyDictionary()
-        # The same for those on a GPU, with the copy on the host.
-        self._copied: weakref.WeakKeyDictionary[UntypedStorage, tuple[int, Tensor]] = weakref.WeakKeyDictionary()
+        # By the id of the storage, which several operators may save. The graph drops an entry by freeing it.
+        self._unmoved: weakref.WeakValueDictionary[int, _Contents] = weakref.WeakValueDictionary()
 
     def of_activations(self) -> AbstractContextManager[Any]:
         """Surround a forward. Hooks of the user's own stay in charge, since they may change the values."""
@@ -87,26 +91,31 @@ class Spill:
     def pack(self, tensor: Tensor) -> Packed:
         """Return what `unpack` needs. A lack of room shows only in `require_complete`, so the forward can finish."""
         with without_modes(), without_dispatch_modes():
+            self._move_unused()
             if not self._is_spilled(tensor):
                 return tensor.detach()
-            view = tensor.storage_offset(), tensor.shape, tensor.stride()
-            if not tensor.is_cpu:
-                return self._offload(tensor, view)
-            return _InFile(self._store(tensor), tensor.untyped_storage().nbytes(), tensor.dtype, view)
+            contents = self._unmoved.get(storage_id(tensor))
+            if contents is None:
+                flat = _tensor_on(tensor.untyped_storage(), torch.uint8, tensor.device)
+                contents = self._unmoved[storage_id(tensor)] = _Contents(flat, tensor.device, len(flat))
+            return _View(contents, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
 
     def unpack(self, packed: Packed) -> Tensor:
         """Return the tensor again."""
-        if isinstance(packed, Tensor):
-            return packed
-        self.require_complete()
         with without_modes(), without_dispatch_modes():
-            if isinstance(packed, _OnHost):
-                offset, shape, strides = packed.view
-                return packed.copy.to(packed.device).as_strided(shape, strides, offset)
-            storage = torch.empty(packed.size, dtype=torch.uint8, device="cpu").untyped_storage()
-            self._file.seek(packed.start)
-            self._file.readinto(_memory_of(storage))
-            return torch.empty(0, dtype=packed.dtype, device="cpu").set_(storage, *packed.view)
+            self._move_unused()
+            if isinstance(packed, Tensor):
+                return packed
+            self.require_complete()
+            contents = packed.contents
+            flat = self._read(contents) if contents.tensor is None else contents.tensor.to(contents.device)
+            return _tensor_on(flat.untyped_storage(), packed.dtype, contents.device, *packed.geometry)
+
+    def move_all(self) -> None:
+        """Move the packed tensors with the values that they have now, even those that are still in use."""
+        with without_modes(), without_dispatch_modes():
+            for contents in list(self._unmoved.values()):
+                self._move(contents)
 
     def require_complete(self) -> None:
         """Raise an `OSError` if any tensor could not be kept."""
@@ -124,36 +133,44 @@ class Spill:
             return False
         return storage_id(tensor) not in self._resting and tensor.untyped_storage().nbytes() >= MIN_SPILLED_BYTES
 
-    def _offload(self, tensor: Tensor, view: tuple[Any, ...]) -> Packed:
-        """Copy a tensor's storage from a GPU to the host, unless that has it as it is now, or has no room."""
-        storage = tensor.untyped_storage()
-        version, copy = self._copied.get(storage, (None, None))
-        if copy is not None and version == version_of(tensor) and copy.dtype == tensor.dtype:
-            return _OnHost(copy, tensor.device, view)
+    def _move_unused(self) -> None:
+        for contents in list(self._unmoved.values()):
+            assert contents.tensor is not None
+            if is_only_user_of_storage(contents.tensor):
+                self._move(contents)
+
+    def _move(self, contents: _Contents) -> None:
+        """After a failure the values are dropped, and `unpack` raises before it reads them."""
+        flat, contents.tensor = contents.tensor, None
+        assert flat is not None
+        del self._unmoved[storage_id(flat)]
+        if self._failure is not None:
+            return
+        try:
+            if flat.is_cpu:
+                contents.start = self._end
+                self._append(flat.untyped_storage())
+            else:
+                contents.tensor = self._offloaded(flat)
+        except OSError as error:
+            self._failure = error.with_traceback(None)
+
+    def _offloaded(self, flat: Tensor) -> Tensor:
+        """Return a copy on the host of a GPU's tensor, or the tensor itself if the host has no room."""
         if self._room_on_host is None:
             self._room_on_host = _PART_OF_HOST * _free_on_host()
-        self._room_on_host -= storage.nbytes()
+        self._room_on_host -= flat.nbytes
         if self._room_on_host >= 0:
-            copy = tensor.detach().as_strided((storage.nbytes() // tensor.element_size(),), (1,), 0).cpu()
-            self._copied[storage] = version_of(tensor), copy
-            return _OnHost(copy, tensor.device, view)
+            return flat.cpu()
         if self._may_fill_gpu:
-            return tensor.detach()
-        self._failure = OSError(errno.ENOMEM, "The host has too little free memory")
-        return _OnHost(torch.empty(0, device="cpu"), tensor.device, view)  # `unpack` raises before it reads this
+            return flat
+        raise OSError(errno.ENOMEM, "The host has too little free memory")
 
-    def _store(self, tensor: Tensor) -> int:
-        """Write a tensor's storage unless the file has it as it is now, and return where it starts."""
-        storage = tensor.untyped_storage()
-        version, start = self._written.get(storage, (None, 0))
-        if version != version_of(tensor) and self._failure is None:
-            start = self._end
-            try:
-                self._append(storage)
-            except OSError as error:
-                self._failure = error.with_traceback(None)
-            self._written[storage] = version_of(tensor), start
-        return start
+    def _read(self, contents: _Contents) -> Tensor:
+        flat = torch.empty(contents.size, dtype=torch.uint8, device="cpu")
+        self._file.seek(contents.start)
+        self._file.readinto(_memory_of(flat.untyped_storage()))
+        return flat
 
     def _append(self, storage: UntypedStorage) -> None:
         if self._file is None:
@@ -166,6 +183,11 @@ class Spill:
         self._file.seek(self._end)
         self._end += self._file.write(_memory_of(storage))
         self._file.flush()  # so that a full disk shows here
+
+
+def _tensor_on(storage: UntypedStorage, dtype: torch.dtype, device: torch.device, *geometry: Any) -> Tensor:
+    """Return a tensor with this offset, shape and strides in a storage; without those, all of it."""
+    return torch.empty(0, dtype=dtype, device=device).set_(storage, *geometry)
 
 
 def _free_on_host() -> float:
