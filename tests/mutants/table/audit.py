@@ -188,7 +188,7 @@ MUTANTS = [
     Mutant(
         "audit-full-disk",
         "engine/synchronous/audit/spilling.py",
-        "        self.require_complete()\n",
+        "            self.require_complete()\n",
         "",
         f"{LIMITS}::test_a_small_disk_makes_it_audit_fewer_samples",
     ),
