@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ARCHIVES = Path(__file__).with_name("releases")
-RELEASES = ["ef82622", "cfec9d5", "f827f5d", "78ecc17", "65ef36a"]
+RELEASES = ["ef82622", "cfec9d5", "f827f5d", "78ecc17", "65ef36a", "36e91533"]
 
 
 @pytest.fixture(scope="session")

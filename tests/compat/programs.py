@@ -29,7 +29,7 @@ class Program:
     only: tuple = ()  # the releases that can run it, if not all
 
 
-WITH_MICROBATCHES = ("f827f5d", "78ecc17", "65ef36a")
+WITH_MICROBATCHES = ("f827f5d", "78ecc17", "65ef36a", "36e91533")
 SYNCHRONOUS = {"update": "synchronous"}
 ONE_RANK = {
     "default": Program(),
@@ -65,7 +65,7 @@ TWO_RANKS = {
     "celgc": Program({}, ("CELGC", {"period": 3, "max_norm": 0.005}), plain_sgd=True),
     "biased": Program({}, ("BiasedLocalSGD", {"period": 3, "periods": [3, 3]})),
     "dream-ddp": Program({}, ("DreamDDP", {"period": 3, "measure": False})),
-    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("cfec9d5", "f827f5d", "78ecc17", "65ef36a")),
+    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("cfec9d5", *WITH_MICROBATCHES)),
 }
 TRAIN_FLAGS = {"default": [], "synchronous": ["--update", "synchronous"]}
 JSON_COMMANDS = {

@@ -20,7 +20,7 @@ from wavelet.cli.app import run
 
 import wavelet
 
-from . import programs, surface
+from . import json_keys, programs, surface
 
 
 def record_program(program, folder, rank=0):
@@ -67,6 +67,7 @@ def record(commit, root):
         assert run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
     for name, arguments in programs.JSON_COMMANDS.items():
         assert run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
+    (out / "keys.json").write_text(json.dumps({name: json_keys.written_by(name) for name in json_keys.COMMANDS}))
     record_surface(root)
 
 

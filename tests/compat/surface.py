@@ -27,14 +27,18 @@ def exists(name):
 
 
 def documented(root):
-    """The names in a checkout's API reference, with their members, and the dotted names on its other pages."""
+    """The names in a checkout's API reference, with their members, and those that its other pages name or import."""
     names = set()
     for name, options in re.findall(r"^::: (\S+)\n((?: .*\n)*)", (root / "docs/api.md").read_text("utf-8"), re.M):
         names.add(name)
         if "members: []" not in options and name != "wavelet.exchange.Alone":  # only the engine calls Alone's methods
             names |= {f"{name}.{member}" for member in members(pkgutil.resolve_name(name))}
     for page in (root / "README.md", *root.glob("docs/*.md")):
-        names |= set(filter(exists, re.findall(r"\bwavelet(?:\.[A-Za-z]\w*)+", page.read_text("utf-8"))))
+        text = page.read_text("utf-8")
+        dotted = re.findall(r"\bwavelet(?:\.[A-Za-z]\w*)+", text)
+        for module, imported in re.findall(r"\bfrom (wavelet[\w.]*) import ([\w, ]+)", text):
+            dotted += [f"{module}.{entry.split()[0]}" for entry in imported.split(",") if entry.strip()]
+        names |= set(filter(exists, dotted))
     return sorted(names)
 
 

@@ -9,21 +9,12 @@ import wavelet
 from tests.exchange import ranks
 from wavelet.tools.cli.app import run
 
-from . import job, programs
+from . import job, json_keys, programs
+from .json_keys import keys
 
 
 def read(path):
     return json.loads(path.read_text("utf-8"))
-
-
-def keys(value, path=()):
-    yield path
-    if isinstance(value, dict):
-        for key, item in value.items():
-            yield from keys(item, (*path, key))
-    elif isinstance(value, list):
-        for item in value:
-            yield from keys(item, path)
 
 
 def assert_contains(new, old):
@@ -51,6 +42,15 @@ def test_no_json_key_is_gone(recordings, command, tmp_path):
     assert run([command, *programs.JSON_COMMANDS[command], "--json", f"{tmp_path}/new.json"]) == 0
     for release in recordings.iterdir():
         assert not set(keys(read(release / f"{command}.json"))) - set(keys(read(tmp_path / "new.json")))
+
+
+@pytest.mark.distributed
+@pytest.mark.ci_cases("jobs", "doctor", "advise", "plan-ranks", "bench-paired", "bench-paper")
+@pytest.mark.parametrize("command", json_keys.COMMANDS)
+def test_no_key_of_a_measurement_is_gone(recordings, command, forked_workers):
+    recorded = {key for file in recordings.glob("*/keys.json") for key in read(file)[command]}
+    assert recorded
+    assert not recorded.difference(json_keys.written_by(command))
 
 
 @pytest.mark.parametrize("kind", [wavelet.Profile, wavelet.Plan])

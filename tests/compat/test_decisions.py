@@ -34,6 +34,13 @@ def test_a_run_continues_with_the_schedules_and_checks_of_the_release(recorded, 
             assert line == of_release
 
 
+@pytest.mark.parametrize("name", decisions.PROGRAMS)
+def test_a_run_continues_from_the_verdicts_and_audits_of_version_0_4(name):
+    state, expected = torch.load(Path(__file__).with_name("releases") / "36e91533-decisions.pt")[name]
+    assert state["version"] == 8
+    assert decisions.resume(name, state) == expected
+
+
 def reworded(value):
     if isinstance(value, dict):
         return {key: "reworded" if key == "text" else reworded(item) for key, item in value.items()}

@@ -51,7 +51,7 @@ def test_a_state_dict_continues_and_survives_another_save(recordings, commit, na
     assert_continues(folder, seen[0], seen[-1])
 
 
-@pytest.mark.ci_cases("ef82622-None", "78ecc17-*", "65ef36a-*")
+@pytest.mark.ci_cases("ef82622-None", "78ecc17-*", "36e91533-*")
 @pytest.mark.distributed
 @pytest.mark.parametrize("rule", ["synchronous", None])
 def test_checkpoints_of_two_ranks_continue(release, rule):

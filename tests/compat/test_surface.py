@@ -11,6 +11,7 @@ import pytest
 import wavelet
 
 from . import surface
+from .conftest import RELEASES
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -43,7 +44,7 @@ def test_flags_keep_their_defaults(old):
             assert now[command].get(flag) in (default, "None"), (command, flag)
 
 
-@pytest.mark.parametrize("commit", ["cfec9d5", "f827f5d", "78ecc17", "65ef36a"])
+@pytest.mark.parametrize("commit", RELEASES[1:])
 def test_every_module_of_a_release_imports(recordings, commit):
     names = json.loads((recordings / commit / "surface.json").read_text())["modules"]
     assert all(map(importlib.import_module, names))

@@ -1,0 +1,60 @@
+"""The JSON of the commands whose values describe one machine, so that a release records only the keys."""
+
+import json
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+from tests.exchange import ranks
+from tests.tools.bench.test_paper import CPU, MINIATURE
+from tests.tools.cli.test_advise_ranks import JOB as JOB_OF_RANKS
+from wavelet.tools.bench.paper import models, worker
+from wavelet.tools.cli import bench_paper
+from wavelet.tools.cli.app import run
+
+from .programs import JOB
+
+_BRIEFLY = ["--steps", "3", "--rounds", "1"]
+_ONE_ALLOCATOR = ["--allocators", "glibc"]
+COMMANDS = {
+    "jobs": ["jobs"],
+    "doctor": ["doctor"],
+    "doctor-speed": ["doctor", "--speed", "--job", JOB],
+    "advise": ["advise", JOB, "--seconds", "0.1"],
+    "advise-ranks": ["advise", "--steps", "10"],
+    "plan-ranks": ["plan", JOB, "--ranks", "4", "--budget", "1GiB"],
+    "bench": ["bench", JOB, *_BRIEFLY, *_ONE_ALLOCATOR, "--against", "plain", "--update", "predicted", "--no-compile"],
+    "bench-ranks": ["bench", JOB, *_BRIEFLY, *_ONE_ALLOCATOR, "--ranks", "2"],
+    "bench-paired": ["bench", JOB, *_BRIEFLY, "--rows", "default"],
+    "bench-paper": ["bench", "--paper", "miniature", "--rounds", "1"],
+}
+
+
+def keys(value, path=()):
+    """Yield the path of each key. The items of a list share theirs."""
+    yield path
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from keys(item, (*path, key))
+    elif isinstance(value, list):
+        for item in value:
+            yield from keys(item, path)
+
+
+def written_by(name):
+    """Run one of the `COMMANDS`, and return the keys of its JSON file."""
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        mock.patch.dict(models.MODELS, miniature=MINIATURE),
+        mock.patch.object(bench_paper, "run_task", lambda task: vars(task) | worker.measure_task(task, CPU)),
+        mock.patch("wavelet.tools.cli.doctor._NUM_ROUNDS", 1),
+    ):
+        file = Path(folder, "result.json")
+        arguments = [*COMMANDS[name], "--json", str(file)]
+        if name == "advise-ranks":
+            job = Path(folder, "job.py")
+            job.write_text(JOB_OF_RANKS)
+            ranks.command(*arguments, job)
+        else:
+            assert run(arguments) == 0
+        return sorted({"/".join(path) for path in keys(json.loads(file.read_text("utf-8")))})
