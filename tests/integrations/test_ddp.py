@@ -322,6 +322,44 @@ def trainer(hook=DDPCommunicationHookType.NO, **arguments):
     assert_close(train(WaveletTrainer), train(Trainer))
 
 
+def trained_by(kind, model=None):
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = TrainingArguments(folder, **ARGUMENTS, per_device_train_batch_size=8)
+        made = kind(model or Stateless(), arguments, train_dataset=[{"x": each} for each in samples()])
+        made.train()
+    return made
+
+
+@case(before_the_model={}, after_the_model={"is_late": True})
+def trainer_that_makes_its_optimizer_elsewhere(is_late=False):
+    """Transformers 4.57 does not call ``create_optimizer`` if ``create_optimizer_and_scheduler`` is overridden."""
+
+    class Own:
+        def _prepare_for_training(self, max_steps, train_dataloader, resume_from_checkpoint):
+            self.optimizer = None if is_late else sgd(self.model)
+            self.model_wrapped = self.accelerator.prepare(self.model)
+            self.optimizer = self.accelerator.prepare(self.optimizer or sgd(self.model))
+            self.create_scheduler(max_steps)
+            return self.model_wrapped, train_dataloader
+
+        def create_optimizer_and_scheduler(self, num_training_steps):
+            self.optimizer = sgd(self.model)
+            self.create_scheduler(num_training_steps)
+
+    if is_late and not hasattr(Trainer, "_prepare_for_training"):
+        return
+    with pytest.warns(UserWarning, match="before it has an optimizer") if is_late else nullcontext():
+        made = trained_by(type("InWaves", (Own, WaveletTrainer), {}))
+    assert (made.last_schedule is None) == is_late
+    assert_close(made.model.state_dict(), trained_by(type("Plain", (Own, Trainer), {})).model.state_dict())
+
+
+@case()
+def plain_trainer_after_wavelets():
+    found, wanted = (trained_by(Trainer, trained_by(kind).model).model for kind in (WaveletTrainer, Trainer))
+    assert_close(found.state_dict(), wanted.state_dict())
+
+
 def on_ranks(folder):
     """Write which cases have passed. After a failure the ranks are out of step, so the others do not run."""
     dist.init_process_group("gloo", timeout=timedelta(seconds=GROUP_SECONDS))

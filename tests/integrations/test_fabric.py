@@ -8,6 +8,7 @@ from lightning.fabric.strategies import SingleDeviceStrategy
 from transformers import default_data_collator
 
 import wavelet
+from tests.support.texts import assert_close, gradients
 
 from .compare import PREDICTED, weights_of
 from .test_transformers import classes, classifier
@@ -50,6 +51,19 @@ def test_between_the_engines_calls_fabric_guards_its_backward_again():
         engine.backward(batch)
         with pytest.raises(RuntimeError, match=r"fabric\.backward"):
             loss(model, batch).backward()
+
+
+def test_the_loss_may_call_another_module_that_fabric_has_set_up():
+    def judged(model, batch):
+        return discriminator(model(**batch).logits).mean()
+
+    fabric, model, _ = set_up(precision="bf16-mixed")
+    discriminator, batch = fabric.setup(torch.nn.Linear(3, 1)), default_data_collator(classes(8))
+    fabric.backward(judged(model, batch))
+    wanted = gradients(model)
+    with wavelet.Wavelet(model, None, judged) as engine:
+        engine.backward(batch)
+    assert_close(gradients(model), wanted, 3e-2)
 
 
 def with_own(base, method):

@@ -312,7 +312,7 @@ def test_a_loss_that_changes_the_trainer_gets_whole_batches(tmp_path, options):
 def test_a_forced_split_keeps_the_scale_of_a_summed_loss(tmp_path):
     class Remembers:
         def compute_loss(self, model, inputs, **kwargs):
-            self.last = inputs
+            model.last = inputs["labels"]
             return super().compute_loss(model, inputs, **kwargs)
 
     with pytest.warns(UserWarning, match="microbatches=2 was asked for"):

@@ -6,7 +6,7 @@ import random
 import torch
 from torch.nn import functional as F
 
-from .models import CLASSES, WORDS
+from .models import CLASSES, POOLINGS, WORDS
 
 
 def classification(model, batch, encode):
@@ -26,12 +26,19 @@ def language(model, batch, encode):
 def contrastive(model, batch, encode):
     first, second = encode(model.first, batch["first"]), model.second(batch["second"])
     scores = 4 * F.normalize(first, dim=1) @ F.normalize(second, dim=1).T
-    return F.cross_entropy(scores, torch.arange(len(scores))) + 0.1 * first.square().mean()
+    return F.cross_entropy(scores, torch.arange(len(scores))) + 0.1 * model.head(first).square().mean()
 
 
 def preference(model, batch, encode):
     chosen, rejected = encode(model.first, batch["first"]), model.second(batch["second"])
     return -F.logsigmoid(model.head(chosen - rejected)[:, 0]).mean()
+
+
+def reading(model, batch, encode):
+    """The tokens of one text attend to those of another."""
+    question, context = batch["first"], batch["second"]
+    tokens = model.cross(model.first.tokens(question), model.second.tokens(context), context["attention_mask"])
+    return F.cross_entropy(model.head(POOLINGS["mean"](tokens, question["attention_mask"])), batch["classes"])
 
 
 OBJECTIVES = {  # with the kinds of their inputs
@@ -40,6 +47,7 @@ OBJECTIVES = {  # with the kinds of their inputs
     language: [("text",)],
     contrastive: [("text", "text"), ("text", "text"), ("image", "text"), ("image", "image")],
     preference: [("text", "text")],
+    reading: [("text", "text")],
 }
 
 OF_FEATURES = {
@@ -52,9 +60,17 @@ OF_FEATURES = {
     "clipping": lambda features: features.tanh(),
 }
 """Events that change the features of the first tower."""
-OF_LOSS = ("penalty", "teacher", "momentum", "running center", "adversary", "logging", "new factor", "padding", "root")
+OF_LOSS = (
+    *("penalty", "teacher", "momentum", "running center", "adversary", "logging", "new factor", "padding", "root"),
+    "memory bank",
+)
 """Events that add to the loss function."""
-SIDE_EFFECTS = ("counter", "history", "own generator", "free center", "cached target")
+UNSTABLE = ("ranking", "adversary", "centering", "gradient hook")
+"""Events under which the rounding of 16 bits changes even the plain loop's gradient beyond any tolerance."""
+SIDE_EFFECTS = (
+    *("counter", "history", "own generator", "free center", "cached target"),
+    *("subclass of dict", "undetached total", "counting layer"),
+)
 """Changes to the loss's own state. They are there from the first step on."""
 EDITS = ("assigning to the batch", "popping from the batch")
 OF_MODEL = ("forward hook", "gradient hook", "unfreezing", "freezing", "evaluation mode")
@@ -63,10 +79,23 @@ SILENT = "mixup from a weight of zero"
 """It runs the same lines before and after, so only ``audit=1`` sees it."""
 
 
+class Totals(dict):
+    num_added = 0
+
+    def add(self, name, value):
+        self[name] = self.get(name, 0) + value
+        self.num_added += 1
+
+
 class Loss:
     """An objective under the events that have begun."""
 
-    def __init__(self, model, objective, has_silent_event, habits):
+    def __init__(self, model, objective, has_silent_event, habits, has_16_bits):
+        self.has_16_bits = has_16_bits
+        self.totals, self.undetached = Totals(), 0
+        (usage,) = model.after_head
+        usage.is_counting = "counting layer" in habits
+        self.read_counts = lambda: sorted(usage.counts.values())
         self.objective = objective
         self.has_silent_event = has_silent_event
         self.teacher = copy.deepcopy(model.first).requires_grad_(False).eval()
@@ -84,7 +113,8 @@ class Loss:
     def state(self):
         """All that its `SIDE_EFFECTS` change, as one vector."""
         numbers = self.num_calls, *self.history, self.generator.getstate()[1][-1], self.center, self.target
-        return torch.tensor(list(map(float, numbers)))
+        numbers += (*self.totals.values(), self.totals.num_added, self.undetached, *self.read_counts())
+        return torch.tensor([torch.as_tensor(number).item() for number in numbers], dtype=torch.float64)
 
     def begin(self, event, model):
         self.events.add(event)
@@ -110,7 +140,9 @@ class Loss:
             batch["classes"] = (batch["classes"] + 1) % CLASSES
         if "popping from the batch" in self.habits:
             batch = {"classes": batch.pop("classes"), **batch}
-        result = self._under_events(model, batch)
+        with torch.autocast("cpu", torch.bfloat16, enabled=self.has_16_bits):
+            result = self._under_events(model, batch)
+        model.after_head(batch["classes"])
         if not self.habits.intersection(SIDE_EFFECTS):
             return result
         result = result if isinstance(result, dict) else {"loss": result}
@@ -120,6 +152,10 @@ class Loss:
         if "counter" in self.habits:
             self.num_calls += 1
             loss = loss * (1 + 1 / self.num_calls)
+        if "subclass of dict" in self.habits:
+            self.totals.add("loss", loss.item())
+        if "undetached total" in self.habits:
+            self.undetached += loss.double()
         if "history" in self.habits:
             self.history.append(loss.item())
         if "own generator" in self.habits:
@@ -168,8 +204,11 @@ class Loss:
         for event in sorted(self.events & OF_FEATURES.keys()):
             features = OF_FEATURES[event](features)
         if "running center" in self.events:
-            model.center.lerp_(features.detach().mean(0), 0.1)
+            model.center.lerp_(features.detach().mean(0).to(model.center.dtype), 0.1)
             features = features - model.center.clone()
+        if "memory bank" in self.events:
+            features = features + F.linear(features, model.bank).tanh().mean(1, keepdim=True)
+            model.bank.data.mul_(-0.9)
         return features
 
     def _under_attack(self, model, batch):
@@ -179,7 +218,7 @@ class Loss:
             result = self.objective(model, batch, lambda tower, inputs: tower(inputs))
             return result["loss"] if isinstance(result, dict) else result
 
-        weight = [parameter for parameter in model.first.parameters() if parameter.requires_grad][-1]
+        weight = (model.vocabulary if self.objective is language else model.head).weight
         earlier = 0 if weight.grad is None else weight.grad.clone()
         loss().backward()
         kept = weight.data.clone()

@@ -1,5 +1,7 @@
 """Tiny models. Each returns one vector of features for each sample, and the text models also one for each token."""
 
+from collections import Counter
+
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -7,7 +9,7 @@ from torch.utils.checkpoint import checkpoint
 
 from tests.support.torch_versions import unfused_attention
 
-WORDS, WIDTH, CLASSES, CHANNELS = 19, 8, 4, 32
+WORDS, WIDTH, CLASSES, CHANNELS, QUERIES = 19, 8, 4, 32, 7
 NORMALIZATIONS = {
     "batch": lambda: nn.BatchNorm2d(CHANNELS),
     "frozen batch": lambda: nn.BatchNorm2d(CHANNELS).eval(),
@@ -24,6 +26,7 @@ POOLINGS = {
     "last": lambda tokens, mask: tokens[torch.arange(len(mask)), mask.cumsum(1).argmax(1)],
     "maximum": lambda tokens, mask: tokens.masked_fill(mask[..., None] == 0, -1e4).amax(1),
     "unmasked": lambda tokens, mask: tokens.mean(1),
+    "divided by the width": lambda tokens, mask: (tokens * mask[..., None]).mean(1),
 }
 
 
@@ -49,16 +52,57 @@ class Block(nn.Module):
         return tokens + self.mlp(attended)
 
 
+class CrossAttention(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.query, self.key, self.value, self.out = (nn.Linear(WIDTH, WIDTH) for _ in range(4))
+
+    def forward(self, queries, tokens, mask):
+        with unfused_attention():
+            attended = F.scaled_dot_product_attention(
+                self.query(queries), self.key(tokens), self.value(tokens), mask.bool()[:, None]
+            )
+        return self.out(attended)
+
+
+class Resampler(nn.Module):
+    """Learned queries read a text. None of them is padding, although a batch may have as many columns."""
+
+    def __init__(self):
+        super().__init__()
+        self.queries, self.attention = nn.Parameter(3 * torch.randn(QUERIES, WIDTH)), CrossAttention()
+
+    def forward(self, tokens, mask):
+        latents = self.attention(self.queries.expand(len(tokens), -1, -1), tokens, mask)
+        return (latents * torch.linspace(-1, 2, QUERIES, dtype=latents.dtype)[:, None]).sum(1)
+
+
+class Usage(nn.Module):
+    """A layer in a list that counts its samples, once a program has asked for that."""
+
+    def __init__(self):
+        super().__init__()
+        self.is_counting, self.counts = False, Counter()
+
+    def forward(self, scores):
+        if self.is_counting:
+            self.counts.update(samples=len(scores), batches=1)
+        return scores
+
+
 class TextEncoder(nn.Module):
     def __init__(self, draw):
         super().__init__()
         is_causal, has_heads = draw.random() < 0.5, draw.random() < 0.7
-        self.pooling = draw.choices(list(POOLINGS), [4, 3, 3, 1, 1])[0]
+        self.pooling = draw.choices(list(POOLINGS), [4, 3, 3, 1, 1, 2])[0]
         self.reentrant = draw.choices([None, False, True], [6, 1, 1])[0]
         self.words = nn.Embedding(WORDS, WIDTH, padding_idx=0)
         self.positions = nn.Embedding(64, WIDTH) if draw.random() < 0.5 else None
         self.window = nn.Conv1d(WIDTH, WIDTH, 3, padding=1) if draw.random() < 0.15 else None
         self.blocks = nn.ModuleList(Block(is_causal, has_heads) for _ in range(draw.randint(1, 2)))
+        recurrent = draw.choices([None, nn.GRU, nn.LSTM], [10, 1, 1])[0]
+        self.recurrent = recurrent and recurrent(WIDTH, WIDTH, batch_first=True)
+        self.resampler = Resampler() if draw.random() < 0.25 else None
 
     def tokens(self, text):
         ids, mask = text["input_ids"], text["attention_mask"]
@@ -67,6 +111,9 @@ class TextEncoder(nn.Module):
             tokens = tokens + self.positions((mask.cumsum(1) - 1).clamp(min=0))
         if self.window is not None:
             tokens = self.window((tokens * mask[..., None]).transpose(1, 2)).transpose(1, 2)
+        if self.recurrent is not None:
+            with torch.autocast("cpu", enabled=False):  # not every processor has an LSTM in 16 bits
+                tokens, _ = self.recurrent(tokens.to(self.words.weight.dtype))
         for block in self.blocks:
             if self.reentrant is None or not tokens.requires_grad:
                 tokens = block(tokens, mask)
@@ -75,7 +122,7 @@ class TextEncoder(nn.Module):
         return tokens
 
     def forward(self, text):
-        return POOLINGS[self.pooling](self.tokens(text), text["attention_mask"])
+        return (self.resampler or POOLINGS[self.pooling])(self.tokens(text), text["attention_mask"])
 
 
 class ImageEncoder(nn.Module):
@@ -105,8 +152,11 @@ class Network(nn.Module):
         is_shared = len(kinds) == 1 or (kinds[0] == kinds[1] and draw.random() < 0.4)
         self.second = self.first if is_shared else make[kinds[1]](draw)
         self.head, self.vocabulary = nn.Linear(WIDTH, CLASSES), nn.Linear(WIDTH, WORDS)
+        self.cross, self.after_head = CrossAttention(), nn.Sequential(Usage())
+        self.register_buffer("bank", torch.randn(CLASSES, WIDTH))
         self.register_buffer("center", torch.zeros(WIDTH))
         if not is_shared and draw.random() < 0.5:
             self.second.requires_grad_(False)
-        if draw.random() < 0.25:
-            next(self.first.children()).requires_grad_(False)
+        frozen = draw.choices([[], [next(self.first.children())], [self.first], [self.first, self.cross]], [6, 2, 1, 2])
+        for part in frozen[0]:
+            part.requires_grad_(False)

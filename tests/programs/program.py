@@ -1,4 +1,4 @@
-"""Composing a training program from a seed, and running it with the plain loop and with Wavelet side by side."""
+"""Composing a training program from a seed, and running it in the own loop beside the plain one, step by step."""
 
 import random
 import warnings
@@ -44,6 +44,7 @@ class Program:
     habits: frozenset
     odd_batch: tuple
     batches_per_call: int
+    has_16_bits: bool
 
     @classmethod
     def of(cls, seed):
@@ -55,19 +56,26 @@ class Program:
             known += [losses.SILENT] * 10
         # Under a budget, side effects happen once for each microbatch, and a warning says so.
         habits = [*losses.EDITS, *(() if "budget" in options else losses.SIDE_EFFECTS)]
+        dtype = draw.choice(list(TOLERANCES))
+        has_16_bits = dtype == torch.float32 and draw.random() < 0.3
+        if has_16_bits:
+            known = [event for event in known if event not in losses.UNSTABLE]
+        shape = data.first_shape(draw, is_even=draw.random() < (0.5 if has_16_bits else 0.05))
+        drifts = draw.sample(list(data.DRIFTS), draw.randint(0, 2)) + ["uneven"] * (shape.padding == "even")
         return cls(
             seed,
             objective,
             kinds=draw.choice(losses.OBJECTIVES[objective]),
-            dtype=draw.choice(list(TOLERANCES)),
+            dtype=dtype,
             options=options,
             accumulate=1 if "clip_grad_norm" in options else draw.choice([1, 1, 2]),
-            shape=data.first_shape(draw),
-            drifts={drift: draw.randrange(1, STEPS) for drift in draw.sample(list(data.DRIFTS), draw.randint(0, 2))},
+            shape=shape,
+            drifts={drift: draw.randrange(1, STEPS) for drift in drifts},
             events={event: draw.randrange(STEPS) for event in draw.sample(known, draw.randint(0, 2))},
             habits=frozenset(draw.sample(habits, draw.choice([0, 0, 1, 2]))),
-            odd_batch=(draw.choice(list(data.DRIFTS)), draw.randrange(2, 3 * STEPS)),  # most programs end before it
+            odd_batch=(draw.choice(list(data.ODDITIES)), draw.randrange(2, 2 * STEPS)),  # many programs end before it
             batches_per_call=draw.choice([1, 1, 1, 1, 2, 3]),
+            has_16_bits=has_16_bits,
         )
 
     def batch_at(self, step):
@@ -77,7 +85,7 @@ class Program:
                 shape = data.DRIFTS[drift](shape)
         oddity, odd_step = self.odd_batch
         if step == odd_step:
-            shape = data.DRIFTS[oddity](shape)
+            shape = data.ODDITIES[oddity](shape)
         return data.batch_of(shape, self.kinds, torch.Generator().manual_seed(STEPS * self.seed + step), self.dtype)
 
 
@@ -88,7 +96,9 @@ class Training:
         torch.manual_seed(program.seed)
         self.program = program
         self.model = Network(random.Random(-program.seed), program.kinds).to(program.dtype)
-        self.loss = losses.Loss(self.model, program.objective, losses.SILENT in program.events, program.habits)
+        self.loss = losses.Loss(
+            self.model, program.objective, losses.SILENT in program.events, program.habits, program.has_16_bits
+        )
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.5)
 
     def begin_events(self, step):
@@ -222,6 +232,10 @@ def compare_many(program):
                 assert abs(step.loss - loss) <= tolerance * max(1, loss), where
             torch.testing.assert_close(ours.loss.state(), plain.loss.state(), rtol=2e-3, atol=2e-3, msg=where)
             schedules += [step.schedule for step in found]
+    return outcome_of(schedules)
+
+
+def outcome_of(schedules):
     if any(schedule.batches > 1 for schedule in schedules):
         return "overlapped"
     return "fast" if any(map(is_fast, schedules)) else "plain"

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+import sys
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
 
-from wavelet._utils.attributes import replaced_attributes
+from wavelet._utils._torch.patches import Patch, wrap_attribute
 
 _PACKAGES = ("lightning.fabric.", "lightning_fabric.")
+_WRAPPERS = tuple(f"{package}wrappers" for package in _PACKAGES)
 _PLAIN_BACKWARDS = ("Precision", "MixedPrecision", "FSDPPrecision")
 """The plugins whose ``backward`` is torch's own, unless they have a gradient scaler."""
-
-
-def fabric_modules(model: nn.Module) -> list[nn.Module]:
-    """Return the parts of a model that ``fabric.setup`` has returned."""
-    return [module for module in model.modules() if _is_fabrics(type(module), "_FabricModule")]
 
 
 def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
@@ -26,7 +22,9 @@ def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
     Raises:
         ValueError: naming the strategy or the precision.
     """
-    for module in fabric_modules(model):
+    for module in model.modules():
+        if not _is_fabrics(type(module), "_FabricModule"):
+            continue
         strategy: Any = module._strategy
         precision = strategy.precision
         if getattr(precision, "scaler", None) is not None:
@@ -52,16 +50,25 @@ def check_fabric(model: nn.Module, *, on_replicas: bool) -> None:
             )
 
 
-@contextmanager
-def allowing_any_backward(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Keep Fabric's modules from giving their outputs the hook that raises outside ``fabric.backward``."""
-    with ExitStack() as stack:
-        for module in modules:
-            stack.enter_context(replaced_attributes(module, _register_backward_hook=_without_hook))
-        yield
+def allowing_any_backward() -> AbstractContextManager[None]:
+    """Keep all of Fabric's modules from giving their outputs the hook that raises outside ``fabric.backward``."""
+    return _PATCH.applied() if _module_classes() else nullcontext()
 
 
-def _without_hook(output: Tensor) -> Tensor:
+def _module_classes() -> list[type]:
+    """Return the class of what ``fabric.setup`` returns, under each name by which Fabric has been imported."""
+    return [sys.modules[name]._FabricModule for name in _WRAPPERS if name in sys.modules]
+
+
+def _install(stack: ExitStack) -> None:
+    for kind in _module_classes():
+        wrap_attribute(stack, kind, "_register_backward_hook", lambda _: _without_hook)
+
+
+_PATCH = Patch("fabric", _install)
+
+
+def _without_hook(module: nn.Module, output: Tensor) -> Tensor:
     return output
 
 

@@ -25,6 +25,7 @@ from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
 from wavelet.integrations.tools import check_options, obstacle_of, replaced, rule_of, scale_of, stand_aside
 from wavelet.waves.batch.cost import elements_of, is_tiny
+from wavelet.waves.checks.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 with needing(__name__, "wavelet-train[accelerate]"):
@@ -175,7 +176,9 @@ class Waves:
         model = self._model if self._replaced is None else self._replaced.module
         options = {**options, **({} if self._loss else {"microbatches": 1})}
         self._max_norm, self._scheduler = options.get("clip_grad_norm"), options.pop("scheduler", None)
-        self._gradient = ToolGradient(model, self._optimizer.optimizer, options, stack)
+        self._gradient = ToolGradient(
+            model, self._optimizer.optimizer, options, stack, partial(UserCode.of, self._loss)
+        )
         if model is not self._model:
             stack.enter_context(replaced(self._model, "forward", partial(self._forward, self._model.forward)))
         if self._loss is None:

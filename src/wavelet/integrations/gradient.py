@@ -12,17 +12,18 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet._utils._torch.tensors import dispatch_modes
-from wavelet.devices import map_tensors
+from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.integrations.recording import Recording
 from wavelet.waves.checks.sandbox import Sandbox
+from wavelet.waves.checks.user_code import UserCode, WrappedLoss
 from wavelet.waves.refusal import Code, Refusal, Refused, Scope
 
-Compute = Callable[[Any, Recording | None], Any]
-"""Returns a batch's loss, a mapping with it, or None to skip the batch. There is no recording for a whole batch."""
+Compute = Callable[[Any, Recording], Any]
+"""Returns a batch's loss, a mapping with it, or None to skip the batch. What it logs goes into the recording."""
 _NO_BATCH = torch.zeros(1)
 _NO_LOSS = Refusal(Code.NO_TARGETS, "the step returned no loss", scope=Scope.UNTIL_RETRY)
 
@@ -40,17 +41,29 @@ class _Call(NamedTuple):
 
     whole: Any
     compute: Compute
-    forwards: list[Any]
+    forwards: list[Recording]
 
 
 class ToolGradient:
     """A synchronous engine whose loss function is given anew with each batch.
 
+    Args:
+        model, optimizer, options: for the engine.
+        stack: undoes its changes to the optimizer.
+        locate: says where the user's own function is, whose state the engine restores after its extra calls.
+
     Attributes:
         is_forced: whether the user has asked for microbatches even if the check fails.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        options: dict[str, Any],
+        stack: ExitStack,
+        locate: Callable[[], UserCode],
+    ) -> None:
         options = dict(options)
         if split := options.get("split"):
             options["split"] = lambda batch: (1, lambda _: batch) if batch is _NO_BATCH else split(batch)
@@ -62,7 +75,7 @@ class ToolGradient:
             )
         # Only budgets and strategies look at the optimizer. Without them it may be of any kind.
         needs_optimizer = not is_averaged or options.get("budget") or options.get("plan")
-        self.engine = Wavelet(model, optimizer if needs_optimizer else None, self._loss, **options)
+        self.engine = Wavelet(model, optimizer if needs_optimizer else None, WrappedLoss(self._loss, locate), **options)
         self.is_forced = options.get("microbatches") not in (None, "auto", 1)
         self._is_synchronized = False
         self._calls: dict[int, _Call] = {}  # by the number of the batch
@@ -75,7 +88,7 @@ class ToolGradient:
         return self.engine.checking and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
 
     def backward(self, batch: Any, compute: Compute, *, scale: float | Tensor, sync: bool) -> Computed:
-        """Add the batch's gradient to ``.grad``, and then make the calls that its microbatches have postponed."""
+        """Add the batch's gradient to ``.grad``, and then make the calls that its forwards have postponed."""
         with self._expecting([batch], [compute]) as (call,):
             step = self.engine.backward(batch, scale=scale, sync=sync)
         self._is_synchronized = sync
@@ -113,37 +126,46 @@ class ToolGradient:
     def _loss(self, model: nn.Module, batch: Any) -> Any:
         whole, compute, forwards = self._calls[self.engine.runtime.batch_number]
         checking = self.engine.checking
-        if whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)):
-            forwards.append(compute(whole, None))
-            return _loss_in(forwards[-1])
-        recording, may_refuse = Recording(), checking or not self.is_forced
-        result = compute(batch, recording)
-        refusal = _NO_LOSS if result is None else recording.refusal
-        if refusal and may_refuse and not self.is_measuring:
-            raise Refused(*refusal)
-        loss = _loss_in(result)
-        weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
-        recording.postponed("result", lambda merged: merged)(loss if result is None else result)
-        recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
+        recording = Recording(is_whole=whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)))
         if not checking:
             forwards.append(recording)
+        if recording.is_whole and _devices(batch) != _devices(whole):  # the tool has left a tensor on the host
+            batch = whole
+        result = compute(batch, recording)
+        loss = _loss_in(result)
+        if recording.is_whole:
+            # Its graph would tie the next batch to this one's AccumulateGrad nodes, and so to their CUDA stream.
+            recording.notes["result"] = result.detach() if isinstance(result, Tensor) else result
+            return loss
+        may_refuse = checking or not self.is_forced
+        if result is None and may_refuse and not self.is_measuring:
+            raise Refused(*_NO_LOSS)
+        weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
+        recording.end_with(loss if result is None else result)
+        recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
         return {**recording.take_outputs(loss), "loss": loss, "weight": recording.notes.get("weight", weight)}
 
 
-def _computed(step: Step, forwards: Sequence[Any]) -> Computed:
+def _computed(step: Step, forwards: Sequence[Recording]) -> Computed:
     assert isinstance(step, FinishedStep)
     assert step.schedule is not None
-    if not isinstance(forwards[-1], Recording):
-        return Computed(step, forwards[-1], [])
+    last = forwards[-1]
+    if last.is_whole:
+        last.replay({})
+        return Computed(step, last.notes["result"], [])
     recordings = list(forwards[-step.schedule.microbatches :])  # earlier ones belong to abandoned attempts
-    loss = torch.as_tensor(step.loss_without_waiting(), **recordings[-1].notes["loss"])
-    return Computed(step, recordings[-1].replay({**step.outputs, "loss": loss}), recordings)
+    loss = torch.as_tensor(step.loss_without_waiting(), **last.notes["loss"])
+    return Computed(step, last.replay({**step.outputs, "loss": loss}), recordings)
 
 
 def _loss_in(result: Any) -> Any:
     if result is None:
         return torch.zeros((), requires_grad=True).clone()
     return result.get("loss", result) if isinstance(result, Mapping) else result
+
+
+def _devices(batch: Any) -> list[torch.device]:
+    return [tensor.device for tensor in tensors_in(batch)]
 
 
 def _shapes(batch: Any) -> list[Any]:

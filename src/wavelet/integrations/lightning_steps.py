@@ -5,18 +5,21 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torchmetrics import Metric, MetricCollection
 
+from wavelet._utils._torch.interception import without_modes
 from wavelet._utils.attributes import replaced_attributes
-from wavelet.devices.gradients import add_, give_gradients, take_gradients
+from wavelet.devices.gradients import Gradients, add_, give_gradients, take_gradients
 from wavelet.engine.common.step import FinishedStep
 from wavelet.integrations.gradient import ToolGradient
 from wavelet.integrations.recording import Recording
+from wavelet.waves.checks.user_code import UserCode
+
+_LOGGING = ("log", "log_dict")
 
 
 class LightningSteps:
@@ -28,7 +31,8 @@ class LightningSteps:
     def __init__(
         self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool], stack: ExitStack
     ) -> None:
-        self._module, self._gradient = module, ToolGradient(module, module.trainer.optimizers[0], options, stack)
+        self._module = module
+        self._gradient = ToolGradient(module, module.trainer.optimizers[0], options, stack, self._user_code)
         self.engine = self._gradient.engine
         self._keeps_old_gradients = is_overridden("optimizer_zero_grad", module) or any(
             is_overridden("on_before_zero_grad", each) for each in (module, *module.trainer.callbacks)
@@ -45,9 +49,18 @@ class LightningSteps:
         old = take_gradients(zeroed)
         if not self._keeps_old_gradients:
             old = [None] * len(zeroed)
-        step, result, _ = self._gradient.backward(
-            batch, partial(self._compute, args), scale=loss_scale / accumulate, sync=updates
-        )
+        of_own_backward: Gradients = [None] * len(zeroed)
+
+        def compute(part: Any, recording: Recording) -> Any:
+            result = self._compute(args, part, recording)
+            if recording.is_whole:  # what a backward inside the step has left is zeroed with the old gradients
+                with without_modes():
+                    of_own_backward[:] = take_gradients(zeroed)
+            return result
+
+        step, result, _ = self._gradient.backward(batch, compute, scale=loss_scale / accumulate, sync=updates)
+        if self._keeps_old_gradients:
+            add_(old, of_own_backward)
         output = result["loss"] if isinstance(result, Mapping) else result
         loss = torch.zeros(()) if output is None else output.detach()
         norm: Any = _norm(parameters) / loss_scale if updates else None
@@ -67,12 +80,16 @@ class LightningSteps:
         loss.requires_grad_().register_hook(hand_over)
         return {**extra, "loss": loss} if isinstance(result, Mapping) else loss
 
-    def _compute(self, args: tuple[Any, ...], batch: Any, recording: Recording | None) -> Any:
+    def _user_code(self) -> UserCode:
+        return UserCode(self._module.training_step, self._module, postponed=_LOGGING)
+
+    def _compute(self, args: tuple[Any, ...], batch: Any, recording: Recording) -> Any:
         module = self._module
         with ExitStack() as stack:
-            if recording is not None:
-                logging = {name: recording.postponed(name, getattr(module, name)) for name in ("log", "log_dict")}
-                stack.enter_context(replaced_attributes(module, **logging))
+            logging = {name: recording.postponed(name, getattr(module, name)) for name in _LOGGING}
+            stack.enter_context(replaced_attributes(module, **logging))
+            # A forward that skips may change no module. In any other whole batch the step may use a metric's value.
+            if not recording.is_whole or self.engine.runtime.is_skipping:
                 metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
                 for metric, calls in [(each, self._stand_ins(path, each, recording)) for path, each in metrics]:
                     stack.enter_context(replaced_attributes(metric, **calls))

@@ -1,6 +1,7 @@
 """Postponing what a loss logs, so that it is logged once, with the whole batch's values.
 
-The numbers and tensors in each postponed call become outputs of the loss, which the engine verifies and merges.
+In a check or a microbatch, the numbers and tensors in each postponed call become outputs of the loss, which the engine
+verifies and merges. A whole batch postpones its calls too, since its attempt may be abandoned.
 """
 
 from __future__ import annotations
@@ -13,18 +14,26 @@ from typing import Any, NamedTuple, NoReturn
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import map_tensors
 from wavelet.waves.outputs import SHAPES, is_cache
-from wavelet.waves.refusal import Code, Refusal, Refused, Scope
+from wavelet.waves.refusal import Code, Refused
 
 
 class Pending:
     """The result of a postponed call. It can be passed to a later one; any other use keeps the batch whole."""
 
-    def _refuse(self, *_: Any) -> NoReturn:
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise Refused(Code.OUTPUT, "the step uses the value of a metric")
 
-    __bool__ = __float__ = __str__ = __format__ = __getitem__ = item = _refuse
+    __bool__ = __float__ = __str__ = __format__ = __getitem__ = __iter__ = _refuse
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
+    __neg__ = __pow__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse
+    item = items = detach = mean = cpu = tolist = _refuse
+
+    @classmethod
+    def __torch_function__(cls, *_: Any, **__: Any) -> NoReturn:
+        cls()._refuse()
 
 
 class _Call(NamedTuple):
@@ -40,21 +49,18 @@ class _Output:
 
 
 class Recording:
-    """The postponed calls of one microbatch.
+    """The postponed calls of one forward.
 
     Attributes:
+        is_whole: whether that is of a whole batch and may count, so that the calls keep their arguments.
         notes: values that the integration merges by itself.
-        refusal: why batches must stay whole, if they must.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_whole: bool) -> None:
         self._calls: list[_Call] = []
+        self._originals: dict[int, tuple[Tensor, int]] = {}  # by the id of a scalar's copy: the scalar and its version
+        self.is_whole = is_whole
         self.notes: dict[str, Any] = {}
-        self.refusal: Refusal | None = None
-
-    def refuse(self, code: Code, text: str) -> None:
-        """Keep batches whole for now. The step may do this only at some batches, so it is soon checked again."""
-        self.refusal = Refusal(code, text, scope=Scope.UNTIL_RETRY)
 
     def postponed(self, name: str, function: Callable[..., Any]) -> Callable[..., Pending]:
         """Return a stand-in for ``function`` that records its calls."""
@@ -63,24 +69,35 @@ class Recording:
             label = f"{name}({args[0]})" if args and isinstance(args[0], str) else name
             while any(call.name == label for call in self._calls):
                 label += "+"
-            self._calls.append(
-                _Call(
-                    label,
-                    function,
-                    ([copy.copy(each) if isinstance(each, dict) else each for each in args], kwargs),
-                    Pending(),
-                )
-            )
+            positional = [copy.copy(each) if isinstance(each, dict) else each for each in args]
+            self._calls.append(_Call(label, function, _map((positional, kwargs), self._as_it_is_now), Pending()))
             return self._calls[-1].result
 
         return record
+
+    def end_with(self, result: Any) -> None:
+        """Record what the forward returns, so that `replay` returns it for the whole batch."""
+        self._calls.append(_Call("result", lambda merged: merged, ([result], {}), Pending()))
+
+    def _as_it_is_now(self, value: Any) -> Any:
+        """The step may go on to write to it, as in ``self.log("first term", loss); loss += penalty``."""
+        if not isinstance(value, Tensor):
+            return value
+        copied = value.detach().clone()
+        if value.requires_grad and not value.dim():
+            self._originals[id(copied)] = value, version_of(value)
+        return copied
+
+    def _is_loss(self, value: Any, loss: Tensor) -> bool:
+        original, version = self._originals.get(id(value), (None, 0))
+        return value is loss or (original is loss and version == version_of(loss))
 
     def take_outputs(self, loss: Tensor) -> dict[str, Any]:
         """Move the values out of the recorded calls, and return them by name."""
         outputs: dict[str, Any] = {}
 
         def take(call: str, layout: list[Any], value: Any) -> Any:
-            if value is loss:
+            if self._is_loss(value, loss):
                 return _Output("loss", value)
             if is_cache(value):
                 return None

@@ -42,7 +42,7 @@ class Run:
     def __init__(
         self, optimizer: Optimizer, options: dict[str, Any], start: Callable[[dict[str, Any], ExitStack], Wavelet]
     ) -> None:
-        self._optimizer, self._options, self._start = optimizer, options, start
+        self.optimizer, self._options, self._start = optimizer, options, start
         self._changes, self._hooks = ExitStack(), ExitStack()
         self._loading: dict[str, Any] | None = None
         self._is_saving = False
@@ -66,7 +66,7 @@ class Run:
             self._is_saving = False
 
     def _add_state(self, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
-        if optimizer is not self._optimizer or self._is_saving:  # the replicas' optimizers have the same hooks
+        if optimizer is not self.optimizer or self._is_saving:  # the replicas' optimizers have the same hooks
             return None
         own = self._live_state()
         if not own["num_batches"]:
@@ -74,11 +74,11 @@ class Run:
         return {**state, NAME: _reduced(own) if own["update"] == "synchronous" else own}
 
     def _take_state(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
-        if optimizer is self._optimizer:
+        if optimizer is self.optimizer:
             self._loading = state.get(NAME)
 
     def _load_state(self, optimizer: Optimizer) -> None:
-        if optimizer is not self._optimizer or self._loading is None:
+        if optimizer is not self.optimizer or self._loading is None:
             return
         state, self._loading = upgrade_engine_state(self._loading), None
         if state["apart"]:

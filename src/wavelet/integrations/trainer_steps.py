@@ -3,35 +3,49 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from transformers import Trainer, TrainerCallback
+from transformers import Trainer
 
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, WaveletWarning, warn
 from wavelet.integrations import trl
 from wavelet.integrations.ddp import Buffers
 from wavelet.integrations.gradient import Compute, ToolGradient
+from wavelet.integrations.logged_loss import LoggedLoss
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import has_gradients, replaced, scale_of
-from wavelet.waves.checks.module_changes import ModuleChanges
-from wavelet.waves.refusal import Code
+from wavelet.integrations.wrappers import is_defined_in, is_original, only_passes_on
+from wavelet.waves.checks.user_code import UserCode
 from wavelet.waves.schedules import Schedule
 
 _LOGGING = ("log", "track_loss_components", "store_metrics")
 """The methods through which losses log, in transformers, sentence-transformers and TRL."""
-_ONLY_PASSES_ON = {"super", "training_step", "maybe_activation_offload_context"}
-"""The names in a ``training_step`` that only calls its base's. With activation offloading Wavelet stands aside."""
-_BYPASSED = Schedule("serial", reason="the trainer's own training_step runs the backward without Wavelet")
-_REMEDY = "move its code into compute_loss, or let it call super().training_step"
+
+
+class _Bypass(NamedTuple):
+    """Why a backward runs without the engine, and how to change that."""
+
+    reason: str
+    remedy: str
+
+
+_OWN_STEP = _Bypass(
+    "the trainer's own training_step runs the backward without Wavelet",
+    "move its code into compute_loss, or let it call super().training_step",
+)
+_WRAPPED_BACKWARD = _Bypass(
+    "a wrapper around accelerator.backward needs the plain loop's loss",
+    "put it around training_step, or move its code into compute_loss",
+)
 
 
 class _Collected(NamedTuple):
@@ -57,19 +71,19 @@ class TrainerSteps:
     scale and fills in the real loss. Any other caller of ``compute_loss`` gets the ordinary loss with its graph.
 
     Where the batches of an update may overlap, all steps but the last only collect theirs and report a loss of zero.
-    The last one runs them all, and reports the sum.
+    The last one runs them all, and reports what they add to the log.
     """
 
     def __init__(
         self, trainer: Any, optimizer: Optimizer, options: dict[str, Any], buffers: Buffers, stack: ExitStack
     ) -> None:
-        self._trainer, self._gradient = (
-            trainer,
-            ToolGradient(trainer.model, optimizer, _defaults(trainer, options), stack),
-        )
+        self._trainer = trainer
+        self._gradient = ToolGradient(trainer.model, optimizer, _defaults(trainer, options), stack, self._user_code)
         self.engine, self._buffers = self._gradient.engine, buffers
         self._plain_step, self._plain_loss = trainer.training_step, trainer.compute_loss
         self._plain_backward = trainer.accelerator.backward
+        self._logged_loss = LoggedLoss(trainer)
+        self._may_be_collected = False  # whether nothing surrounds this step
         self._pending: Any = None
         self._collected: list[_Collected] = []
         self._bounding_option = next((name for name in ("budget", "plan") if options.get(name)), None)
@@ -81,6 +95,8 @@ class TrainerSteps:
     def _training_step(self, *args: Any, **kwargs: Any) -> Any:
         trainer, num_taken = self._trainer, self._num_taken
         self._pending, self._has_own_backward = None, False
+        # A callback may have wrapped either since the last step.
+        self._plain_loss, self._plain_backward = trainer.compute_loss, trainer.accelerator.backward
         always_syncs = trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch", False)
         # The Trainer evaluates the model without DDP, so only training broadcasts buffers.
         self._buffers.before_batch(self.engine, syncs=trainer.accelerator.sync_gradients or always_syncs)
@@ -94,15 +110,21 @@ class TrainerSteps:
             self._report_own_backward(is_only_one=self._num_taken == num_taken)
         if trainer.accelerator.sync_gradients:
             self._gradient.finish_update()
+        if isinstance(loss, Tensor):
+            self._logged_loss.add(loss)
         return loss
+
+    def _user_code(self) -> UserCode:
+        return UserCode(self._plain_loss, self._trainer, "trainer", postponed=_LOGGING)
 
     def _report_own_backward(self, *, is_only_one: bool) -> None:
         option = self._bounding_option
+        reason, remedy = _OWN_STEP if is_original(self._plain_backward, "accelerate") else _WRAPPED_BACKWARD
         if is_only_one and option:
-            raise ValueError(f"{option}= cannot hold, because {_BYPASSED.reason}: {_REMEDY}.")
+            raise ValueError(f"{option}= cannot hold, because {reason}: {remedy}.")
         if is_only_one:
-            self._trainer._schedule_log.note(_BYPASSED)
-            self._warn_once(f"{_BYPASSED.reason}, so nothing is gained: {_REMEDY}.", ScheduleWarning)
+            self._trainer._schedule_log.note(Schedule("serial", reason=reason))
+            self._warn_once(f"{reason}, so nothing is gained: {remedy}.", ScheduleWarning)
         elif option:
             self._warn_once(f"{option}= does not bound the further backward in training_step.", BudgetWarning)
 
@@ -112,10 +134,13 @@ class TrainerSteps:
             warn(message, category)
 
     def _postpone(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        if sys._getframe(1).f_code is not inspect.unwrap(Trainer.training_step).__code__:
+        caller = sys._getframe(1)
+        if not _is_trainers_step(caller) or not is_original(self._plain_backward, "accelerate"):
             return self._plain_loss(model, inputs, *args, **kwargs)
+        self._may_be_collected = _is_called_directly(caller)
         metrics: trl.Parts = {}
-        self._pending = inputs, partial(self._compute, model, inputs, kwargs, metrics), metrics
+        compute = partial(self._compute, partial(self._plain_loss, model), inputs, kwargs, metrics)
+        self._pending = inputs, compute, metrics
         return torch.ones((), device=self._trainer.args.device)
 
     def _backward(self, loss: Tensor, **kwargs: Any) -> None:
@@ -150,16 +175,17 @@ class TrainerSteps:
             return False
         if trainer.args.include_num_input_tokens_seen not in (False, "no"):  # a loss may follow that count
             return False
-        callbacks = trainer.callback_handler.callbacks
-        if any(type(callback).on_substep_end is not TrainerCallback.on_substep_end for callback in callbacks):
+        between_batches = [trainer._prepare_inputs, trainer.compute_loss_context_manager]
+        between_batches += [callback.on_substep_end for callback in trainer.callback_handler.callbacks]
+        if not self._may_be_collected or not all(is_defined_in(method, "transformers") for method in between_batches):
             return False
-        return not _acts_between_batches(type(trainer)) and self.engine.runtime.gains_from_many(inputs)
+        return self.engine.runtime.gains_from_many(inputs)
 
     def _run_together(self, batches: list[_Collected], *, sync: bool) -> Tensor:
         """Add the gradients of some batches, and return what they add to the logged loss."""
         state = self._trainer.accelerator.gradient_state
 
-        def compute(batch: _Collected, inputs: Any, recording: Recording | None) -> Any:
+        def compute(batch: _Collected, inputs: Any, recording: Recording) -> Any:
             with replaced_attributes(state, sync_gradients=sync and batch is batches[-1]):  # as in its own step
                 return batch.compute(inputs, recording)
 
@@ -169,37 +195,35 @@ class TrainerSteps:
             scales=[batch.scale for batch in batches],
             sync=sync,
         )
-        total = torch.zeros_like(batches[0].share)
+        losses = []
         for batch, computed in zip(batches, results, strict=True):
             trl.merge_metrics(self._trainer, computed.recordings, batch.metrics)
-            total += batch.share * computed.step.loss_without_waiting()
-        return total
+            losses.append(batch.share * computed.step.loss_without_waiting())
+        return self._logged_loss.increase_by(losses)
 
     def _compute(
         self,
-        model: nn.Module,
+        compute_loss: Callable[..., Any],
         whole: Any,
         kwargs: dict[str, Any],
         metrics: trl.Parts,
         inputs: Any,
-        recording: Recording | None,
+        recording: Recording,
     ) -> Any:
         trainer = self._trainer
         with ExitStack() as stack:
-            if recording is not None:
+            if recording.is_whole:
+                stack.enter_context(trl.whole_metrics(trainer, inputs, metrics))
+            else:
                 if trainer._has_loss_weight:
                     recording.notes["weight"] = trainer.loss_weight(inputs)
                 if self._gradient.is_forced:
                     kwargs = self._as_mean(whole, inputs, kwargs, recording)
-                if self.engine.checking:
-                    stack.enter_context(_unchanged(trainer, recording))
                 stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, metrics))
-                for name in filter(partial(hasattr, trainer), _LOGGING):
-                    stack.enter_context(replaced(trainer, name, recording.postponed(name, getattr(trainer, name))))
-            else:
-                stack.enter_context(trl.whole_metrics(trainer, inputs, metrics))
+            for name in filter(partial(hasattr, trainer), _LOGGING):
+                stack.enter_context(replaced(trainer, name, recording.postponed(name, getattr(trainer, name))))
             with trl.without_switching_checkpointing(trainer), trainer.compute_loss_context_manager():
-                return self._plain_loss(model, copy.copy(inputs), **kwargs)
+                return compute_loss(copy.copy(inputs), **kwargs)
 
     def _as_mean(self, whole: Any, inputs: Any, kwargs: dict[str, Any], recording: Recording) -> dict[str, Any]:
         """Give a microbatch its share of ``num_items_in_batch``, since a forced split averages the losses."""
@@ -210,15 +234,20 @@ class TrainerSteps:
         return {**kwargs, "num_items_in_batch": total * own / self._trainer._num_items(whole) if own else total}
 
 
-def _acts_between_batches(kind: type) -> bool:
-    """Whether a subclass of the Trainer has code of its own before or after the loss of each batch."""
-    for base in kind.__mro__:
-        if base is Trainer or base.__module__.startswith("wavelet."):
-            continue
-        step = inspect.unwrap(vars(base).get("training_step", lambda: None))
-        if "_prepare_inputs" in vars(base) or not _ONLY_PASSES_ON.issuperset(step.__code__.co_names):
-            return True
-    return False
+def _is_trainers_step(frame: FrameType) -> bool:
+    """Whether it runs the ``training_step`` that transformers defines, whatever has since replaced that."""
+    return frame.f_code.co_name == "training_step" and frame.f_globals.get("__name__") == Trainer.__module__
+
+
+def _is_called_directly(step: FrameType) -> bool:
+    """Whether the Trainer's own loop has called its step, through nothing that acts before or after it."""
+    frame = step.f_back
+    while frame is not None and frame.f_globals.get("__name__") != Trainer.__module__:
+        is_ours = frame.f_globals.get("__name__", "").startswith("wavelet.")
+        if not is_ours and not only_passes_on(frame.f_code):
+            return False
+        frame = frame.f_back
+    return frame is not None
 
 
 def _defaults(trainer: Any, options: dict[str, Any]) -> dict[str, Any]:
@@ -230,24 +259,3 @@ def _defaults(trainer: Any, options: dict[str, Any]) -> dict[str, Any]:
     if trl.switches_adapters(trainer) and options.get("waves") != 1:  # a backward beside that would skip the adapters
         options = {"microbatches": "auto" if options.get("divide", True) else None, **options, "waves": 1}
     return options
-
-
-@contextmanager
-def _unchanged(trainer: Any, recording: Recording) -> Iterator[None]:
-    """Undo what a loss changes in the trainer's attributes, and then refuse to split."""
-    holder = nn.Module()
-    vars(holder).update(_containers("trainer", vars(trainer), depth=3))
-    state = ModuleChanges(holder)
-    try:
-        yield
-    finally:
-        if changed := state.changed():
-            state.restore()
-            recording.refuse(Code.CHANGES_STATE, f"compute_loss changes {changed!r}")
-
-
-def _containers(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
-    yield path, value
-    if depth and isinstance(value, dict):
-        for key, item in value.items():
-            yield from _containers(f"{path}.{key}", item, depth - 1)

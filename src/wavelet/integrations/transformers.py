@@ -58,7 +58,6 @@ class WaveletMixin:
     accelerator: Any
     model: Any
     optimizer: Any
-    create_optimizer: Callable[..., Any]
 
     def __init__(self, *args: Any, wavelet_options: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         self._set_up_wavelet(check_options(wavelet_options or {}, _TOLD))
@@ -86,33 +85,54 @@ class WaveletMixin:
         if obstacle := _obstacle(self):
             stand_aside(self._wavelet_options, obstacle)
             return plain_train()
-        create = self.create_optimizer
-
-        def create_and_start(*args: Any, **kwargs: Any) -> Any:
-            created, optimizer = create(*args, **kwargs), self.optimizer
-            while isinstance(optimizer, AcceleratedOptimizer):
-                optimizer = optimizer.optimizer
-            self._end_engine()  # of an attempt that has run out of memory
-            options = with_timeout(self._wavelet_options, timedelta(seconds=self.args.ddp_timeout))
-            self._wavelet_run = Run(optimizer, options, partial(self._start_engine, optimizer))
-            return created
-
         prepare = self.accelerator.prepare_model
 
+        def create_and_start(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            self._end_engine()  # of an attempt that has run out of memory
+            created = create(*args, **kwargs)
+            self._follow_optimizer()
+            return created
+
         def without_ddp(model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False) -> Any:
-            return prepare(model, device_placement, evaluation_mode or model is self.model)  # others keep theirs
+            if model is not self.model or evaluation_mode:  # others keep theirs
+                return prepare(model, device_placement, evaluation_mode)
+            self._follow_optimizer()
+            if self.engine is None:
+                stand_aside(self._wavelet_options, "a trainer that prepares its model before it has an optimizer")
+                changes.close()
+                return prepare(model, device_placement, False)
+            if self.accelerator.num_processes > 1:
+                changes.callback(self._forget_preparation, model)
+            return prepare(model, device_placement, True)
 
         try:
-            with (
-                replaced(self, "create_optimizer", create_and_start),
-                replaced(self.accelerator, "prepare_model", without_ddp),
-            ):
+            with ExitStack() as changes:
+                # Before transformers 5.1 the Trainer calls the second, whose override need not call the first.
+                for name in ("create_optimizer", "create_optimizer_and_scheduler"):
+                    changes.enter_context(replaced(self, name, partial(create_and_start, getattr(self, name))))
+                changes.enter_context(replaced(self.accelerator, "prepare_model", without_ddp))
                 output = plain_train()
         except BaseException as error:
             self._end_engine(error)
             raise
         self._end_engine()
         return output
+
+    def _follow_optimizer(self) -> None:
+        """Start an engine for the Trainer's optimizer, unless there is none or it has its engine."""
+        optimizer = self.optimizer
+        while isinstance(optimizer, AcceleratedOptimizer):
+            optimizer = optimizer.optimizer
+        if optimizer is None or (self._wavelet_run is not None and self._wavelet_run.optimizer is optimizer):
+            return
+        self._end_engine()
+        options = with_timeout(self._wavelet_options, timedelta(seconds=self.args.ddp_timeout))
+        self._wavelet_run = Run(optimizer, options, partial(self._start_engine, optimizer))
+
+    def _forget_preparation(self, model: nn.Module) -> None:
+        """Accelerate wraps no model in DDP that it has prepared before, but a later training may have no engine."""
+        vars(model).pop("_is_accelerate_prepared", None)
+        self.model_wrapped = self.model
 
     def training_step(self, model: nn.Module, inputs: dict[str, Any], num_items_in_batch: Any = None) -> Any:
         """Compute a batch's gradient, and return what the batch adds to the logged loss."""

@@ -61,7 +61,7 @@ class ModuleContents:
         attributes: a copy of each module's ``__dict__``.
         filled: the containers that are not empty.
         parameters, buffers, other_tensors: with their names.
-        holders: for the class of any other attribute's value, the modules that have such an attribute.
+        holders: for the class of any value into which these copies do not look, the modules that hold one.
     """
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
@@ -135,7 +135,8 @@ class ModuleContents:
                         Container(f"{path}.{name}", value, value.copy(), "data" if is_data else "members")
                     )
                     if is_data:
-                        self._capture_items(f"{path}.{name}", value)
+                        for kind in self._capture_items(f"{path}.{name}", value):
+                            self.holders.setdefault(kind, []).append((path, module))
                 else:
                     self._empty.append(value)
             elif type(value) is Tensor:
@@ -145,14 +146,22 @@ class ModuleContents:
         for found, table in ((self.parameters, parameter_table(module)), (self.buffers, buffer_table(module))):
             found += [(f"{path}.{name}", tensor) for name, tensor in table.items() if tensor is not None]
 
-    def _capture_items(self, name: str, container: Any) -> None:
+    def _capture_items(self, name: str, container: Any) -> set[type]:
+        """Return the classes of the values that are left unopened."""
         if len(container) > _MAX_OPENED_ITEMS:
-            return
+            return {type(container)}
+        unopened = set()
         for key, item in container.items() if isinstance(container, dict) else enumerate(container):
             if type(item) in CONTAINERS and len(item) <= _MAX_NESTED_ITEMS:
                 self.filled.append(Container(f"{name}.{key}", item, item.copy()))
+                inner = item.values() if isinstance(item, dict) else item
+                if len(item) > _MAX_OPENED_ITEMS or not all(map(is_simple, inner)):
+                    unopened.add(type(item))
             elif type(item) is Tensor:
                 self.other_tensors.append((f"{name}.{key}", item))
+            elif not is_simple(item):
+                unopened.add(type(item))
+        return unopened
 
     def _have_dicts_same_values(self) -> bool:
         values = chain.from_iterable(map(dict.values, self._dicts))

@@ -24,6 +24,7 @@ class ModuleTree:
         modules, parameters: the same without their names.
         by_id, paths: each module and its name, by its id.
         buffers: their places.
+        classes: of the modules, each once.
     """
 
     _is_scripted: bool
@@ -83,6 +84,7 @@ class ModuleTree:
         self.parameters = [parameter for _, parameter in self.named_parameters]
         self.by_id = {id(module): module for module in self.modules}
         self.paths = {id(module): path for path, module in self.named_modules}
+        self.classes = list(dict.fromkeys(map(type, self.modules)))
         self.buffers = BufferSlots(self.root)
         self._contents = None
         self._by_kind: dict[Any, list[Any]] = {}

@@ -17,6 +17,7 @@ from . import (
     skipping_reach,
     splitting_batches,
     splitting_check,
+    user_state,
 )
 from .exemptions import EXEMPTIONS
 
@@ -39,4 +40,5 @@ MUTANTS = [
     *packing.MUTANTS,
     *products.MUTANTS,
     *side_effects.MUTANTS,
+    *user_state.MUTANTS,
 ]

@@ -51,7 +51,7 @@ MUTANTS = [
     Mutant(
         "reach-layers-with-state",
         "waves/checks/reach.py",
-        "if issubclass(kind, _HOLD_STATE) or is_users(kind):",
+        "if issubclass(kind, _HOLD_STATE) or self._is_users_class(kind):",
         "if False:",
         "tests/waves/checks/test_loss_state.py::test_what_a_layer_in_a_list_holds_is_changed_once_for_each_batch[array]",
     ),

@@ -152,7 +152,7 @@ MUTANTS = [
     Mutant(
         "state-hook-with-variable",
         "waves/checks/loss_state.py",
-        "if changes:",
+        "if has_changed:",
         "if False:",
         "tests/waves/checks/test_loss_state.py::test_a_hook_behind_a_flag_is_registered_once[0-variable]",
     ),

@@ -61,6 +61,11 @@ class Runtime(ABC):
         return 0
 
     @property
+    def is_skipping(self) -> bool:
+        """Whether the latest attempt at a batch that runs alone skips tokens, under the default rule."""
+        return False
+
+    @property
     def batch_number(self) -> int:
         """The number of the batch for which the loss is being called, under the default rule."""
         return 0

@@ -21,7 +21,6 @@ from wavelet._utils._torch.modules import BatchNorm, has_backward_hooks
 from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_ddp
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
-from wavelet._utils.fabric import fabric_modules
 from wavelet.devices.products.widened import HALVES
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
@@ -43,7 +42,6 @@ class Model:
         parameters: the model's, followed by those that only the optimizer has.
         ever_trained: the ids of those that have required a gradient at some time.
         wrappers: the DDP modules in it.
-        fabric_modules: those that Lightning Fabric has set up.
         size: the number of elements in all parameters.
         has_tokens: whether it has an embedding table.
         has_16_bit_weights: whether any parameter is in bfloat16 or float16.
@@ -72,7 +70,6 @@ class Model:
                 raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
         self.device = next(parameter.device for parameter in self.parameters if not parameter.is_meta)
         self.wrappers = ddp_modules(module)
-        self.fabric_modules = fabric_modules(module)
         self._compiled = compiled_forward(module, release_lock=False) if compile else None
 
     @property

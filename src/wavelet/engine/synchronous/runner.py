@@ -54,6 +54,7 @@ class Runner:
         released: how batches are split, if a state of an earlier release says so.
         workspace: of all attempts.
         batch_number: that of the batch for which the loss is being called.
+        is_skipping: whether the last attempt of `run` skips tokens.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class Runner:
         self._logged: set[tuple[str, bool, str]] = set()
         self.schedule = Schedule("undecided")
         self.batch_number = 0
+        self.is_skipping = False
 
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
         """Run a batch, and return its loss and outputs."""
@@ -93,6 +95,7 @@ class Runner:
                         audit.compare(choice, attempt)
                         attempt = None
                     choice = recovery.peers.agree_on(choice)
+                    self.is_skipping = choice.skips
                     attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
                     with attempt:  # which is undone unless it is committed
                         attempt.run()

@@ -42,7 +42,7 @@ from wavelet.engine.synchronous.runner import Runner
 from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.engine.synchronous.update.accumulated import Accumulated
 from wavelet.engine.synchronous.update.batch_weight import BatchWeight
-from wavelet.engine.synchronous.update.closure import update_with_closure
+from wavelet.engine.synchronous.update.closure import Closure
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError, Share
 from wavelet.waves.memory.plan import Plan
@@ -119,6 +119,10 @@ class SynchronousRuntime(Runtime):
     @property
     def num_accumulated(self) -> int:
         return self._accumulated.count
+
+    @property
+    def is_skipping(self) -> bool:
+        return self._runner.is_skipping
 
     @property
     def batch_number(self) -> int:
@@ -283,7 +287,7 @@ class SynchronousRuntime(Runtime):
     @contextmanager
     def _call(self) -> Iterator[None]:
         """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one."""
-        with self._calls, allowing_any_backward(self._model.fabric_modules):
+        with self._calls, allowing_any_backward():
             try:
                 self.check_open()
                 self._device.enter()
@@ -463,7 +467,8 @@ class SynchronousRuntime(Runtime):
             request = weight.gradient_request(on_spoiled=self._discard_accumulated)
             shares = self._runner.run(context, request, self._peers(context, begin, sends=updates))
             accumulated.add(weight.value)
-            return self._finished(shares, self._update() if updates else None, self.schedule)
+            schedule = self.schedule  # a closure runs the batch again
+            return self._finished(shares, self._update(self._closure_for(batch)) if updates else None, schedule)
         finally:
             if has_begun:  # otherwise the sum has never been in .grad
                 self._accumulated.take(self._model.parameters)
@@ -527,25 +532,33 @@ class SynchronousRuntime(Runtime):
         self._is_exchanging = True
         self._ranks.begin(count, self._accumulated.pattern(self._model.parameters))
 
-    def _update(self) -> Tensor | None:
+    def _update(self, closure: Closure | None = None) -> Tensor | None:
         size = self._accumulated.size
         self._accumulated = Accumulated()
-        norm = self._updater.update(size, fused=self.options.tuning.fused and self._runner.released is None)
+        fused = self.options.tuning.fused and self._runner.released is None
+        norm = self._updater.update(size, fused=fused, closure=closure)
         self._step_scheduler()
         return norm
 
-    def _step_with_closure(self, batch: Any) -> Step:
+    def _closure_for(self, batch: Any) -> Closure | None:
+        """Return what evaluates a batch for the optimizer; None if an update is more than that batch's gradient."""
         if self.accumulate > 1 or self._updater.scale or self._ranks or len(members(self.optimizer)) > 1:
-            raise ValueError(
-                "an optimizer that needs a closure cannot be combined with accumulate=, grad_scaler=, other optimizers "
-                "or several ranks in engine.step(): call engine.backward(batch) in a closure of your own."
-            )
+            return None
 
         def evaluate() -> Shares:
             context = self._context(batch, is_last=True, accumulates=False, sends=False)
             return self._runner.run(context, GradientRequest.constant(1.0), self._peers(context, None, sends=False))
 
-        shares, norm = update_with_closure(evaluate, self._model, self.optimizer, self.options.settings.clip_grad_norm)
+        return Closure(evaluate, self._model, self.optimizer, self.options.settings.clip_grad_norm)
+
+    def _step_with_closure(self, batch: Any) -> Step:
+        closure = self._closure_for(batch)
+        if closure is None:
+            raise ValueError(
+                "an optimizer that needs a closure cannot be combined with accumulate=, grad_scaler=, other optimizers "
+                "or several ranks in engine.step(): call engine.backward(batch) in a closure of your own."
+            )
+        shares, norm = closure.update()
         self._updater.after_update()
         self._step_scheduler()
         return self._finished(shares, norm, self.schedule)

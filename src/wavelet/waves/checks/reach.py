@@ -1,16 +1,17 @@
 """Finding the Python objects that a loss function can reach, by reading its code. Nothing is run.
 
 1. A function of the user's reaches its closure, its default arguments, its own attributes and the globals that its
-   code names.
-2. A namespace, or an object, class or Python module of the user's, reaches the attributes that any reached code names.
-   So a loss that is a method of a training script does not reach that script's data loader.
-3. A container reaches its items, and a library's object that holds only values reaches all of those.
-4. The functions that are running, such as the script's ``train``, are not part of the loss, even if it calls
+   code names. `UsersModules` says which functions and classes are the user's.
+2. A module, a namespace, or an object, class or Python module of the user's, reaches the attributes that any reached
+   code names. So a loss that is a method of a training script does not reach that script's data loader.
+3. A container reaches its items. One of the user's own class is such an object too.
+4. A library's object reaches only the attributes that code names right after it, as in ``self.args.weight``, since
+   restoring a part of a logger or of a queue would break it. One that holds only values reaches all of those.
+5. The functions that are running, such as the script's ``train``, are not part of the loss, even if it calls
    ``model.train()``.
-5. A layer that holds an array, a generator, an iterator or an object of the user's is reached wherever it is, since
-   code names no layer of a list. Following all layers would slow every batch.
-6. Other objects and functions of libraries, Wavelet's included, reach nothing. Restoring a part of a logger or of a
-   progress bar would break it.
+6. Code names no layer of a list. So the user's classes of layers are reached wherever they are, and so is each layer
+   that holds more than a `Snapshot` restores. Following all layers would slow every batch.
+7. Containers are opened from the smallest to the largest, as long as `MAX_ITEMS` allows. The others are data.
 
 For example, ``self.meter.add(loss)`` reaches ``self.meter``, the method ``add`` of its class, and the list
 ``self.values`` that this appends to.
@@ -19,21 +20,17 @@ For example, ``self.meter.add(loss)`` reaches ``self.meter``, the method ``add``
 from __future__ import annotations
 
 import argparse
-import dis
-import os
+import heapq
 import random
-import site
 import sys
-import sysconfig
 import traceback
-from collections import deque
-from collections.abc import Iterator
-from functools import lru_cache, partial
-from pathlib import Path
+from collections import ChainMap, UserDict, UserList, deque
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from itertools import islice
 from types import (
     BuiltinMethodType,
     CellType,
-    CodeType,
     FunctionType,
     MemberDescriptorType,
     MethodType,
@@ -47,44 +44,38 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.modules import child_table, parameter_table
-from wavelet.devices.batches import attributes_held_by, holds_values
+from wavelet.waves.checks.code_names import AttributeNames, CodeNames, names_in
+from wavelet.waves.checks.user_code import UserCode, UsersModules
 from wavelet.waves.module_tree import ModuleTree
 
 CONTAINERS = (dict, list, set, deque)
 """The containers that can be written."""
 UNSET: Any = object()
 """Stands for a variable or an attribute that has no value."""
+MAX_ITEMS = 2**17
+"""How many items of containers a loss reaches in all. Copying and comparing them takes a few milliseconds."""
 
+_ITEMS_PER_OBJECT = 100
+"""Looking into an object costs as much as copying so many numbers or texts."""
+_MAX_OWNERS = 2 * MAX_ITEMS // _ITEMS_PER_OBJECT
+"""Twice as many as containers may give. A linked list has no container at which rule 7 would end it."""
+_MAX_NAME_LENGTH = 200
+"""The names along such a list would grow with each link."""
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
-_HOLD_STATE = (
-    *(numpy.ndarray, numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator),
-    *(SimpleNamespace, argparse.Namespace, Iterator, tuple),
-)
+_ARRAYS_AND_GENERATORS = numpy.ndarray, numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator
+_NAMESPACES = SimpleNamespace, argparse.Namespace
+_WRAP_CONTAINERS = UserDict, UserList, ChainMap
+_WRAPPED_CONTAINERS = AttributeNames({"data", "maps"})
+"""The attributes in which those keep their items."""
+_HOLD_STATE = (*_ARRAYS_AND_GENERATORS, *_NAMESPACES, *_WRAP_CONTAINERS, *CONTAINERS, Iterator, tuple)
 """What a layer's forward may change, and a `Snapshot` does not look into."""
-_MAX_OPENED_ITEMS = 1024
-"""The items of a larger container are taken for data. Looking at each of them would slow every batch."""
+_SAMPLED_ITEMS, _SAMPLED_DEPTH = 4, 3
+"""How much of a library's containers is looked at to tell whether they hold only values. Their items are all alike."""
 _CALLED_WITHOUT_NAME = (
-    "forward",
-    "__call__",
-    "__getitem__",
-    "__setitem__",
-    "__iadd__",
-    "__next__",
-    "__enter__",
-    "__exit__",
+    *("forward", "__call__", "__next__", "__enter__", "__exit__", "__getattr__", "__setattr__"),
+    *("__getitem__", "__setitem__", "__delitem__", "__missing__", "__iadd__", "__isub__", "__imul__"),
 )
 """The methods that code runs without naming them."""
-_MAX_REMEMBERED_FUNCTIONS = 4096
-"""More than a loss reaches. There is a limit since a program may compile functions without end."""
-_LIBRARY_FOLDERS = (
-    *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
-    *site.getsitepackages(),
-    site.getusersitepackages(),
-    Path(torch.__file__).parent,
-    Path(__file__).parents[2],
-)
-_LIBRARY_FILES = ("<frozen ", *(f"{folder}{os.sep}" for folder in _LIBRARY_FOLDERS))
-"""How their names begin."""
 
 
 class Named(NamedTuple):
@@ -94,82 +85,110 @@ class Named(NamedTuple):
     value: Any
 
 
-class _Names(NamedTuple):
-    globals: set[str]
-    attributes: set[str]
-    assigned_attributes: set[str]
+class Owner(NamedTuple):
+    """An object, those of its attributes that may be assigned, and whether only a library's code assigns them."""
+
+    name: str
+    value: Any
+    assigned: AttributeNames
+    by_library: bool = False
 
 
 class Reach:
     """What a loss function and the model's own forward reach.
 
     Attributes:
-        values: all that is no number or text, each once.
+        values: all that is no number, text or container, each once.
+        containers, large_containers: those within the bound of rule 7, and the others.
         cells: of the closures.
         global_names: each with the dict of globals that has it or will get it.
-        attributes: those that may be assigned, each as its expression, its object and its name.
+        owners: the objects with attributes, except for the model's modules, which a `Snapshot` restores.
+        users: tells the user's classes from those of libraries.
     """
 
     def __init__(self, loss: Any, tree: ModuleTree) -> None:
         self.values: list[Named] = []
+        self.containers: list[Named] = []
+        self.large_containers: list[Named] = []
         self.cells: list[Named] = []
         self.global_names: list[Named] = []
-        self.attributes: list[tuple[str, Any, str]] = []
-        self._seen: set[int] = set()  # `values` keeps these ids unique
-        self._pending = deque([Named("loss", loss), Named("model", tree.root)])
-        for kind, layers in tree.holders().items():
-            if issubclass(kind, _HOLD_STATE) or is_users(kind):
-                self._pending.extend(Named(f"model.{path}", layer) for path, layer in layers)
-        self._names = set(_CALLED_WITHOUT_NAME)
+        self.owners: list[Owner] = []
+        code = UserCode.behind(loss)
+        self.users = UsersModules(code)
+        self._code = code
+        self._tree = tree
         self._running = {frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())}
-        self._assigned: set[str] = set()
-        self._owners: list[tuple[Named, set[str]]] = []  # each with the names that were looked up in it
-        while self._pending:
-            while self._pending:
+        self._names = CodeNames(attributes=AttributeNames({*_CALLED_WITHOUT_NAME}))
+        self._seen: dict[int, Any] = {}  # holding the values keeps their ids unique
+        self._is_users: dict[int, bool] = {}  # by the id of a class
+        self._unopened: list[tuple[int, int, Named]] = []  # a heap by length, and then by the order of finding
+        self._items_left = MAX_ITEMS
+        self._with_any_name: list[Named] = []  # the objects of rule 2, and in the next those of rule 4
+        self._of_libraries: list[Named] = []
+        self._has_new_names = False
+        self._pending = deque([Named(code.owner_name, code.owner), Named("loss", code.function), *self._layers()])
+        while self._pending or self._has_new_names or self._unopened:
+            if self._pending:
                 self._visit(self._pending.popleft())
-            for owner, looked_up in self._owners:  # a function that was found later may name more attributes
-                for attribute in sorted(_among(self._names - looked_up, owner.value)):
-                    self._follow_attribute(owner, attribute)
-                looked_up.update(self._names)
-        for (name, value), _ in self._owners:
-            if not issubclass(type(value), nn.Module):  # whose attributes a `Snapshot` restores
-                self.attributes += [(f"{name}.{attribute}", value, attribute) for attribute in sorted(self._assigned)]
+            elif self._has_new_names:
+                self._follow_new_names()
+            else:
+                self._open(heapq.heappop(self._unopened)[-1])
+
+    def _layers(self) -> Iterator[Named]:
+        """Yield the model, and what rule 6 adds."""
+        yield Named("model", self._tree.root)
+        users_classes = list(filter(self._is_users_class, self._tree.classes))
+        for kind, layers in self._tree.holders().items():
+            if issubclass(kind, _HOLD_STATE) or self._is_users_class(kind):
+                # A library's layers keep their settings in nested dicts.
+                holders = [layer for layer in layers if kind not in CONTAINERS or type(layer[1]) in users_classes]
+                yield from (Named(f"model.{path}", layer) for path, layer in holders)
+        for kind in users_classes:
+            yield from _classes_of(kind)
+
+    def _is_users_class(self, kind: type) -> bool:
+        if id(kind) not in self._is_users:
+            self._is_users[id(kind)] = self.users.define(kind)
+        return self._is_users[id(kind)]
 
     def _visit(self, named: Named) -> None:
         name, value = named
         kind = type(value)  # ``isinstance`` would run the code of a proxy
         if kind in _SCALARS or id(value) in self._seen:
             return
-        self._seen.add(id(value))
-        self.values.append(named)
+        self._seen[id(value)] = value
+        is_container = issubclass(kind, (*CONTAINERS, tuple))
+        if is_container:
+            heapq.heappush(self._unopened, (_builtin_base(kind).__len__(value), len(self._seen), named))
+        else:
+            self.values.append(named)
+
         if kind is FunctionType:
             self._follow_function(value)
         elif issubclass(kind, (ModuleType, type)):
-            if is_users(value):
-                self._owners.append((named, set()))
-        elif issubclass(kind, (*CONTAINERS, tuple)):
-            self._pending.extend(_items_of(named))
-        elif issubclass(kind, (nn.Module, SimpleNamespace, argparse.Namespace)) or is_users(kind):
-            self._owners.append((named, set()))
-            self._pending.extend(Named(base.__name__, base) for base in kind.__mro__)
+            if self.users.define(value):
+                self._add_owner(named)
+        elif issubclass(kind, (nn.Module, *_NAMESPACES, *_WRAP_CONTAINERS)) or self._is_users_class(kind):
+            self._add_owner(named)
+            if id(kind) not in self._seen:
+                self._pending.extend(_classes_of(kind))
         elif parts := _parts_of_callable(value):
             self._pending.extend(Named("self" if kind is MethodType else name, part) for part in parts)
-        elif not issubclass(kind, Tensor) and holds_values(value):
-            self._owners.append((named, set()))  # the user's code may give it further attributes
-            for attribute in attributes_held_by(value):
-                self.attributes.append((f"{name}.{attribute}", value, attribute))
-                self._follow_attribute(named, attribute)
+        elif not is_container and not issubclass(kind, Tensor):
+            self._add_object_of_library(named)
 
     def _follow_function(self, function: FunctionType) -> None:
         if wrapped := vars(function).get("__wrapped__"):  # as under ``@torch.no_grad()``
             self._pending.append(Named(function.__name__, wrapped))
         code = function.__code__
-        if code.co_filename.startswith(_LIBRARY_FILES) or code in self._running:
+        if not self.users.define(function) or code in self._running:
             return
         self._pending.append(Named(function.__name__, vars(function)))
-        names = _names_in(code)
-        self._names |= names.attributes
-        self._assigned |= names.assigned_attributes
+        names = names_in(code)
+        num_known = len(self._names.attributes) + len(self._names.pairs)
+        self._names.update(names)
+        self._has_new_names |= len(self._names.attributes) + len(self._names.pairs) > num_known
         for name in sorted(names.globals):
             self.global_names.append(Named(name, function.__globals__))
             self._pending.append(Named(name, function.__globals__.get(name)))
@@ -179,15 +198,83 @@ class Reach:
         for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
             self._pending.append(Named(f"a default argument of {function.__name__}", default))
 
-    def _follow_attribute(self, owner: Named, attribute: str) -> None:
-        value = own_attribute(owner.value, attribute)
+    def _add_owner(self, owner: Named) -> None:
+        """Apply rule 2."""
+        if len(self._with_any_name) > _MAX_OWNERS + len(self._tree.modules):
+            return
+        self._with_any_name.append(owner)
+        if id(owner.value) not in self._tree.by_id:
+            self.owners.append(Owner(*owner, self._names.assigned))
+        if issubclass(type(owner.value), _WRAP_CONTAINERS):
+            self.owners.append(Owner(*owner, _WRAPPED_CONTAINERS))
+            self._follow_attributes(owner, _WRAPPED_CONTAINERS)
+        self._follow_attributes(owner, self._names.attributes)
+
+    def _add_object_of_library(self, owner: Named) -> None:
+        """Apply rule 4. Wavelet's own objects change in every call."""
+        held = own_attributes(owner.value)
+        if not held or type(owner.value).__module__.startswith("wavelet."):
+            return
+        self.owners.append(Owner(*owner, self._names.assigned))
+        if not callable(owner.value) and all(_is_value(value, _SAMPLED_DEPTH) for value in held.values()):
+            self.owners.append(Owner(*owner, AttributeNames({*held}), by_library=True))
+            self._follow_attributes(owner, AttributeNames({*held}))
+        elif owner.name != "self":  # whose attributes are those of some other object
+            self._of_libraries.append(owner)
+            self._follow_pairs(owner)
+
+    def _follow_new_names(self) -> None:
+        """A function that was found later may name more attributes of the objects that were found before it."""
+        self._has_new_names = False
+        for owner in self._with_any_name:
+            self._follow_attributes(owner, self._names.attributes)
+        for owner in self._of_libraries:
+            self._follow_pairs(owner)
+
+    def _follow_pairs(self, owner: Named) -> None:
+        known_as = owner.name.rpartition(".")[2].lstrip("_")  # a property ``trainer`` returns ``_trainer``
+        held = own_attributes(owner.value)
+        for attribute in sorted(self._names.attributes.among(held)):
+            if (known_as, attribute) in self._names.pairs:
+                self._pending.append(Named(f"{owner.name}.{attribute}", held[attribute]))
+
+    def _follow_attributes(self, owner: Named, names: AttributeNames) -> None:
+        held = own_attributes(owner.value)
+        found = names.among(held)
         if issubclass(type(owner.value), nn.Module):
-            if value is UNSET:
-                value = child_table(owner.value).get(attribute, UNSET)
-            elif type(value) not in _SCALARS:  # a layer may move state there from its parameters, as quantized ones do
+            if any(type(held[attribute]) not in _SCALARS for attribute in found):
+                # A layer may move state there from its parameters, as quantized ones do.
                 self._pending.extend(_attributes_of_parameters(owner))
-        if value is not UNSET:
-            self._pending.append(Named(f"{owner.name}.{attribute}", value))
+            children = child_table(owner.value)
+            for child in sorted(names.among(children.keys())):
+                self._pending.append(Named(f"{owner.name}.{child}", children[child]))
+        elif any(owner.value is base for base in type(self._code.owner).__mro__):
+            found.difference_update(self._code.postponed)
+        for attribute in sorted(found):
+            value = held[attribute]
+            if type(value) not in _SCALARS and id(value) not in self._seen:
+                self._pending.append(Named(f"{owner.name[-_MAX_NAME_LENGTH:]}.{attribute}", value))
+
+    def _open(self, container: Named) -> None:
+        """Apply rule 7. The objects in a container are reached all together or not at all."""
+        name, value = container
+        base = _builtin_base(type(value))
+        length = base.__len__(value)
+        fits = length <= self._items_left
+        if base is not tuple:
+            (self.containers if fits else self.large_containers).append(container)
+        if not fits:
+            return
+        self._items_left -= length
+        items = list(dict.values(value) if base is dict else base.__iter__(value))
+        num_objects = length - sum(map(_SCALARS.__contains__, map(type, items)))
+        if not num_objects or num_objects * _ITEMS_PER_OBJECT > self._items_left:
+            return
+        self._items_left -= num_objects * _ITEMS_PER_OBJECT
+        keys: Iterable[Any] = list(dict.keys(value)) if base is dict else range(length)
+        for key, item in zip(keys, items, strict=False):
+            if type(item) not in _SCALARS:
+                self._pending.append(Named(f"{name}[{key!r}]" if type(key) in _SCALARS else f"{name}[...]", item))
 
 
 def contents_of(cell: CellType) -> Any:
@@ -198,37 +285,53 @@ def contents_of(cell: CellType) -> Any:
         return UNSET
 
 
-def own_attribute(owner: Any, name: str) -> Any:
-    """Return what an object itself holds under a name, or `UNSET`. No property runs."""
-    if isinstance(getattr(type(owner), name, None), MemberDescriptorType):
-        return getattr(owner, name, UNSET)
-    base: Any = type if isinstance(owner, type) else object
+def own_attributes(owner: Any) -> Mapping[str, Any]:
+    """Return what an object itself holds under names, in slots too. No property runs, and it may be no copy."""
+    is_class = issubclass(type(owner), type)
+    base: Any = type if is_class else object
     try:
-        return base.__getattribute__(owner, "__dict__").get(name, UNSET)
+        held: Mapping[str, Any] = base.__getattribute__(owner, "__dict__")
+    except AttributeError:
+        held = {}
+    if is_class or not hasattr(type(owner), "__slots__"):
+        return held
+    in_slots = {}
+    for kind in type(owner).__mro__:
+        for name, slot in vars(kind).items() if vars(kind).get("__slots__") else ():
+            if type(slot) is MemberDescriptorType and (value := _value_in(slot, owner)) is not UNSET:
+                in_slots[name] = value
+    return {**in_slots, **held}
+
+
+def _value_in(slot: MemberDescriptorType, owner: Any) -> Any:
+    try:
+        return slot.__get__(owner)
     except AttributeError:
         return UNSET
 
 
-def _among(names: set[str], owner: Any) -> set[str]:
-    """Leave out the names that a module does not have, which are nearly all."""
-    if not issubclass(type(owner), nn.Module):
-        return names
-    return names.intersection((*vars(owner), *child_table(owner).keys()))
+def _builtin_base(kind: type) -> Any:
+    """Return the container of Python's from which a class derives. Its methods run no code of the user's."""
+    return next(base for base in (*CONTAINERS, tuple) if issubclass(kind, base))
+
+
+def _classes_of(kind: type) -> Iterator[Named]:
+    return (Named(base.__name__, base) for base in kind.__mro__)
+
+
+def _is_value(value: Any, depth: int) -> bool:
+    """Whether it is a number, a text, an array or a generator, or a container that begins with such."""
+    kind = type(value)
+    if not issubclass(kind, (*CONTAINERS, tuple)):
+        return kind in _SCALARS or issubclass(kind, (int, float, str, Tensor, *_ARRAYS_AND_GENERATORS))
+    items = dict.values(value) if issubclass(kind, dict) else _builtin_base(kind).__iter__(value)
+    return not depth or all(_is_value(item, depth - 1) for item in list(islice(items, _SAMPLED_ITEMS)))
 
 
 def _attributes_of_parameters(module: Named) -> Iterator[Named]:
     for name, parameter in parameter_table(module.value).items():
         if parameter is not None and vars(parameter):
             yield Named(f"{module.name}.{name}", vars(parameter))
-
-
-def _items_of(container: Named) -> Iterator[Named]:
-    name, items = container
-    if len(items) > _MAX_OPENED_ITEMS:
-        return
-    for key, item in list(dict.items(items) if isinstance(items, dict) else enumerate(items)):
-        if type(item) not in _SCALARS:
-            yield Named(f"{name}[{key!r}]" if type(key) in _SCALARS else f"{name}[...]", item)
 
 
 def _parts_of_callable(value: Any) -> tuple[Any, ...]:
@@ -245,34 +348,3 @@ def _parts_of_callable(value: Any) -> tuple[Any, ...]:
     if kind in (staticmethod, classmethod):
         return (value.__func__,)
     return ()
-
-
-def is_users(owner: type | ModuleType) -> bool:
-    """Whether a class or a Python module is defined outside the standard library and the installed packages."""
-    module = owner if isinstance(owner, ModuleType) else sys.modules.get(owner.__module__)
-    if module is None:  # a job file or a plugin, which was loaded by its path
-        return True
-    file = vars(module).get("__file__")
-    if file is None:  # it is built in, or is a notebook
-        return module.__name__ == "__main__"
-    return not file.startswith(_LIBRARY_FILES)
-
-
-@lru_cache(maxsize=_MAX_REMEMBERED_FUNCTIONS)
-def _names_in(code: CodeType) -> _Names:
-    """Return what a function and those inside it name. Python's own names, such as ``__class__``, are left out."""
-    names = _Names(set(), set(), set())
-    for instruction in dis.get_instructions(code):
-        if instruction.opcode not in dis.hasname or instruction.argval.startswith("__"):
-            continue
-        if instruction.opname.endswith("_GLOBAL"):
-            names.globals.add(instruction.argval)
-        else:
-            names.attributes.add(instruction.argval)
-        if instruction.opname in ("STORE_ATTR", "DELETE_ATTR"):
-            names.assigned_attributes.add(instruction.argval)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            for ours, inner in zip(names, _names_in(constant), strict=True):
-                ours.update(inner)
-    return names

@@ -6,7 +6,7 @@ find the attributes that forwards change, such as a count of steps. Later batche
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch import Tensor
@@ -28,7 +28,7 @@ class Rollback:
         self._model = model
         self._device = device
         self._saved_buffers: list[Tensor | None] = []  # kept between batches, so that saving allocates nothing
-        self._counters: set[Slot] = set()
+        self._counters: dict[int, set[str]] = {}  # their names by the id of their module, since layers come and go
         self._snapshot: Snapshot | None = None
         self._num_batches = 0
 
@@ -64,7 +64,7 @@ class Rollback:
         """Note that the attempt since the last `prepare` has succeeded, and which attributes it has changed."""
         self._num_batches += 1
         if self._snapshot is not None:
-            self._counters.update(self._snapshot.changed_counters())
+            self._note_counters(self._snapshot.changed_counters())
         self._snapshot = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -79,8 +79,19 @@ class Rollback:
         self._model.buffers.load(state["buffers"])
         counters = {(index, name): value for index, name, value in state.get("attributes", ())}
         write(counters, self._model.modules)
-        self._counters = set(counters)
+        self._counters.clear()
+        self._note_counters(counters)
+
+    def _note_counters(self, slots: Iterable[Slot]) -> None:
+        for index, name in slots:
+            self._counters.setdefault(id(self._model.modules[index]), set()).add(name)
 
     def _counter_values(self) -> dict[Slot, Any]:
-        modules = self._model.modules
-        return {(index, name): vars(modules[index]).get(name, ABSENT) for index, name in sorted(self._counters)}
+        if not self._counters:
+            return {}
+        return {
+            (index, name): vars(module).get(name, ABSENT)
+            for index, module in enumerate(self._model.modules)
+            if id(module) in self._counters
+            for name in sorted(self._counters[id(module)])
+        }

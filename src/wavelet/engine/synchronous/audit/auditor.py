@@ -46,7 +46,8 @@ _EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Featur
 _ONLY_AUDITED = {Feature.TOKENS, Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)}
 """The features that nothing but an audit compares with the plain loop. The other parts need skipping."""
 _UNREPEATABLE = NeedForOneCall(
-    "the loss gives another result each time that it is called on the same batch",
+    "the loss gives another result each time that it is called on the same batch, so the extra calls of checks and "
+    "audits have advanced some state of its own beyond the plain loop's",
     "Move what changes from call to call out of the loss, and add it to the batch",
 )
 _START = 2

@@ -290,7 +290,7 @@ class Chooser:
         if needs_calls:
             consequence = "A budget or microbatches= needs several calls for a batch, and none of them can be undone"
         else:
-            consequence = "Wavelet therefore calls the loss once for each batch, as the plain loop does"
+            consequence = "From now on, Wavelet calls the loss once for each batch"
         if not self._has_warned_of_calls:
             self._has_warned_of_calls = True
             warn(f"{text}. {consequence}. {remedy}.", ScheduleWarning)

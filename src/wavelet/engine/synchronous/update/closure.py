@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -14,22 +13,35 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.update import optimizer_step
 
 
-def update_with_closure(
-    evaluate: Callable[[], Shares], model: Model, optimizer: Optimizer, max_norm: float | None
-) -> tuple[Shares, Tensor | None]:
-    """Step the optimizer, and return its first evaluation with the gradient norm. ``evaluate`` fills ``.grad``."""
-    first: list[tuple[Shares, Tensor | None]] = []
+class Closure:
+    """What an optimizer calls for the loss and the clipped gradient of one batch. ``evaluate`` fills ``.grad``.
 
-    def closure() -> Any:
-        take_gradients(model.parameters)
-        shares = evaluate()
-        norm = optimizer_step.clip(optimizer, max_norm)
-        if not first:
-            first.append((shares, norm))
+    Attributes:
+        first: the first evaluation, with its gradient norm.
+    """
+
+    def __init__(
+        self, evaluate: Callable[[], Shares], model: Model, optimizer: Optimizer, max_norm: float | None
+    ) -> None:
+        self._evaluate = evaluate
+        self._model = model
+        self._optimizer = optimizer
+        self._max_norm = max_norm
+        self.first: tuple[Shares, Tensor | None] | None = None
+
+    def __call__(self) -> Tensor:
+        """Replace the gradient, and return the loss."""
+        take_gradients(self._model.parameters)
+        shares = self._evaluate()
+        norm = optimizer_step.clip(self._optimizer, self._max_norm)
+        self.first = self.first or (shares, norm)
         return shares.loss()
 
-    try:
-        optimizer.step(closure)
-    finally:
-        take_gradients(model.parameters)
-    return first[0]
+    def update(self) -> tuple[Shares, Tensor | None]:
+        """Step an optimizer that evaluates the loss only through this closure, and return the `first` evaluation."""
+        try:
+            self._optimizer.step(self)
+        finally:
+            take_gradients(self._model.parameters)
+        assert self.first is not None
+        return self.first

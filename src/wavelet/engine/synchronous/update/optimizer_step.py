@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet.engine.optimizers import members
+from wavelet.engine.optimizers.optional_closure import step_with_optional_closure
 
 FUSED = (torch.optim.Adam, torch.optim.AdamW)
 """Subclasses may compute something else, and SGD's fused kernel fails if only some parameters have momentum yet."""
@@ -55,14 +56,17 @@ def _gathered(norm: Any) -> Any:
     return norm.full_tensor() if hasattr(norm, "full_tensor") else norm
 
 
-def step(optimizer: Optimizer, *, fused: bool) -> None:
-    """Step each optimizer. Its groups say ``fused`` only meanwhile, so what it saves loads into the plain loop."""
+def step(optimizer: Optimizer, *, fused: bool, closure: Callable[[], Any] | None = None) -> None:
+    """Step each optimizer. Its groups say ``fused`` only meanwhile, so what it saves loads into the plain loop.
+
+    ``closure`` computes the gradient again, and goes to an optimizer that asks for it.
+    """
     for member in members(optimizer):
         groups = [group for group in member.param_groups if is_fused(member, group)] if fused else []
         for group in groups:
             group["fused"] = True
         try:
-            member.step()
+            step_with_optional_closure(member, closure)
         finally:
             for group in groups:
                 group["fused"] = None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import nullcontext
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -35,8 +37,11 @@ class Updater:
         self._ranks = ranks
         self.scale = LossScale.of(options.grad_scaler, 1)
 
-    def update(self, size: float, *, fused: bool) -> Tensor | None:
-        """Update with the sum in ``.grad``, which weighs ``size``, and return the gradient norm if it was computed."""
+    def update(self, size: float, *, fused: bool, closure: Callable[[], Any] | None = None) -> Tensor | None:
+        """Update with the sum in ``.grad``, which weighs ``size``, and return the gradient norm if it was computed.
+
+        ``closure`` computes that gradient again, for an optimizer that asks for it.
+        """
         ranks = self._ranks
         scale = self.scale
         parameters = self._model.parameters
@@ -55,7 +60,7 @@ class Updater:
             with nullcontext() if ranks is None else ranks.agreed_settings():
                 max_norm = self.max_norm(self._options.settings.clip_grad_norm)
                 norm = optimizer_step.clip(self._optimizer, max_norm)
-                optimizer_step.step(self._optimizer, fused=fused)
+                optimizer_step.step(self._optimizer, fused=fused, closure=closure)
             self.after_update()
         if scale is not None:
             scale.updated([0], finite=is_finite)

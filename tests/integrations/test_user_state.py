@@ -1,0 +1,165 @@
+"""Through each tool, the user's state and logs are those of the tool alone, although the loss is called more often."""
+
+import lightning
+import pytest
+import torch
+from accelerate import Accelerator
+from torch.nn import functional as F
+from torchmetrics.classification import MulticlassAccuracy
+from transformers import Trainer
+
+from tests.support.texts import WORDS, Text, assert_close, path_of, pooled, texts
+from wavelet.integrations.accelerate import Waves
+from wavelet.integrations.lightning import WaveletStrategy
+from wavelet.integrations.transformers import WaveletMixin
+
+from .compare import assert_same_logs
+from .test_transformers import classes, classifier, trainer
+
+pytestmark = pytest.mark.usefixtures("large_models")
+STEPS, NEW_LINE_AT = 4, 2
+
+
+class Annealing:
+    """A helper object that counts, and from one step on keeps a running scale with a line of torch that is new."""
+
+    def __init__(self):
+        self.steps, self.scale = 0, 1.0
+
+    def loss(self, model, batch):
+        loss = F.cross_entropy(pooled(model, batch), batch["classes"])
+        self.steps += 1
+        if self.steps > NEW_LINE_AT:
+            self.scale = 0.5 * self.scale + 0.5 * loss.abs().item()
+        return loss * min(1, self.steps / 10) / self.scale
+
+
+def through_trainer(model, helper, options, folder):
+    class Own(Trainer):
+        def compute_loss(self, model, inputs, **_):
+            self.state.num_input_tokens_seen += 1
+            self.args.label_smoothing_factor += 1
+            self.log({"steps": float(self.helper.steps)})
+            return self.helper.loss(model, inputs)
+
+    kind = Own if options is None else type("InWaves", (WaveletMixin, Own), {})
+    arguments = {"optim": "sgd", "learning_rate": 0.3, "num_train_epochs": 1, "remove_unused_columns": False}
+    made = trainer(kind, folder, model, range(STEPS), options=options, per_device_train_batch_size=1, **arguments)
+    made.data_collator, made.helper = lambda seeds: texts(*seeds), helper
+    made.train()
+    assert made.state.num_input_tokens_seen == made.args.label_smoothing_factor == STEPS
+    return made.state.log_history, getattr(made, "last_schedule", None)
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, model, helper):
+        super().__init__()
+        self.model, self.helper, self.accuracy = model, helper, MulticlassAccuracy(WORDS, average="micro")
+
+    def training_step(self, batch, index):
+        self.log("steps", float(self.helper.steps), on_epoch=True, reduce_fx="sum", batch_size=1)
+        return self.helper.loss(self.model, batch)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.3)
+
+
+def through_lightning(model, helper, options, folder, *, kind=Module):
+    strategy = "auto" if options is None else WaveletStrategy(**options)
+    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    made = lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=1, **quiet)
+    made.fit(kind(model, helper), torch.utils.data.DataLoader(list(map(texts, range(STEPS))), batch_size=None))
+    logs = [{name: value.item() for name, value in made.callback_metrics.items()}]
+    return logs, getattr(made.strategy, "last_schedule", None)
+
+
+def through_accelerate(model, helper, options, folder):
+    accelerator = Accelerator(cpu=True)
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.3))
+    waves = None if options is None else Waves(accelerator, model, optimizer, loss=helper.loss, **options)
+    for seed in range(STEPS):
+        if waves is None:
+            accelerator.backward(helper.loss(model, texts(seed)))
+        else:
+            waves.backward(texts(seed))
+        optimizer.step()
+        optimizer.zero_grad()
+    if waves is not None:
+        waves.__exit__(None, None, None)
+    return [], waves and waves.last_schedule
+
+
+def compare(train, folder, options=None, **arguments):
+    models, helpers = (Text(depth=1), Text(depth=1)), (Annealing(), Annealing())
+    wanted_logs, _ = train(models[0], helpers[0], None, folder, **arguments)
+    logs, schedule = train(models[1], helpers[1], options or {}, folder, **arguments)
+    assert_close(*(list(model.parameters()) for model in models))
+    assert vars(helpers[1]) == pytest.approx(vars(helpers[0]))
+    assert_same_logs(wanted_logs, logs)
+    return schedule
+
+
+@pytest.mark.parametrize("train", [through_trainer, through_lightning, through_accelerate])
+def test_a_helper_object_advances_once_for_each_batch_which_still_skips(train, tmp_path):
+    schedule = compare(train, tmp_path)
+    assert path_of(schedule) == "whole skipping"
+    assert schedule.audit.batch == NEW_LINE_AT, "an attempt was abandoned"
+    assert "the loss changes" in schedule.reason
+
+
+def test_a_function_that_the_trainers_own_loss_calls_is_reached(tmp_path):
+    def loss(outputs, labels, num_items_in_batch=None):
+        sizes.append(len(labels))
+        return F.cross_entropy(outputs.logits, labels)
+
+    sizes = []
+    made = trainer(type("InWaves", (WaveletMixin, Trainer), {}), tmp_path, classifier(), classes(20))
+    made.compute_loss_func = loss
+    made.train()
+    assert sizes == [8, 8, 4] * 2
+    assert path_of(made.last_schedule) == "whole skipping"
+
+
+class Measures(Module):
+    def training_step(self, batch, index):
+        scores = pooled(self.model, batch)
+        self.accuracy(scores, batch["classes"])
+        self.log("accuracy", self.accuracy, on_epoch=True)
+        loss = F.cross_entropy(scores, batch["classes"])
+        self.log("first term", loss, on_epoch=True, batch_size=1)
+        loss += scores.square().mean()
+        return loss
+
+
+@pytest.mark.parametrize(
+    ("options", "path"), [({}, "split skipping"), ({"microbatches": 1, "skip": True}, "whole skipping")]
+)
+def test_metrics_allow_skipping_and_a_value_is_logged_as_it_was_at_the_call(options, path, tmp_path):
+    assert path_of(compare(through_lightning, tmp_path, options, kind=Measures)) == path
+
+
+def test_the_reason_names_a_metric_whose_value_the_step_uses(tmp_path):
+    class UsesMetric(Module):
+        def training_step(self, batch, index):
+            scores = pooled(self.model, batch)
+            return F.cross_entropy(scores, batch["classes"]) * (2 - self.accuracy(scores, batch["classes"]))
+
+    assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, kind=UsesMetric).reason
+
+
+def test_an_abandoned_attempt_leaves_no_edit_in_the_batch(tmp_path):
+    class Edits(Module):
+        def training_step(self, batch, index):
+            batch["classes"] = (batch["classes"] + 1) % WORDS
+            return super().training_step(batch, index)
+
+    assert compare(through_lightning, tmp_path, kind=Edits).audit.batch == NEW_LINE_AT
+
+
+def test_lightning_zeroes_what_a_backward_inside_the_step_has_left(tmp_path):
+    class Probes(Module):
+        def training_step(self, batch, index):
+            pooled(self.model, batch).sum().backward()
+            return super().training_step(batch, index)
+
+    assert "backward of its own" in compare(through_lightning, tmp_path, kind=Probes).reason

@@ -1,0 +1,88 @@
+"""Mutants of how the user's state is found, and of what keeps a trainer's steps the user's."""
+
+from ..mutant import Mutant
+
+REACH, PLACES = "waves/checks/reach.py", "waves/checks/places.py"
+GRADIENT, STEPS = "integrations/gradient.py", "integrations/trainer_steps.py"
+
+FOUND = "tests/waves/checks/test_reach.py"
+FURTHER = f"{FOUND}::test_further_state_changes_once_for_each_batch"
+LAYERS = f"{FOUND}::test_a_layer_in_a_list_counts_each_sample_once"
+TOOLS = "tests/integrations/test_user_state.py"
+HELPER = f"{TOOLS}::test_a_helper_object_advances_once_for_each_batch_which_still_skips"
+WRAPPED = "tests/integrations/test_wrapped_steps.py"
+OVERLAP = f"{WRAPPED}::test_batches_overlap_only_past_what_passes_the_call_on"
+
+MUTANTS = [
+    Mutant(
+        "user-code-of-tool",
+        "waves/checks/user_code.py",
+        "type(loss) is WrappedLoss",
+        "False",
+        f"{HELPER}[through_accelerate]",
+    ),
+    Mutant(
+        "user-code-installed",
+        "waves/checks/user_code.py",
+        ' or definition.__globals__.get("__name__") in self._installed',
+        "",
+        f"{FOUND}::test_an_installed_loss_and_its_owner_count_as_the_users",
+    ),
+    Mutant(
+        "reach-wrapped-container",
+        REACH,
+        "self._follow_attributes(owner, _WRAPPED_CONTAINERS)",
+        "pass",
+        f"{FOUND}::test_a_subclass_of_a_container_has_items_and_attributes[UserDict]",
+    ),
+    Mutant(
+        "reach-library-object", REACH, "self._of_libraries.append(owner)", "return", f"{FURTHER}[object_of_a_library]"
+    ),
+    Mutant(
+        "reach-classes-of-layers", REACH, "for kind in users_classes:", "for kind in ():", f"{LAYERS}[global variable]"
+    ),
+    Mutant(
+        "reach-objects-in-layers",
+        "waves/module_contents.py",
+        "return unopened",
+        "return set()",
+        f"{LAYERS}[object in a dict]",
+    ),
+    Mutant(
+        "reach-computed-names",
+        "waves/checks/code_names.py",
+        "names.attributes.add_texts(texts)",
+        "pass",
+        f"{FURTHER}[computed_name]",
+    ),
+    Mutant("places-long-history", PLACES, "remove_last(container)", "pass", f"{FURTHER}[long list]"),
+    Mutant(
+        "places-old-graph",
+        PLACES,
+        "tensor.copy_(with_old_graph)",
+        "pass",
+        f"{FOUND}::test_a_tensor_gets_its_graph_back[True]",
+    ),
+    Mutant(
+        "tool-edited-batch",
+        GRADIENT,
+        " and _devices(batch) != _devices(whole)",
+        "",
+        f"{TOOLS}::test_an_abandoned_attempt_leaves_no_edit_in_the_batch",
+    ),
+    Mutant(
+        "tool-own-backward",
+        "integrations/lightning_steps.py",
+        "of_own_backward[:] = take_gradients(zeroed)",
+        "pass",
+        f"{TOOLS}::test_lightning_zeroes_what_a_backward_inside_the_step_has_left",
+    ),
+    Mutant("trainer-wrapped-step", STEPS, "_is_called_directly(caller)", "True", f"{OVERLAP}[on_the_instance-1]"),
+    Mutant(
+        "trainer-wrapped-backward",
+        STEPS,
+        ' or not is_original(self._plain_backward, "accelerate"):',
+        ":",
+        f"{WRAPPED}::test_a_wrapper_around_the_backward_gets_the_real_loss_and_gradient",
+    ),
+]
