@@ -33,9 +33,9 @@ MUTANTS = [
     ),
     Mutant(
         "audit-random-loss",
-        "engine/synchronous/audit/comparison.py",
-        "self._require_repeatable()",
-        "pass",
+        "waves/checks/rounding.py",
+        "if not self.is_repeatable(result, tolerance):",
+        "if False:",
         f"{FAULTS}::test_a_loss_that_changes_a_little_with_each_call_does_not_pass_for_rounding",
     ),
     Mutant(
@@ -103,16 +103,16 @@ MUTANTS = [
     ),
     Mutant(
         "audit-rounding",
-        "engine/synchronous/audit/comparison.py",
+        "engine/synchronous/audit/baseline.py",
         "if faults and not has_channels_last:",
         "if False:",
         f"{FAULTS}::test_a_difference_that_other_rounding_makes_too_is_no_fault",
     ),
     Mutant(
         "audit-large-rounding",
-        "engine/synchronous/audit/comparison.py",
-        "errors[name] > limit",
-        "False",
+        "engine/synchronous/audit/baseline.py",
+        "if doubt is not None and not faults:",
+        "if False:",
         f"{FAULTS}::test_a_difference_that_other_rounding_makes_too_is_no_fault",
     ),
     Mutant(

@@ -160,7 +160,7 @@ MUTANTS = [
     Mutant(
         "check-two-partitions",
         "waves/microbatches/check.py",
-        "min(errors) > self._probe.tolerance",
+        "error > rounding.tolerance_in_check(LOSS, self._probe.tolerance, within(error))",
         "False",
         f"{BUDGET_KEPT}::test_groups_of_neighbours_that_the_check_cannot_take_together_are_not_torn_apart",
     ),

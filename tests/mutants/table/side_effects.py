@@ -116,7 +116,7 @@ MUTANTS = [
     ),
     Mutant(
         "audit-metric-in-16-bits",
-        "engine/synchronous/audit/comparison.py",
+        "engine/synchronous/audit/baseline.py",
         " and result not in (GRADIENT, LOSS)",
         "",
         "tests/engine/synchronous/audit/test_faults.py::test_a_metric_in_16_bits_does_not_excuse_a_wrong_gradient",

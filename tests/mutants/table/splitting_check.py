@@ -52,15 +52,29 @@ MUTANTS = [
     Mutant(
         "check-required-match",
         CHECK,
-        "self._require_match(errors,",
-        "(lambda *_, **__: None)(errors,",
+        "self._refuse(best,",
+        "(lambda *_, **__: None)(best,",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
+    ),
+    Mutant(
+        "check-large-rounding",
+        "waves/checks/rounding.py",
+        "if not matches(limit):\n            raise TooMuchRounding\n        return min(measured, limit)",
+        "return measured",
+        "tests/waves/checks/test_rounding.py::test_rounding_in_which_a_fault_could_hide_keeps_the_batch_whole",
+    ),
+    Mutant(
+        "check-unexplained-difference",
+        "waves/checks/rounding.py",
+        "_MARGIN * self.difference(result, sign=sign)",
+        "_MAX_ROUNDING",
+        "tests/waves/checks/test_rounding.py::test_a_coupling_of_the_same_size_keeps_the_batch_whole",
     ),
     Mutant(
         "check-mismatch",
         CHECK,
-        "if best.worst <= tolerance:",
-        "if True:",
+        "if best.worst > tolerance:",
+        "if False:",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
     ),
     Mutant(

@@ -32,7 +32,32 @@ def masking_that_has_not_begun(model, batch):
     return classify(model, {**batch, "ids": batch["ids"].masked_fill(torch.rand(batch["ids"].shape) < 0.0, 1)})
 
 
-@pytest.mark.parametrize("loss", [masking, stochastic_depth, bernoulli_mask, masking_that_has_not_begun])
+def keeping(choose):
+    """Return a loss that keeps the features which ``choose`` draws, as a masked autoencoder keeps patches."""
+
+    def loss(model, batch):
+        features = pooled(model, batch)
+        kept = choose(features.shape).expand_as(features)[:, :8]
+        return F.cross_entropy(features.gather(1, kept), batch["classes"] % 8)
+
+    return loss
+
+
+CHOICES = {
+    "argsort": lambda shape: torch.rand(shape).argsort(1),
+    "topk": lambda shape: torch.randn(shape).topk(WORDS).indices,
+    "randperm": lambda shape: torch.randperm(WORDS),
+    "tolist": lambda shape: torch.tensor(torch.rand(shape).tolist()).argsort(1),
+}
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        *(masking, stochastic_depth, bernoulli_mask, masking_that_has_not_begun),
+        *(pytest.param(keeping(choose), id=name) for name, choose in CHOICES.items()),
+    ],
+)
 def test_a_whole_batch_that_skips_draws_the_plain_loops_numbers(loss):
     model = Text()
     with wavelet.Wavelet(model, None, loss) as engine:

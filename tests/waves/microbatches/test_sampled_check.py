@@ -67,7 +67,7 @@ def test_a_retry_without_trimming_uses_the_samples_that_failed():
         return coupled(model, batch, 1.0)
 
     checked_batches(loss, [{**texts(), "row": torch.arange(12)}])
-    assert len(seen) == 2 and seen[0] == seen[1]
+    assert seen == [seen[0]] * 6  # each of the two tries also measures rounding with both signs
 
 
 def test_a_small_parameter_cannot_hide_in_the_norm():

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import batch_norm, cross_entropy, nll_loss
 from torch.overrides import TorchFunctionMode
 
+from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.modules import BatchNorm
 from wavelet._utils._torch.tensors import TorchDispatchMode, schema_of
 from wavelet._utils.text.warnings import ScheduleWarning, warn
@@ -27,9 +28,12 @@ from wavelet.engine.asynchronous.replica import Replica, make_replicas
 from wavelet.engine.common.options import Options, Words
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.batch.samples import Part, Samples
+from wavelet.waves.checks.probe import GRADIENT
+from wavelet.waves.checks.rounding import MeasuredRounding, OtherRounding, within
 from wavelet.waves.compiling import is_compiled
 from wavelet.waves.loss import num_targets, split_result
 from wavelet.waves.microbatches.merging import joined
+from wavelet.waves.refusal import Mismatch
 
 SAMPLES_TO_TRY = 32
 LEAST_WITH_NOISE = 10
@@ -39,7 +43,7 @@ LEAST_TO_NORMALIZE = 24
 MOST_ELEMENTS = 2**20
 """The largest number of gradient elements that are compared."""
 TOLERATED, ROUGHLY = 0.001, 0.05
-"""Tolerances relative to the gradient's norm, above the rounding error of fp32 on a CPU and of other cases."""
+"""Tolerances relative to the gradient's norm, in fp32 on a CPU and in other cases. Above them, rounding is measured."""
 
 
 def check_parts(
@@ -152,12 +156,22 @@ def _compare(
             draws_alike &= after.is_current()
         random_state.restore()
         again = attempt(few)  # on every rank alike, as a loss may have collectives
-    tolerated = ROUGHLY if whole.clues.is_rough else TOLERATED
-    # Near a minimum those of the halves cancel, and leave rounding.
-    size = max(float(each.gradient.norm()) for each in (whole, *parts))
-    is_steady = draws_alike and _distance(again.gradient, whole.gradient, size) < tolerated
-    mean = sum(each.gradient * each.weight for each in parts) / sum(each.weight for each in parts)
-    difference = _distance(mean, whole.gradient, size)
+        tolerated = ROUGHLY if whole.clues.is_rough else TOLERATED
+        # Near a minimum those of the halves cancel, and leave rounding.
+        size = max(float(each.gradient.norm()) for each in (whole, *parts))
+        is_steady = draws_alike and _distance(again.gradient, whole.gradient, size) < tolerated
+        mean = sum(each.gradient * each.weight for each in parts) / sum(each.weight for each in parts)
+        difference = _distance(mean, whole.gradient, size)
+
+        def repeat(rounding: OtherRounding | None) -> dict[str, float]:
+            random_state.restore()
+            # The other ranks may have no difference to explain, and so would not answer a collective.
+            with LocalCollectives() if has_other_ranks() else nullcontext(), rounding or nullcontext():
+                return {GRADIENT: _distance(attempt(few).gradient, whole.gradient, size)}
+
+        if is_steady:
+            with suppress(Mismatch):  # a difference that could hide a fault gets its warning
+                tolerated = MeasuredRounding(repeat).tolerance_in_check(GRADIENT, tolerated, within(difference))
     words = options.words
     unlike = _cuts_time(whole, parts, words) or _weighs_unlike([whole, *parts], words)
     if is_steady:

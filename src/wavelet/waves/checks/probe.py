@@ -5,7 +5,7 @@ The checks of splitting, of skipping and of microbatches inside modules differ o
     with probing(model, device) as probe:
         reference = probe.gradient(probe.forward(run_plainly))
         candidate = probe.gradient(probe.forward(run_with_the_feature))
-        passed = probe.is_same_gradient(reference, candidate)
+        passed = probe.gradient_error(reference, candidate) <= probe.tolerance
 
 The rules:
 
@@ -15,15 +15,15 @@ The rules:
    skipping lets a forward keep values on its modules, and takes those back before the next one.
 3. A gradient is kept as a projection: a weight of shape (3072, 768) becomes 3,072 numbers.
 4. Autocast is off, since 16 bits would hide small errors, unless the loss raises without it. The tolerance follows the
-   precision in which the forwards have computed.
+   precision in which the forwards have computed. Above it, `MeasuredRounding` decides.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -39,6 +39,7 @@ from wavelet.waves.checks.kept_values import first_other_change
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
+from wavelet.waves.checks.rounding import MeasuredRounding, OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.faults import is_due_to_the_loss
@@ -55,9 +56,13 @@ FLOOR = 10
 """Once the checked samples are learned, their gradient and loss shrink, but their rounding errors do not. So a
 difference is measured against at least the size at the first check, divided by this."""
 
-_RANDOM_DATA = Refusal(
-    Code.RANDOM_NUMBERS, "the forward draws random numbers other than dropout masks, which would differ in microbatches"
+RANDOM_DATA = Refusal(
+    Code.RANDOM_NUMBERS,
+    "the forward draws random numbers other than dropout masks, which would differ in microbatches (draw them outside "
+    "the loss, and add them to the batch)",
 )
+GRADIENT, LOSS, OUTPUTS = "gradient", "loss", "outputs"
+"""The names of the results that checks compare."""
 _Extra = TypeVar("_Extra")
 
 
@@ -114,6 +119,7 @@ class Probe:
         self._autocast: torch.dtype | None = None  # of all forwards, once the first has ended
         self._last_resort: torch.dtype | None = None
         self._may_widen = False
+        self._rounding: OtherRounding | None = None  # while the effect of rounding is measured
         self.state = state
         self.tolerance = TOLERANCE if self._device.type == "cpu" else TOLERANCE_ON_GPU
         self.output_tolerance = self.tolerance
@@ -156,7 +162,7 @@ class Probe:
         )
         first_node = next_node_number()
         clear_cached_weights()
-        with sandbox, autocasting(self._device, autocast):
+        with sandbox, self._rounding or nullcontext(), autocasting(self._device, autocast):
             loss, extra = run()
         sandbox.end_forward()
 
@@ -170,7 +176,7 @@ class Probe:
             text = "the forward reads a random number, which each microbatch would draw anew"
             raise Refused(Code.RANDOM_NUMBERS, text)
         if self._start is None and sandbox.has_random_data():
-            raise Refused(*_RANDOM_DATA)
+            raise Refused(*RANDOM_DATA)
         graph = Graph(loss)
         if reaches_back(graph, first_node):
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
@@ -194,7 +200,7 @@ class Probe:
         project = projector(self._model, self.trained_graph(probed))
 
         def backward(*args: Any, **kwargs: Any) -> Projection:
-            with probed.sandbox, without_autocast(self._device):
+            with probed.sandbox, self._rounding or nullcontext(), without_autocast(self._device):
                 return project(*args, **kwargs)
 
         return backward
@@ -207,10 +213,24 @@ class Probe:
         """Compare a gradient with weighted sums of others; ``first_norm`` is its norm at the first check, if known."""
         return Comparison(self._model, reference, parts, first_norm / FLOOR)
 
-    def is_same_gradient(self, reference: Projection, candidate: Projection, tolerance: float) -> bool:
-        """Whether two gradients are equal up to rounding, both overall and for each parameter."""
-        overall, worst_parameter, _ = self.compare(reference, [candidate]).errors([1.0])
-        return math.isfinite(norm_of(reference)) and max(overall, worst_parameter) <= tolerance
+    def gradient_error(self, reference: Projection, candidate: Projection, first_norm: float = 0.0) -> float:
+        """Return the relative difference of two gradients, or that of one parameter's if it is larger."""
+        if not (reference or candidate):
+            return 0.0
+        overall, worst_parameter, _ = self.compare(reference, [candidate], first_norm).errors([1.0])
+        return max(overall, worst_parameter) if math.isfinite(norm_of(reference) + overall) else math.inf
+
+    def rounding_of(self, repeat: Callable[[], Mapping[str, float]]) -> MeasuredRounding:
+        """Measure rounding with a function that runs a reference again, and returns how far its results have moved."""
+
+        def repeat_with(rounding: OtherRounding | None) -> Mapping[str, float]:
+            self._rounding = rounding
+            try:
+                return repeat()
+            finally:
+                self._rounding = None
+
+        return MeasuredRounding(repeat_with)
 
 
 @contextmanager

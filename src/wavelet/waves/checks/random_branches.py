@@ -21,6 +21,7 @@ _UNIFORM = frozenset({"rand", "rand_like"})
 _DRAWS = _UNIFORM | {
     *("randn", "randn_like", "randint", "randint_like", "random_", "uniform_", "normal", "normal_", "multinomial"),
     *("bernoulli", "bernoulli_", "exponential_", "geometric_", "poisson", "_sample_dirichlet", "_standard_gamma"),
+    *("log_normal_", "cauchy_", "binomial"),
 }
 _COMPARISONS = frozenset({"lt", "le", "gt", "ge"})
 _READS = frozenset({"_local_scalar_dense", "is_nonzero"})
@@ -55,12 +56,18 @@ class RandomBranches:
             if name in _READS:
                 self.is_found = True
             elif not self._has_certain_answer(name, args):
-                self._mark(result, is_uniform=False)
-                if _is_dense(result) and not any(map(self._is_drawn, args)):
-                    self._dropout_masks.add(result.untyped_storage())
+                self._follow(args, result)
         elif self._is_uniform and not self.meets_data:
             operands = (item for arg in args for item in (arg if isinstance(arg, (list, tuple)) else (arg,)))
             self.meets_data = any(map(self._is_drawn, operands))
+
+    def _follow(self, args: Sequence[Any], result: Any) -> None:
+        """Mark what was computed from random numbers alone. Some operators, such as a sort, have several results."""
+        is_dropout_mask = not any(map(self._is_drawn, args))
+        for tensor in filter(_is_dense, result if isinstance(result, (list, tuple)) else (result,)):
+            self._mark(tensor, is_uniform=False)
+            if is_dropout_mask:
+                self._dropout_masks.add(tensor.untyped_storage())
 
     def _is_drawn(self, value: Any) -> bool:
         """Whether it is random, and no dropout mask."""

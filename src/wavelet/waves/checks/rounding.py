@@ -3,10 +3,15 @@
 Each product's columns are scaled by factors that differ from one in the last few bits. Usually that hardly shows. But
 a ReLU whose input is nearly zero may switch, and a gradient that is what is left of larger terms may change a lot.
 Microbatches and packed tokens have the same effects, since their products add in another order.
+
+Every check and audit asks `MeasuredRounding` before it takes a difference above its tolerance for a fault. For example,
+the gradient of a pretrained encoder differs by 6e-5 in microbatches, and by 2e-4 with disturbed products, so it passes.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy
@@ -16,12 +21,18 @@ from torch import Tensor
 from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet._utils.blame import delegate
 from wavelet.devices.quantized import is_quantized_operator
+from wavelet.waves.outputs import leaves_of
+from wavelet.waves.refusal import Code, Mismatch, Scope
 
-ROUNDING_MARGIN = 3
+Measurements = dict[int, Mapping[str, float]]
+"""By the sign of the disturbance, how far each result has moved."""
+
+_MARGIN = 3
 """How many times the plain loop's own difference under other rounding still counts as rounding."""
-MAX_ROUNDING = 1e-2
+_MAX_ROUNDING = 1e-2
 """If rounding alone moves a result by more, a fault could hide in it, so a comparison shows nothing."""
-
+_MAX_ROUNDING_IN_16_BITS = 0.2
+"""Takes its place where the ordinary tolerance is already larger."""
 _PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "convolution"})
 _UNITS_IN_LAST_PLACE = 4
 """Of the disturbance in 32 and 64 bits. That is about the error of a sum of a thousand terms."""
@@ -52,3 +63,100 @@ class OtherRounding(EagerDispatchMode):
         units = _UNITS_IN_16_BITS if result.element_size() == 2 else _UNITS_IN_LAST_PLACE
         scale = self._sign * units * torch.finfo(result.dtype).eps
         return torch.from_numpy(scale * numpy.random.default_rng(columns).standard_normal(columns)).to(result)
+
+
+class TooMuchRounding(Exception):
+    """Rounding explains a difference, but is so large that a fault could hide in it."""
+
+
+class NotRepeatable(Exception):
+    """The reference changes even without other rounding, so the measurement means nothing."""
+
+
+class MeasuredRounding:
+    """How far rounding moves the results of one reference run. It repeats that run only when needed, at most thrice.
+
+    Args:
+        repeat: runs the reference again in the given mode, if any, and returns each result's relative difference.
+        measured: what it has returned so far, to which this adds.
+    """
+
+    def __init__(
+        self, repeat: Callable[[OtherRounding | None], Mapping[str, float]], measured: Measurements | None = None
+    ) -> None:
+        self._repeat = repeat
+        self._measured = {} if measured is None else measured
+
+    def difference(self, result: str, *, sign: int) -> float:
+        """Return how far a result moves under `OtherRounding` with this sign, or for 0 under none."""
+        if sign not in self._measured:
+            self._measured[sign] = self._repeat(OtherRounding(sign) if sign else None)
+        return self._measured[sign].get(result, 0.0)
+
+    def is_repeatable(self, result: str, tolerance: float) -> bool:
+        """Whether a result stays within the tolerance if the reference simply runs again."""
+        return self.difference(result, sign=0) <= tolerance
+
+    def tolerance_for(self, result: str, tolerance: float, matches: Callable[[float], bool]) -> float:
+        """Return the tolerance by which to judge a result: the usual one, unless rounding explains why that fails.
+
+        Args:
+            result: its name, as ``repeat`` returns it.
+            tolerance: the usual one.
+            matches: tells whether the candidate's result is within a given tolerance of the reference's.
+
+        Raises:
+            TooMuchRounding, NotRepeatable: the candidate can neither pass nor fail.
+        """
+        if matches(tolerance):
+            return tolerance
+        for sign in (1, -1):
+            measured = _MARGIN * self.difference(result, sign=sign)
+            if measured > tolerance and matches(measured):
+                break
+        else:
+            return tolerance
+
+        if not self.is_repeatable(result, tolerance):
+            raise NotRepeatable
+        limit = _MAX_ROUNDING if tolerance < _MAX_ROUNDING else _MAX_ROUNDING_IN_16_BITS
+        if not matches(limit):
+            raise TooMuchRounding
+        return min(measured, limit)
+
+    def tolerance_in_check(self, result: str, tolerance: float, matches: Callable[[float], bool]) -> float:
+        """Do the same for a check, which fails closed. It spends no runs on a difference that could never pass.
+
+        Raises:
+            Mismatch: there is too much rounding.
+        """
+        if not matches(_MAX_ROUNDING_IN_16_BITS):
+            return tolerance
+        try:
+            return self.tolerance_for(result, tolerance, matches)
+        except NotRepeatable:
+            return tolerance
+        except TooMuchRounding:
+            text = f"rounding alone changes the {result} too much for a check"
+            raise Mismatch(Code.DIFFERENT_RESULT, text, scope=Scope.UNTIL_RETRY) from None
+
+
+def within(error: float) -> Callable[[float], bool]:
+    """Return the argument ``matches`` for a result whose error is known."""
+    return lambda tolerance: error <= tolerance
+
+
+def largest_difference(repeated: Any, reference: Any) -> float:
+    """Return the largest relative difference between the real numbers in two runs' values of an output."""
+    differences = [0.0]
+    for ours, theirs in zip(leaves_of(repeated, 0), leaves_of(reference, 0), strict=False):
+        if isinstance(ours, float) and isinstance(theirs, float):
+            differences.append(abs(ours - theirs) / abs(theirs) if theirs else 0.0)
+        elif _are_floats(ours) and _are_floats(theirs) and ours.shape == theirs.shape:
+            differences.append(float(torch.dist(ours, theirs) / theirs.norm()))
+    return max(filter(math.isfinite, differences))
+
+
+def _are_floats(value: Any) -> bool:
+    is_dense = isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested
+    return is_dense and value.is_floating_point()

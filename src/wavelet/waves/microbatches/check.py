@@ -12,15 +12,17 @@ What the loss is a mean over is not known, so every weighting is tried, and thos
 example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches have the shapes (1, 5) and
 (2, 20). Weighing by samples gives them the shares 1/3 and 2/3, and weighing by labels 5/34 and 29/34. Only the latter
 reproduces the gradient of a mean over tokens.
+
+A difference above the tolerance still passes if other rounding moves the unsplit result about as far.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy
 from torch import Tensor, nn
@@ -34,8 +36,9 @@ from wavelet.waves.batch.padding import IGNORED, Side, needed_widths
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.arrangements import Arrangements, reordering_of_samples, strides_over_padding
 from wavelet.waves.checks.history import operators_of
-from wavelet.waves.checks.probe import FLOOR, Probe, Probed, require_gradient
+from wavelet.waves.checks.probe import FLOOR, GRADIENT, LOSS, OUTPUTS, RANDOM_DATA, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
+from wavelet.waves.checks.rounding import MeasuredRounding, largest_difference, within
 from wavelet.waves.checks.sampling import narrowed, shortest_first
 from wavelet.waves.checks.sandbox import DroppedActivations, refusing_replays
 from wavelet.waves.graph import Graph
@@ -62,7 +65,7 @@ _FAINT = 1e-3
 _MAX_TERMS = 8
 """How many terms get a backward each, to see whether one is faint."""
 _COUPLED = 100
-"""How many times the tolerance an error must be to rule out rounding, and with it any later match but by luck."""
+"""How many times the tolerance an error that is no rounding must be to rule out any later match but by luck."""
 _MIN_REMOVED = 0.02
 """Trimming must remove this share of the tokens to show how much of the work follows them."""
 _NEARLY_ALL = 0.9
@@ -85,6 +88,7 @@ class _Run(NamedTuple):
         result: what it has returned.
         per_sample: its terms, read as those of a loss that loops over its samples.
         arrangements, flops: of its operators.
+        has_drawn: whether it has advanced torch's random state.
         gradient, reads_padding, has_faint_term: what its backward has shown, if it had one.
     """
 
@@ -92,6 +96,7 @@ class _Run(NamedTuple):
     per_sample: Terms
     arrangements: Arrangements
     flops: int
+    has_drawn: bool
     gradient: Projection
     reads_padding: bool = False
     has_faint_term: bool = False
@@ -204,7 +209,7 @@ class Check:
             first_norm=evidence.first_norm or norm,
             has_faint_term=whole.has_faint_term,
         )
-        evidence = self._keep_matching(evidence, "gradient", error_of, whole, parts)
+        evidence = self._keep_matching(evidence, GRADIENT, error_of, whole, parts)
         _require_no_lucky_match(whole, parts)
         return evidence
 
@@ -238,7 +243,7 @@ class Check:
             return _Error(error, error)
 
         evidence = replace(evidence, first_loss=evidence.first_loss or abs(whole_loss))
-        evidence = self._keep_matching(evidence, "loss", error_of, whole, parts)
+        evidence = self._keep_matching(evidence, LOSS, error_of, whole, parts)
         if rows.size < all_rows.size and not self._is_repeat:
             self._compare_partitions(all_rows, evidence, max_size=rows.size)
         return evidence
@@ -251,14 +256,21 @@ class Check:
         count = min(math.ceil(rows.size / max_size), rows.size // evidence.min_rows)
         together = [group.tolist() for group in numpy.array_split(numpy.arange(rows.size), count)]
         apart = [list(range(first, rows.size, count)) for first in range(count)]
-        first, second = (self._weighted_losses(rows, evidence, groups) for groups in (together, apart))
-        errors = []
-        for name in evidence.weightings:
-            if name in first and name in second:
-                size = max(sum(map(abs, first[name])), evidence.first_loss / FLOOR, _ZERO)
-                errors.append(abs(sum(first[name]) - sum(second[name])) / size)
-        if errors and min(errors) > self._probe.tolerance:
-            text = f"the loss changes by {min(errors):.2g} of its size with the samples that share a microbatch"
+        first = self._weighted_losses(rows, evidence, together)
+
+        def error_with(groups: Sequence[list[int]]) -> float:
+            second = self._weighted_losses(rows, evidence, groups)
+            errors = []
+            for name in evidence.weightings:
+                if name in first and name in second:
+                    size = max(sum(map(abs, first[name])), evidence.first_loss / FLOOR, _ZERO)
+                    errors.append(abs(sum(first[name]) - sum(second[name])) / size)
+            return min(errors, default=0.0)
+
+        error = error_with(apart)
+        rounding = self._probe.rounding_of(lambda: {LOSS: error_with(together)})
+        if error > rounding.tolerance_in_check(LOSS, self._probe.tolerance, within(error)):
+            text = f"the loss changes by {error:.2g} of its size with the samples that share a microbatch"
             raise Mismatch(Code.COUPLES_SAMPLES, text)
 
     def _weighted_losses(self, rows: Rows, evidence: Evidence, groups: Sequence[list[int]]) -> dict[str, list[float]]:
@@ -323,43 +335,70 @@ class Check:
         errors = {name: error for name, error in errors.items() if math.isfinite(error.worst)}
         largest_loss = max(abs(float(result.loss)) for result in (whole, *parts))
         size = min(largest_loss, norm_of(whole_run.gradient) or largest_loss)
-        self._require_match(errors, quantity, size, is_trimmed=bool(evidence.sides))
+        best = min(errors.values(), key=lambda error: error.worst, default=_Error(0.0, math.inf))
+        rounding = self._rounding_of(whole_run, evidence)
+        tolerance = self._probe.tolerance
+        if size >= _ZERO:
+            tolerance = rounding.tolerance_in_check(quantity, tolerance, within(best.worst))
+        if best.worst > tolerance:
+            if whole_run.has_drawn and not rounding.is_repeatable(quantity, tolerance):
+                raise Refused(*RANDOM_DATA)
+            self._refuse(best, quantity if errors else LOSS, size, is_trimmed=bool(evidence.sides))
 
-        weightings = self._best_weightings(errors)
-        outputs = self._merge_rules(evidence, whole, parts)
+        weightings = _best_weightings(errors, tolerance)
+        outputs = self._merge_rules(evidence, whole, parts, rounding)
         form = updated_form(evidence.form, forms[weightings[0]]._replace(per_sample=per_sample))
         return replace(evidence, weightings=weightings, form=form, outputs=outputs, freezes=self._freezes)
 
-    def _require_match(self, errors: Mapping[str, _Error], quantity: str, size: float, *, is_trimmed: bool) -> None:
-        """Raise unless a weighting is within the tolerance; ``size`` is that of the values that were compared."""
-        tolerance = self._probe.tolerance
-        best = min(errors.values(), key=lambda error: error.worst, default=_Error(0.0, math.inf))
-        if best.worst <= tolerance:
-            return
+    def _rounding_of(self, run: _Run, evidence: Evidence) -> MeasuredRounding:
+        """Measure rounding by repeating a run, with its backward if it had one."""
+
+        def repeat() -> dict[str, float]:
+            microbatch = run.result.microbatch
+            if run.gradient:
+                again = self._run_with_backward(microbatch, None)
+            else:
+                again = self._forward(microbatch, self._dropped).extra
+            loss = float(run.result.loss)
+            return {
+                GRADIENT: self._probe.gradient_error(run.gradient, again.gradient, evidence.first_norm),
+                LOSS: abs(float(again.result.loss) - loss) / max(abs(loss), evidence.first_loss / FLOOR, _ZERO),
+                OUTPUTS: largest_difference(again.result.outputs, run.result.outputs),
+            }
+
+        return self._probe.rounding_of(repeat)
+
+    def _refuse(self, best: _Error, quantity: str, size: float, *, is_trimmed: bool) -> NoReturn:
+        """Say why even the ``best`` weighting fails; ``size`` is that of the values that were compared."""
         if size < _ZERO:  # both sides are rounding errors
             text = "the gradient or loss of the checked samples is zero"
             raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
         if best.parameter:
             text = f"the gradient of {best.parameter!r} in microbatches differs from the whole batch's"
         else:
-            quantity = quantity if errors else "loss"
             text = f"the {quantity} of microbatches differs from the whole batch's by {best.worst:.2g} of its size"
-        if _COUPLED * tolerance < best.worst < math.inf and not is_trimmed:
+        if _COUPLED * self._probe.tolerance < best.worst < math.inf and not is_trimmed:
             text += " (the loss may couple samples, as a contrastive one does)"
             raise Mismatch(Code.COUPLES_SAMPLES, text, scope=Scope.FOREVER)
         raise Mismatch(Code.DIFFERENT_RESULT, text)
 
-    def _best_weightings(self, errors: Mapping[str, _Error]) -> list[str]:
-        """Rounding may favour a weighting that is almost right, so all stay that are about as good as the best."""
-        tolerance = self._probe.tolerance
-        matching = {name: error.overall for name, error in errors.items() if error.worst <= tolerance}
-        about_as_good = max(2 * min(matching.values()), tolerance / 10)
-        return [name for name, error in matching.items() if error <= about_as_good]
-
-    def _merge_rules(self, evidence: Evidence, whole: Result, parts: Sequence[Result]) -> MergeRules | None:
+    def _merge_rules(
+        self, evidence: Evidence, whole: Result, parts: Sequence[Result], rounding: MeasuredRounding
+    ) -> MergeRules | None:
         """Return how the outputs merge. A user who asks for microbatches may get them without, but never trimmed."""
+
+        def can_merge(tolerance: float) -> bool:
+            try:
+                learn_merge_rules(whole.outputs, parts, evidence.outputs, tolerance)
+            except Refused:
+                return False
+            return True
+
         tolerance = 2 * self._probe.output_tolerance  # an output is not averaged as a loss is
+        with suppress(Refused):
+            return learn_merge_rules(whole.outputs, parts, evidence.outputs, tolerance)
         try:
+            tolerance = rounding.tolerance_in_check(OUTPUTS, tolerance, can_merge)
             return learn_merge_rules(whole.outputs, parts, evidence.outputs, tolerance)
         except Refused as error:
             if self._needs_outputs or evidence.sides:
@@ -391,9 +430,9 @@ class Check:
                 loss, weight, outputs = split_result(delegate(self._loss, self._model, batch))
             return loss, (weight, outputs)
 
-        python_state = RandomState().others
+        random_state = RandomState(self._device)
         probed = self._probe.forward(call_loss)
-        if RandomState().others != python_state:
+        if RandomState().others != random_state.others:
             raise Refused(Code.RANDOM_NUMBERS, "the loss draws random numbers from Python or NumPy")
         loss, graph = probed.loss, probed.graph
         terms = read_terms(loss, graph)
@@ -406,7 +445,9 @@ class Check:
         reported = num_targets(loss) if weight is None else weight
         result = Result(microbatch, loss.detach(), reported, without_caches(outputs), terms)
         flops = probed.sandbox.counts.product_flops + probed.sandbox.counts.other_flops
-        run = _Run(result, read_terms(loss, graph, per_sample=True), probed.sandbox.arrangements, flops, gradient={})
+        per_sample = read_terms(loss, graph, per_sample=True)
+        has_drawn = not random_state.is_current()
+        run = _Run(result, per_sample, probed.sandbox.arrangements, flops, has_drawn, gradient={})
         return Probed(loss, run, graph, probed.sandbox)
 
     def _run_with_backward(self, microbatch: Microbatch, sides: Sequence[Side] | None) -> _Run:
@@ -446,6 +487,13 @@ class Check:
             return None
         needed = self._cost.training_bytes(elements_of(microbatch.batch))
         return self._limit.recomputing if needed > self._limit.bytes else None
+
+
+def _best_weightings(errors: Mapping[str, _Error], tolerance: float) -> list[str]:
+    """Rounding may favour a weighting that is almost right, so all stay that are about as good as the best."""
+    matching = {name: error.overall for name, error in errors.items() if error.worst <= tolerance}
+    about_as_good = max(2 * min(matching.values()), tolerance / 10)
+    return [name for name, error in matching.items() if error <= about_as_good]
 
 
 def _require_no_lucky_match(whole: _Run, parts: Sequence[_Run]) -> None:

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_plain, classify, logits, next_token, path_of, pooled, texts
-from wavelet.engine.synchronous.audit import comparison, parts
+from wavelet.engine.synchronous.audit import baseline, comparison, parts
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.skipping import rows
 
@@ -72,7 +72,7 @@ def test_an_inconclusive_audit_does_not_permit_a_new_program(monkeypatch):
     model, is_late = Text(depth=1), False
     with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
         assert_plain(engine, model, loss, texts(), path="whole skipping")
-        monkeypatch.setattr(comparison, "run_plainly", fill_disk)
+        monkeypatch.setattr(baseline, "run_plainly", fill_disk)
         is_late = True
         for _ in range(7):
             assert_plain(engine, model, loss, texts(), path="whole")

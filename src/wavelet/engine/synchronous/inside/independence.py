@@ -2,7 +2,7 @@
 
 1. Up to four samples run as one call, and as two microbatches whose outputs are put together.
 2. The outputs must agree at the real tokens. So must the gradient of one fixed random combination of them, which
-   stands in for the loss.
+   stands in for the loss. A difference passes if other rounding moves the one call's results about as far.
 3. NaN in one sample must not reach the outputs of another.
 4. Padding is trimmed only if the loss is known not to read it from the outputs.
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy
@@ -29,8 +30,9 @@ from wavelet.engine.synchronous.inside.poison import reaches_other_samples
 from wavelet.waves.batch.cost import Cost, work_of
 from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import operators_of
-from wavelet.waves.checks.probe import Probe, probing
+from wavelet.waves.checks.probe import GRADIENT, OUTPUTS, Probe, probing
 from wavelet.waves.checks.projection import Projection
+from wavelet.waves.checks.rounding import largest_difference, within
 from wavelet.waves.checks.sampling import at_quantiles
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.waves.checks.stand_ins import StandIns
@@ -184,13 +186,26 @@ def _compare(probe: Probe, whole: ModuleCall, cut: ModuleCall, sample: SampleByt
     if not placements:
         raise Mismatch(Code.OUTPUT, "it returns nothing for each sample")
 
-    untrimmed = dict.fromkeys(placements, Placement())
-    outputs, gradient = _run(probe, Assembly(whole, untrimmed), whole, [all_rows], cut, placements)
+    def run_whole() -> tuple[list[Tensor], Projection]:
+        untrimmed = dict.fromkeys(placements, Placement())
+        return _run(probe, Assembly(whole, untrimmed), whole, [all_rows], cut, placements)
+
+    def repeat_whole() -> dict[str, float]:
+        other_outputs, other_gradient = run_whole()
+        return {
+            OUTPUTS: largest_difference(other_outputs, outputs),
+            GRADIENT: probe.gradient_error(gradient, other_gradient),
+        }
+
+    outputs, gradient = run_whole()
     outputs_of_parts, gradient_of_parts = _run(probe, Assembly(cut, placements), cut, microbatches, cut, placements)
     tolerance = probe.output_tolerance
-    if not is_same_output(outputs_of_parts, outputs, tolerance):
+    rounding = probe.rounding_of(repeat_whole)
+    are_outputs_within = partial(is_same_output, outputs_of_parts, outputs)
+    if not are_outputs_within(rounding.tolerance_in_check(OUTPUTS, tolerance, are_outputs_within)):
         raise Mismatch(Code.COUPLES_SAMPLES, "its outputs depend on the other samples")
-    if (gradient or gradient_of_parts) and not probe.is_same_gradient(gradient, gradient_of_parts, tolerance):
+    error = probe.gradient_error(gradient, gradient_of_parts)
+    if error > rounding.tolerance_in_check(GRADIENT, tolerance, within(error)):
         raise Mismatch(Code.COUPLES_SAMPLES, "its gradient depends on the other samples")
     if reaches_other_samples(whole, placements):
         raise Mismatch(Code.COUPLES_SAMPLES, "it combines several samples, if only with a weight of zero for now")

@@ -1,0 +1,151 @@
+"""The plain loop's results for one batch, and how far those of another way may be from them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from wavelet.devices import Device
+from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
+from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS, STATE, BatchOutcome, differences
+from wavelet.engine.synchronous.audit.runs import run_plainly
+from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.waves.batch.padding import find_sides
+from wavelet.waves.batch.rows import fields_of
+from wavelet.waves.checks.probe import TOLERANCE, TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
+from wavelet.waves.checks.rounding import (
+    MeasuredRounding,
+    Measurements,
+    NotRepeatable,
+    OtherRounding,
+    TooMuchRounding,
+    within,
+)
+from wavelet.waves.faults import is_own_fault, who_raised
+from wavelet.waves.memory.available import is_allocation_failure
+from wavelet.waves.refusal import Feature, Refused
+
+_CHANNELS_LAST_ROUNDING = 0.1
+"""What ``channels_last=True`` accepts. BatchNorm's coarser sums switch ReLUs, which moves gradients by up to 5%."""
+
+
+class Inconclusive(Exception):
+    """The batch can neither pass nor fail. The message is a clause that can follow "because"."""
+
+
+class Unrepeatable(Inconclusive):
+    """Two plain runs differ, so the loss has state that is not restored between them."""
+
+
+class Difference(NamedTuple):
+    """The largest relative error among the results, the name of that result, and whether it is only rounding."""
+
+    error: float
+    name: str
+    is_rounding: bool
+
+
+class Baseline:
+    """Runs the plain loop once, and again where it must measure rounding.
+
+    Args:
+        workspace, device, request: as for `run_plainly`.
+        batch, padding_ids: the audited samples, and the token ids that may mean padding.
+        traces: whether the modules outside the model must still be found.
+
+    Attributes:
+        reference: what the plain loop has computed.
+    """
+
+    def __init__(
+        self,
+        workspace: Workspace,
+        device: Device,
+        request: GradientRequest,
+        batch: Any,
+        padding_ids: Sequence[int],
+        *,
+        traces: bool = False,
+    ) -> None:
+        self._workspace = workspace
+        self._batch = batch
+        self._padding_ids = padding_ids
+        self._run = partial(run_plainly, workspace, device, batch, request)
+        self._measured: Measurements = {}
+        self.reference = self._run(traces=traces)
+
+    def difference(self, candidate: Attempt, found: BatchOutcome) -> Difference:
+        """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`."""
+        errors = self._errors_of(found)
+        fast = candidate.choice.fast
+        has_channels_last = fast is not None and Feature.CHANNELS_LAST in fast.ledger.used
+        asks_for_it = self._workspace.options.tuning.asks_for_channels_last
+        accepted = _CHANNELS_LAST_ROUNDING if has_channels_last and asks_for_it else 0.0
+        faults = {name: error for name, error in errors.items() if error > max(accepted, self._tolerance(name))}
+        if faults and not has_channels_last:  # whose rounding is coarser than the plain loop's
+            faults = self._beyond_rounding(faults)
+        worst = faults or {name: error for name, error in errors.items() if not name.startswith(STATE)}
+        name = max(worst, key=worst.__getitem__)
+        return Difference(worst[name], name, is_rounding=not faults)
+
+    def paddings(self) -> list[Tensor]:
+        """Return where the batch is padded, for each side."""
+        fields = fields_of(self._batch)
+        return [side.padding(fields) for side in find_sides(self._batch, self._padding_ids)]
+
+    def _errors_of(self, found: BatchOutcome) -> dict[str, float]:
+        return differences(self._workspace.model.module, found, self.reference.outcome, self.paddings())
+
+    def _tolerance(self, result: str) -> float:
+        """A metric in 16 bits must not excuse a wrong gradient."""
+        reference = self.reference
+        if reference.is_loss_rounded or (reference.has_rounded and result not in (GRADIENT, LOSS)):
+            return TOLERANCE_IN_16_BITS
+        return TOLERANCE if self._workspace.model.device.type == "cpu" else TOLERANCE_ON_GPU
+
+    def _beyond_rounding(self, errors: dict[str, float]) -> dict[str, float]:
+        """Return the errors that other rounding does not explain."""
+        rounding = MeasuredRounding(self._repeat, self._measured)
+        faults = {}
+        doubt: Inconclusive | None = None
+        for name, error in errors.items():
+            tolerance = self._tolerance(name)
+            # A variable that differs between plain runs, such as a duration, says nothing about this way.
+            if name.startswith(STATE) and rounding.difference(name, sign=1) > tolerance:
+                continue
+            try:
+                if error > rounding.tolerance_for(name, tolerance, within(error)):
+                    faults[name] = error
+            except NotRepeatable:
+                doubt = Unrepeatable("the plain loop's own result changes from one run to the next")
+            except TooMuchRounding:
+                doubt = doubt or Inconclusive(f"the plain loop's own {name} changes too much with rounding")
+        if doubt is not None and not faults:
+            raise doubt
+        return faults
+
+    def _repeat(self, rounding: OtherRounding | None) -> dict[str, float]:
+        with inconclusive_if_it_raises():
+            outcome = self._run(rounding=rounding).outcome
+        if rounding is None:  # the loss is repeatable even if it keeps a duration
+            outcome = outcome._replace(state={}, attributes=None)
+        return self._errors_of(outcome)
+
+
+@contextmanager
+def inconclusive_if_it_raises() -> Iterator[None]:
+    """Surround the plain loop. If an error is the user's, the real attempt will raise it again."""
+    try:
+        yield
+    except Inconclusive:
+        raise
+    except (Refused, OSError) as error:
+        raise Inconclusive(str(error)) from None
+    except Exception as error:
+        if is_own_fault(error) and not is_allocation_failure(error):
+            raise
+        raise Inconclusive(who_raised(error, "the loss", " in the audit")) from None
