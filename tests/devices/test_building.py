@@ -101,6 +101,13 @@ def test_a_home_that_cannot_be_written_is_replaced_by_a_private_folder(load, tmp
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
 
 
+@pytest.mark.parametrize(("user", "mode"), [(0, 0o755), (1000, 0o700)], ids=["root", "another user"])
+def test_only_the_cache_of_root_can_be_read_by_all(user, mode, home, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    library_cache.find("answer")
+    assert stat.S_IMODE(home.stat().st_mode) == mode
+
+
 def test_so_is_one_that_forbids_running_code(load, home, tmp_path):
     def outside_home(path):
         if path.parent == home:

@@ -16,7 +16,7 @@ from torch import Tensor
 from wavelet._utils._torch.threads import openmp_entry
 from wavelet.devices import library_cache
 from wavelet.devices.compilers import BuildFailed as BuildFailed  # noqa: PLC0414  (released under this module)
-from wavelet.devices.compilers import Compiler, packaged_compilers, system_compilers
+from wavelet.devices.compilers import Compiler, how_to_get_compiler, packaged_compilers, system_compilers
 from wavelet.devices.compilers import find_compiler as find_compiler  # noqa: PLC0414  (likewise)
 
 _Loaded = TypeVar("_Loaded")
@@ -42,17 +42,23 @@ Trial = Callable[[LoadedKernel], Iterable[tuple[Tensor, Tensor]]]
 """Makes a small call of a kernel, and returns each of its results together with torch's."""
 
 
+def obstacle_to_kernels() -> str:
+    """Return why no compiler could give this machine a kernel, or an empty string."""
+    if sys.platform == "win32":
+        return "it is for Linux and macOS"
+    return "this build of torch has no OpenMP threads that it could use" if openmp_entry() is None else ""
+
+
 def load_kernel(source: Path, name: str, trial: Trial, flags: Sequence[str] = ()) -> LoadedKernel:
     """Load the functions ``name`` and ``name_workspace`` of a source, built for this processor and compared with torch.
 
     Raises:
         BuildFailed: it cannot be had on this machine.
     """
-    if sys.platform == "win32":
-        raise BuildFailed("it is for Linux and macOS")
+    if obstacle := obstacle_to_kernels():
+        raise BuildFailed(obstacle)
     run_on_threads = openmp_entry()
-    if run_on_threads is None:
-        raise BuildFailed("this build of torch has no OpenMP threads that it could use")
+    assert run_on_threads is not None
 
     def load(path: Path) -> LoadedKernel:
         library = ctypes.CDLL(str(path))
@@ -71,7 +77,7 @@ def load_kernel(source: Path, name: str, trial: Trial, flags: Sequence[str] = ()
         [*_KERNEL_FLAGS, *instructions, *flags],
         load,
         compilers=[*system_compilers(), *packaged_compilers()],
-        how_to_install="install g++, or the extra wavelet-train[compiler]",
+        how_to_install=how_to_get_compiler(),
     )
 
 

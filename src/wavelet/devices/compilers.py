@@ -107,3 +107,14 @@ def find_compiler() -> list[str] | None:
     """The command of the system's C++ compiler: ``$CXX`` (with its arguments), g++ or clang++."""
     installed = (compiler for compiler in system_compilers() if compiler.is_installed)
     return next(([compiler.program, *compiler.options] for compiler in installed), None)
+
+
+def how_to_get_compiler(*, may_be_packaged: bool = True) -> str:
+    """Return a clause with advice that works on this platform. The packaged compiler builds only Wavelet's kernels."""
+    if sys.platform == "darwin":
+        return "run xcode-select --install"
+    if sys.platform == "win32":
+        return "install the C++ tools of Visual Studio"
+    if may_be_packaged and sys.platform == "linux":
+        return "install g++, or the extra wavelet-train[compiler] with pip"
+    return "install g++"

@@ -3,6 +3,7 @@
 1. A file's name ends in the digest of its contents. A damaged file is never loaded, which could kill the process.
 2. Only what no other user can write is loaded, since it runs as this user's code.
 3. An intact file is never replaced. Over NFS that would kill the processes that have loaded it on other machines.
+4. All users may read root's cache, so that an image which root has built keeps its libraries under another user.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+_NAME = "wavelet"
 _ROOT = 0
 _DIGEST_LENGTH = 16
 """In hexadecimal digits. It guards against accidents only, and the permissions against other users."""
@@ -29,9 +31,9 @@ def folders() -> list[Path]:
     """Return the user's cache folder, and a temporary one for a home that cannot be used."""
     found = []
     with suppress(OSError, RuntimeError):  # the user has no home
-        found.append(Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "wavelet").resolve())
+        found.append(Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", _NAME).resolve())
     with suppress(OSError, RuntimeError):
-        found.append(Path(tempfile.gettempdir(), f"wavelet-{os.geteuid()}").resolve())
+        found.append(Path(tempfile.gettempdir(), f"{_NAME}-{os.geteuid()}").resolve())
     return found
 
 
@@ -44,7 +46,7 @@ def find(name: str) -> list[Path]:
     for folder in folders():
         with suppress(OSError):
             if not found:
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                _create(folder)
             if _is_private(folder):
                 found += filter(_is_intact, sorted(folder.glob(f"{name}-*.so")))
                 if not found and os.access(folder, os.W_OK):
@@ -74,10 +76,21 @@ def _is_intact(library: Path) -> bool:
         return False
 
 
+def _mode_of(folder: Path) -> int:
+    """No other user looks into the temporary folder, which has the user's id in its name."""
+    return 0o755 if os.geteuid() == _ROOT and folder.name == _NAME else 0o700
+
+
+def _create(folder: Path) -> None:
+    with suppress(FileExistsError):
+        folder.mkdir(mode=0o700, parents=True)
+        folder.chmod(_mode_of(folder))  # whatever the umask is
+
+
 def _make_private(folder: Path) -> None:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    _create(folder)
     if not _is_private(folder) and folder.stat().st_uid == os.geteuid():
-        folder.chmod(0o700)  # earlier releases left the mode to the umask
+        folder.chmod(_mode_of(folder))  # earlier releases left the mode to the umask
     if not _is_private(folder):
         raise PermissionError(f"other users may write to {folder}")
 

@@ -60,6 +60,23 @@ def test_the_conclusion_says_what_is_lacking_and_what_to_do(is_poor, monkeypatch
     assert (remedies.count("wavelet-train[compiler]"), remedies.count("bf16=False")) == (is_poor, is_poor)
 
 
+@pytest.mark.parametrize(
+    ("platform", "remedies"),
+    [
+        ("darwin", ["For torch.compile, run xcode-select --install.", "Run xcode-select --install."]),
+        ("win32", ["For torch.compile, install the C++ tools of Visual Studio."]),
+    ],
+)
+def test_doctor_gives_only_remedies_that_work_on_the_platform(platform, remedies, monkeypatch, tmp_path):
+    use_empty_cache(monkeypatch, tmp_path)
+    monkeypatch.setattr("shutil.which", lambda program: None)
+    monkeypatch.setattr(diagnoses, "allocator_in_use", allocator.standard_allocator)
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", platform)
+        found = [diagnoses._allocator(), diagnoses._compiler(), diagnoses._attention()]
+    assert diagnoses.conclude(found)["remedies"] == remedies
+
+
 def test_nothing_asked_shows_help(wavelet):
     done = wavelet()
     assert (done.returncode, done.stderr) == (0, "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -26,11 +27,16 @@ from wavelet.devices.allocator import (
     standard_allocator,
 )
 from wavelet.devices.attention.native import NativeAttention
-from wavelet.devices.compilers import BuildFailed, find_compiler, packaged_compilers, system_compilers
+from wavelet.devices.building import obstacle_to_kernels
+from wavelet.devices.compilers import (
+    BuildFailed,
+    find_compiler,
+    how_to_get_compiler,
+    packaged_compilers,
+    system_compilers,
+)
 from wavelet.devices.products.native import NativeProduct, is_faster_than_torch
 from wavelet.tools.report.machine import available_cores, versions
-
-_INSTALL_COMPILER = "Install g++, or run pip install 'wavelet-train[compiler]'."
 
 
 @dataclass(frozen=True)
@@ -119,12 +125,12 @@ def _allocator() -> Diagnosis:
     used = allocator_in_use()
     if used != standard_allocator():
         return diagnosis("good", f"{used} is in use.")
+    if sys.platform != "linux":
+        return diagnosis("advice", f"{used} is in use. The engine's pool and tcmalloc are for Linux.")
     library = find_tcmalloc()
     remedy = "Use tcmalloc, which is often faster: " + (
         f"set LD_PRELOAD to {library}." if library else f"{INSTALL_TCMALLOC}."
     )
-    if not sys.platform.startswith("linux"):
-        return diagnosis("advice", f"{used} is in use.", remedy=remedy)
     try:
         find_or_build()
     except PoolUnavailable as error:
@@ -138,8 +144,12 @@ def _allocator() -> Diagnosis:
 def _compiler() -> Diagnosis:
     if compiler := find_compiler():
         return Diagnosis("compiler", "good", f"{compiler[0]} is there, so --compile can work.")
-    sentence = "No system C++ compiler: the pool allocator cannot be built, and --compile will fail on the CPU."
-    return Diagnosis("compiler", "advice", sentence, "torch.compile on the CPU", "For torch.compile, install g++.")
+    if sys.platform == "win32" and shutil.which("cl"):
+        return Diagnosis("compiler", "good", "cl is there, so --compile can work.")
+    without_pool = "the pool allocator cannot be built, and " if sys.platform == "linux" else ""
+    sentence = f"No system C++ compiler: {without_pool}--compile will fail on the CPU."
+    remedy = f"For torch.compile, {how_to_get_compiler(may_be_packaged=False)}."
+    return Diagnosis("compiler", "advice", sentence, "torch.compile on the CPU", remedy)
 
 
 def _attention() -> Diagnosis:
@@ -166,9 +176,12 @@ def _products() -> Diagnosis:
 
 
 def _remedy_for(error: BuildFailed) -> str:
+    if obstacle_to_kernels():  # no compiler would help
+        return ""
     if any(compiler.is_installed for compiler in (*system_compilers(), *packaged_compilers())):
         return f"Find out why a kernel cannot be used: {error}."
-    return _INSTALL_COMPILER
+    advice = how_to_get_compiler()
+    return f"{advice[0].upper()}{advice[1:]}."
 
 
 def _bf16() -> Diagnosis:
