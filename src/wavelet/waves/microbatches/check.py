@@ -1,9 +1,10 @@
 """The sampled gradient check, which decides whether batches may be split and trimmed. It fails closed.
 
-It makes two comparisons, both of which include the loss's terms and its other outputs:
+It makes three comparisons, of which the first two include the loss's terms and its other outputs:
 
 1. The gradient of three samples against the weighted gradients of two trimmed microbatches of them.
 2. The loss of the whole batch against the weighted losses of its real microbatches, in forwards alone.
+3. If anything is trimmed, the gradient of a sample that is mostly padding against that of the same sample trimmed.
 
 If a budget leaves room for only a part of the batch, the second comparison takes that part, and then compares two
 partitions of the whole batch with each other.
@@ -36,11 +37,13 @@ from wavelet.waves.batch.padding import IGNORED, Side, needed_widths
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.arrangements import Arrangements, reordering_of_samples, strides_over_padding
 from wavelet.waves.checks.history import operators_of
+from wavelet.waves.checks.more_padding import LEAST_GRADIENT, fully_trimmed, with_more_padding
 from wavelet.waves.checks.probe import FLOOR, GRADIENT, LOSS, OUTPUTS, RANDOM_DATA, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
 from wavelet.waves.checks.rounding import MeasuredRounding, largest_difference, within
-from wavelet.waves.checks.sampling import narrowed, shortest_first
+from wavelet.waves.checks.sampling import narrowed, shortest_first, with_labels
 from wavelet.waves.checks.sandbox import DroppedActivations, refusing_replays
+from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
 from wavelet.waves.loss import num_targets, split_result
 from wavelet.waves.microbatches.coefficients import DIFFERENT_DIVISORS, matching_forms, require_same_terms, updated_form
@@ -211,7 +214,42 @@ class Check:
         )
         evidence = self._keep_matching(evidence, GRADIENT, error_of, whole, parts)
         _require_no_lucky_match(whole, parts)
+        self._compare_with_more_padding(rows if self._limit is None else few, evidence, norm)
         return evidence
+
+    def _compare_with_more_padding(self, rows: Rows, evidence: Evidence, norm: float) -> None:
+        """Raise if trimming changes the gradient of a sample that is mostly padding; ``norm`` is that of real ones."""
+        order = shortest_first(rows, evidence.sides)
+        few = list(dict.fromkeys([*with_labels(rows, order), *order]))[: evidence.min_rows]
+        for padded in with_more_padding(rows, sorted(few), evidence.sides, may_widen=self._limit is None):
+            runs = self._run_untrimmed_and_trimmed(padded, evidence.sides, norm)
+            if runs is None:
+                continue
+            untrimmed, trimmed = runs
+            error = self._probe.gradient_error(untrimmed.gradient, trimmed.gradient)
+            rounding = self._rounding_of(untrimmed, replace(evidence, first_norm=0.0))
+            if error > rounding.tolerance_in_check(GRADIENT, self._probe.tolerance, within(error)):
+                text = f"the gradient of a sample changes by {error:.2g} of its size with the amount of its padding"
+                raise Mismatch(Code.READS_PADDING, text)
+            return
+
+    def _run_untrimmed_and_trimmed(self, padded: Rows, sides: Sequence[Side], norm: float) -> tuple[_Run, _Run] | None:
+        """Return None if these made-up samples do not suit the loss. They teach the check nothing else."""
+        known = set(self.operators), self._cost, self._freezes
+        try:
+            untrimmed = self._run_with_backward(_whole(padded), sides)
+            # Real samples have passed that test, so a field of these, such as an index, points at the new padding.
+            if untrimmed.reads_padding or not LEAST_GRADIENT * norm < norm_of(untrimmed.gradient) < math.inf:
+                return None
+            trimmed = make_microbatch(padded, list(range(padded.size)), fully_trimmed(sides), self._padding_ids)
+            return untrimmed, self._run_with_backward(trimmed, None)
+        except Exception as error:
+            if not (isinstance(error, Refused) or is_due_to_the_loss(error)):
+                raise
+            self._probe.state.restore()
+            return None
+        finally:
+            self.operators, self._cost, self._freezes = known
 
     def compare_losses(self, rows: Rows, evidence: Evidence, group: Grouper) -> Evidence:
         """Keep the weightings under which the whole batch, or as much of it as fits, has the same loss when split."""

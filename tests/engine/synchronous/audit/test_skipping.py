@@ -44,7 +44,7 @@ def test_without_audits_that_comparison_is_made_once():
     with wavelet.Wavelet(Text(depth=1), None, counting_samples(classify, sizes), audit=None, **WHOLE) as engine:
         for _ in range(70):
             engine.backward(texts())
-    assert list(sizes) == [2, 2, 4, 4, *[12] * 70]
+    assert list(sizes) == [2, 2, 4, 4, 2, 2, *[12] * 70]  # the last pair has more padding
     assert (path_of(engine.schedule), engine.schedule.audit) == ("whole skipping", None)
 
 

@@ -28,7 +28,8 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import novelty, parts
-from wavelet.engine.synchronous.audit.comparison import AuditAgain, BatchComparison, Inconclusive, Unrepeatable
+from wavelet.engine.synchronous.audit.baseline import Inconclusive, Unrepeatable
+from wavelet.engine.synchronous.audit.comparison import AuditAgain, BatchComparison
 from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS
 from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
@@ -186,7 +187,7 @@ class BatchAudit:
         choice = self._as_compared(choice)
         try:
             with self._auditor.timing(candidate):
-                error, name, is_rounding = self._comparison.compare(candidate)
+                error, name, is_rounding, where = self._comparison.compare(candidate)
         except Inconclusive as inconclusive:
             self._obstacle = str(inconclusive)
             if isinstance(inconclusive, Unrepeatable):  # the chooser warns, and calls the loss once if it can
@@ -197,7 +198,7 @@ class BatchAudit:
         assert self._record is not None
         self._has_new_program |= self._suspect is None and self._record.program.has_grown
         if not is_rounding:
-            text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size"
+            text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size{where}"
             suspect = self._suspect_in(choice, candidate)
             if suspect is Feature.TOKENS:
                 text = f"the {LOSS if name == GRADIENT else name} depends on the padding: {text}"

@@ -42,11 +42,15 @@ class Unrepeatable(Inconclusive):
 
 
 class Difference(NamedTuple):
-    """The largest relative error among the results, the name of that result, and whether it is only rounding."""
+    """The largest relative error among the results, the name of that result, and whether it is only rounding.
+
+    ``where`` names the samples, unless they are the batch's own.
+    """
 
     error: float
     name: str
     is_rounding: bool
+    where: str = ""
 
 
 class Baseline:
@@ -58,7 +62,7 @@ class Baseline:
         traces: whether the modules outside the model must still be found.
 
     Attributes:
-        reference: what the plain loop has computed.
+        batch, reference: the samples, and what the plain loop has computed for them.
     """
 
     def __init__(
@@ -72,7 +76,7 @@ class Baseline:
         traces: bool = False,
     ) -> None:
         self._workspace = workspace
-        self._batch = batch
+        self.batch = batch
         self._padding_ids = padding_ids
         self._run = partial(run_plainly, workspace, device, batch, request)
         self._measured: Measurements = {}
@@ -94,8 +98,8 @@ class Baseline:
 
     def paddings(self) -> list[Tensor]:
         """Return where the batch is padded, for each side."""
-        fields = fields_of(self._batch)
-        return [side.padding(fields) for side in find_sides(self._batch, self._padding_ids)]
+        fields = fields_of(self.batch)
+        return [side.padding(fields) for side in find_sides(self.batch, self._padding_ids)]
 
     def _errors_of(self, found: BatchOutcome) -> dict[str, float]:
         return differences(self._workspace.model.module, found, self.reference.outcome, self.paddings())

@@ -7,6 +7,8 @@
 4. A difference above the tolerance still passes if other rounding moves the plain loop's own result about as far.
 5. A moving average or a running sum changes so little in one step that the tolerance would hide a fault. So a kept
    value must also stay exactly the same when the skipped tokens hold other values.
+6. The tolerance would also hide a fault that grows with the padding, if the batch has little. So a way that has passed
+   is compared again on a few samples with far more.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import gc
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from wavelet.devices import Device
@@ -27,6 +30,7 @@ from wavelet.engine.synchronous.audit.baseline import (
     Unrepeatable,
     inconclusive_if_it_raises,
 )
+from wavelet.engine.synchronous.audit.more_padding import fault_with_more_padding
 from wavelet.engine.synchronous.audit.outcome import (
     BatchOutcome,
     keeps_numbers,
@@ -107,10 +111,14 @@ class BatchComparison:
         with self._with_more_samples_if_inconclusive():
             found = self._run_candidate(candidate)
             difference = self._baseline.difference(candidate, found)
-        if difference.is_rounding:
-            self._require_independent_values(candidate, found)
-            self._record.note_stand_ins(self._stand_ins)
-        return difference
+        if not difference.is_rounding:
+            return difference
+        self._require_independent_values(candidate, found)
+        self._record.note_stand_ins(self._stand_ins)
+        del found  # a budget has no room for its outputs beside another run
+        context = replace(self._context, batch=self._baseline.batch)
+        norm = norm_of(self._baseline.reference.outcome.gradient)
+        return fault_with_more_padding(candidate, context, self._device, norm) or difference
 
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:

@@ -1,0 +1,100 @@
+"""The last part of an audit, which compares a way that skips or trims on samples that are mostly padding.
+
+Those samples are made up, so only a difference in the results counts against the way. If the loss or a verification
+rejects them, others are tried. The runs teach the engine's verdicts nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import replace
+
+from wavelet.devices import Device
+from wavelet.engine.synchronous.attempts.attempt import Attempt
+from wavelet.engine.synchronous.audit import parts
+from wavelet.engine.synchronous.audit.baseline import Baseline, Difference, Inconclusive, inconclusive_if_it_raises
+from wavelet.engine.synchronous.audit.runs import candidate_for, run_candidate
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.batch.padding import find_sides
+from wavelet.waves.batch.rows import Rows
+from wavelet.waves.checks.more_padding import LEAST_GRADIENT, fully_trimmed, with_more_padding
+from wavelet.waves.checks.projection import norm_of
+from wavelet.waves.checks.sampling import shortest_first, with_labels
+from wavelet.waves.checks.stand_ins import StandIns
+
+
+def fault_with_more_padding(passed: Attempt, context: BatchContext, device: Device, norm: float) -> Difference | None:
+    """Return how an attempt's way differs from the plain loop on such samples, if by more than rounding.
+
+    Args:
+        passed: the attempt, which has matched the plain loop on real samples.
+        context: of those samples.
+        device: the engine's.
+        norm: of their gradient.
+    """
+    choice = passed.choice
+    trims = choice.split.is_trimmed or (choice.inside is not None and choice.inside.request.trim)
+    if not (trims or choice.skips):
+        return None
+    for rows in _samples_to_try(choice, context):
+        try:
+            with inconclusive_if_it_raises():
+                return _first_fault(passed, rows, context, device, norm)
+        except Inconclusive:
+            continue
+    return None
+
+
+def _samples_to_try(choice: BatchChoice, context: BatchContext) -> Iterator[Rows]:
+    """Yield as few as the loss may take, and then all, since it may need them in groups."""
+    batch = context.batch
+    sides = find_sides(batch, context.padding_ids) or choice.split.sides
+    rows = context.rows if isinstance(context.rows, Rows) else Rows(batch, 1, lambda _: batch, is_aligned=False)
+    order = shortest_first(rows, sides)
+    few = list(dict.fromkeys([*with_labels(rows, order), *order]))[: parts.fewest_samples(choice)]
+    may_widen = choice.room is None
+    yield from with_more_padding(rows, sorted(few), sides, may_widen=may_widen)
+    if choice.split.is_whole and len(few) < rows.size:
+        yield from with_more_padding(rows, sorted(order), sides, may_widen=may_widen)
+
+
+def _first_fault(passed: Attempt, rows: Rows, context: BatchContext, device: Device, norm: float) -> Difference | None:
+    """Compare these samples. Raises `Inconclusive`, or whatever they make the loss or an attempt raise."""
+    baseline = Baseline(passed.workspace, device, passed.request, rows.batch, context.padding_ids)
+    plain = baseline.reference.outcome
+    if not plain.is_finite or norm_of(plain.gradient) <= LEAST_GRADIENT * norm:
+        raise Inconclusive("the samples have no gradient to compare")
+    fast = passed.choice.fast
+    stand_ins = (fast and fast.stand_ins) or StandIns.OUTLIERS
+    for way in _ways_for(rows, _for_made_up_samples(passed.choice), context):
+        candidate = candidate_for(passed.workspace, way, passed.request, is_trial=True, stand_ins=stand_ins)
+        difference = baseline.difference(candidate, run_candidate(candidate, device, baseline.reference))
+        if not difference.is_rounding:
+            return difference._replace(where=" on samples with more padding")
+    return None
+
+
+def _ways_for(rows: Rows, choice: BatchChoice, context: BatchContext) -> Iterator[BatchChoice]:
+    """Yield the chosen way for these samples. Trimming leaves them little padding, so skipping gets its own run."""
+    way = parts.choice_for(parts.AuditedPart(rows, [list(range(rows.size))], may_overlap=False), choice, context)
+    if way is None:
+        raise Inconclusive("it is not known how to weigh the samples")
+    if way.skips and way.split.is_trimmed:
+        yield way._replace(split=way.split.untrimmed(rows))
+    yield way
+
+
+def _for_made_up_samples(choice: BatchChoice) -> BatchChoice:
+    """Return a choice that trims all padding, and has its own copies of the verdicts to which an attempt adds."""
+    verdict = deepcopy(choice.split.verdict)
+    if verdict is not None:
+        verdict.evidence = replace(verdict.evidence, sides=fully_trimmed(verdict.evidence.sides))
+    return choice._replace(
+        split=choice.split._replace(verdict=verdict),
+        verdict=deepcopy(choice.verdict),
+        fast=choice.fast and replace(choice.fast, verdict=deepcopy(choice.fast.verdict)),
+        inside=choice.inside and replace(choice.inside, history=deepcopy(choice.inside.history)),
+        program=None,
+    )

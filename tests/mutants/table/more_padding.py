@@ -1,0 +1,60 @@
+"""Mutants of the comparisons on samples with far more padding than their batch has."""
+
+from ..mutant import Mutant
+
+SAMPLES = "waves/checks/more_padding.py"
+AUDIT = "engine/synchronous/audit/more_padding.py"
+TESTS = "tests/waves/checks/test_more_padding.py"
+IN_CHECK = f"{TESTS}::test_the_check_finds_that_trimming_changes_a_mean_over_the_width"
+
+MUTANTS = [
+    Mutant(
+        "padding-in-check",
+        "waves/microbatches/check.py",
+        "raise Mismatch(Code.READS_PADDING, text)",
+        "Mismatch(Code.READS_PADDING, text)",
+        f"{IN_CHECK}[inner autocast-512]",
+    ),
+    Mutant(
+        "padding-within-the-table",
+        SAMPLES,
+        "for width in (cheap_width, own_width)",
+        "for width in (cheap_width,)",
+        f"{IN_CHECK}[inner autocast-64]",
+    ),
+    Mutant(
+        "padding-fully-trimmed",
+        SAMPLES,
+        "side._replace(min_width=_MIN_LENGTH)",
+        "side",
+        f"{IN_CHECK}[inner autocast-64]",
+    ),
+    Mutant(
+        "padding-whole-texts",
+        SAMPLES,
+        "_WIDER * longest",
+        "longest",
+        f"{TESTS}::test_a_loss_that_needs_whole_texts_is_compared_on_wider_rows",
+    ),
+    Mutant(
+        "padding-in-audit",
+        AUDIT,
+        "if not difference.is_rounding:",
+        "if False:",
+        f"{TESTS}::test_the_audit_finds_that_skipping_changes_a_sum_over_the_padding[inner autocast-512]",
+    ),
+    Mutant(
+        "padding-untrimmed",
+        AUDIT,
+        "if way.skips and way.split.is_trimmed:",
+        "if False:",
+        f"{TESTS}::test_skipping_in_microbatches_is_compared_with_the_padding_that_trimming_would_remove",
+    ),
+    Mutant(
+        "padding-all-samples",
+        AUDIT,
+        "if choice.split.is_whole and len(few) < rows.size:",
+        "if False:",
+        f"{TESTS}::test_a_loss_that_needs_its_samples_in_groups_is_compared_on_all_of_them",
+    ),
+]
