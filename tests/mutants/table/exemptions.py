@@ -32,7 +32,6 @@ EXEMPTIONS = [
         "The sandbox raises again as it ends. This keeps a collective from waiting for ranks that are not checking.",
     ),
     Exemption(CHECK, "raise Refused(*RANDOM_DATA)", "The next statement refuses too. This one only names the cause."),
-    Exemption("waves/checks/rounding.py", "raise Mismatch(", "Its caller would refuse too. This only names the cause."),
     Exemption(CHECK, "if size < _ZERO:", "The next statements refuse too. This one only makes the refusal temporary."),
     Exemption(SPLITTER, "Split.whole(rows.batch, NOT_FASTER)", SAVES_TIME),
     Exemption(SPLITTER, "if objection and not request.needs_check(objection):", SAVES_TIME),

@@ -94,6 +94,7 @@ class BatchComparison:
     def candidate(self, choice: BatchChoice) -> Attempt:
         """Run the plain loop, and return the attempt to `compare` with it. Raises `Inconclusive`."""
         if self._baseline is None or self.share < 1:
+            self._baseline = None  # which frees its results
             with self._with_more_samples_if_inconclusive():
                 choice = self._run_reference(choice)
         is_trial = self.share < 1 or self._context.tuning.audit is None
@@ -134,7 +135,6 @@ class BatchComparison:
 
     def _run_reference(self, choice: BatchChoice) -> BatchChoice:
         """Run the plain loop, and return the chosen way for the samples that it has taken."""
-        self._baseline = None
         with inconclusive_if_it_raises():
             part = self._run_largest_part(choice)
         assert self._baseline is not None

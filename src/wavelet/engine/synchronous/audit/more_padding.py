@@ -90,7 +90,7 @@ def _for_made_up_samples(choice: BatchChoice) -> BatchChoice:
     """Return a choice that trims all padding, and has its own copies of the verdicts to which an attempt adds."""
     verdict = deepcopy(choice.split.verdict)
     if verdict is not None:
-        verdict.evidence = replace(verdict.evidence, sides=fully_trimmed(verdict.evidence.sides))
+        verdict = replace(verdict, evidence=replace(verdict.evidence, sides=fully_trimmed(verdict.evidence.sides)))
     return choice._replace(
         split=choice.split._replace(verdict=verdict),
         verdict=deepcopy(choice.verdict),

@@ -50,6 +50,17 @@ class _Contents:
     size: int
     start: int = 0
 
+    def take(self) -> Tensor:
+        """Return the tensor, and hold it no longer."""
+        flat, self.tensor = self.tensor, None
+        assert flat is not None
+        return flat
+
+    def note_place(self, *, tensor: Tensor | None = None, start: int = 0) -> None:
+        """Remember where the bytes have been moved."""
+        self.tensor = tensor
+        self.start = start
+
 
 class _View(NamedTuple):
     """How a tensor views its storage. CUDA's attention needs the strides of its mask."""
@@ -141,17 +152,16 @@ class Spill:
 
     def _move(self, contents: _Contents) -> None:
         """After a failure the values are dropped, and `unpack` raises before it reads them."""
-        flat, contents.tensor = contents.tensor, None
-        assert flat is not None
+        flat = contents.take()
         del self._unmoved[storage_id(flat)]
         if self._failure is not None:
             return
         try:
             if flat.is_cpu:
-                contents.start = self._end
+                contents.note_place(start=self._end)
                 self._append(flat.untyped_storage())
             else:
-                contents.tensor = self._offloaded(flat)
+                contents.note_place(tensor=self._offloaded(flat))
         except OSError as error:
             self._failure = error.with_traceback(None)
 
