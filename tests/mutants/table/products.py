@@ -26,6 +26,20 @@ MUTANTS = [
         "tests/waves/kernels/test_widened_products.py::test_checks_and_audits_make_float32_copies_only_without_a_budget",
     ),
     Mutant(
+        "products-widened-shares-only-equal-copies",
+        "waves/kernels/widened_products.py",
+        " and torch.equal(earlier, rounded)",
+        "",
+        "tests/waves/kernels/test_widened_products.py::test_a_layer_in_a_loop_keeps_one_copy_of_its_weight_until_that_changes",
+    ),
+    Mutant(
+        "products-widened-saves-a-view",
+        "waves/kernels/widened_products.py",
+        "weight.view_as(weight) if call.transposes else weight",
+        "weight",
+        "tests/waves/kernels/test_widened_products.py::test_a_weight_in_16_bits_that_is_assigned_later_gives_torchs_gradient[linear]",
+    ),
+    Mutant(
         "products-no-gradient",
         FUNCTION,
         "set_materialize_grads(False)",

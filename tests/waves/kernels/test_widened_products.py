@@ -1,5 +1,6 @@
 """Training in 16 bits: the widened products, the warning, and models that run only under autocast."""
 
+import copy
 import warnings
 from contextlib import nullcontext
 
@@ -59,6 +60,68 @@ def test_a_product_and_its_gradients_are_torchs(func, is_cast, dtype):
 )
 def test_other_calls_are_left_to_torch(inputs, weight, bias):
     assert widened_product(Ledger({WidenedProducts.feature}), F.linear, (inputs, weight, bias), {}) is None
+
+
+def in_place(bank):
+    with torch.no_grad():
+        bank.neg_()
+
+
+WRITES = {
+    "in place": in_place,
+    "through data": lambda bank: bank.data.neg_(),
+    "through numpy": lambda bank: bank.detach().numpy().fill(1),
+    "assigned": lambda bank: setattr(bank, "data", -bank.data),
+}
+
+
+@pytest.mark.parametrize("is_parameter", [False, True], ids=["buffer", "parameter"])
+@pytest.mark.parametrize("how", WRITES)
+@pytest.mark.without_audits("an audit would turn the kernel off for a write of this size")
+def test_the_backward_reads_the_weight_that_the_forward_has_read(how, is_parameter):
+    def loss(model, inputs):
+        value = F.linear(model(inputs), model.bank).float().square().mean()
+        WRITES[how](model.bank)
+        return value
+
+    torch.manual_seed(0)
+    plain, inputs, bank = nn.Linear(64, 64), torch.randn(8, 64), torch.randn(64, 64)
+    plain.bank = nn.Parameter(bank, requires_grad=False) if is_parameter else nn.Buffer(bank)
+    model = copy.deepcopy(plain)
+    options = {"microbatches": 1, "fast_products": True, "audit": None}
+    with wavelet.Wavelet(model, None, loss, autocast=torch.bfloat16, **options) as engine:
+        engine.backward(inputs)
+    with torch.autocast("cpu", torch.bfloat16):
+        value = loss(plain, inputs)
+    value.backward()
+    assert_close(gradients(model), gradients(plain), IN_16_BITS)
+    assert "widened products" in engine.schedule.rewritten
+
+
+@pytest.mark.parametrize("func", [F.linear, torch.mm])
+def test_a_weight_in_16_bits_that_is_assigned_later_gives_torchs_gradient(func):
+    def gradient(product):
+        inputs, weight = torch.ones(4, 64).bfloat16().requires_grad_(), torch.ones(64, 64).bfloat16()
+        result = product(inputs, weight)
+        weight.data = -weight.data
+        return torch.autograd.grad(result.sum(), inputs)[0]
+
+    ours = gradient(lambda *args: widened_product(Ledger({WidenedProducts.feature}), func, args, {}))
+    assert torch.equal(ours, gradient(func))
+
+
+def test_a_layer_in_a_loop_keeps_one_copy_of_its_weight_until_that_changes():
+    def saved_weight():
+        with torch.autocast("cpu", torch.bfloat16):
+            results.append(widened_product(Ledger({WidenedProducts.feature}), F.linear, (inputs, weight), {}))
+        return results[-1].grad_fn.saved_tensors[1].data_ptr()
+
+    inputs, weight, results = torch.ones(4, 64, requires_grad=True), torch.ones(64, 64), []
+    first = saved_weight()
+    assert saved_weight() == first
+    weight.data.neg_()
+    assert saved_weight() != first
+    assert results[-1][0, 0] == -64
 
 
 class HalfProducts(TorchDispatchMode):

@@ -20,9 +20,9 @@ _PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm"})
 
 
 class WidenedProduct(SelfContainedFunction):
-    """Multiplies a 16-bit matrix of tokens with a weight, or with its transpose, and adds a bias.
+    """Multiplies a 16-bit matrix of tokens with a weight of the same dtype, or with its transpose, and adds a bias.
 
-    The weight and the bias are rounded to the tokens' dtype, as autocast does. But no rounded weight is kept.
+    The bias is rounded to that dtype, as autocast does.
     """
 
     @staticmethod
@@ -31,15 +31,15 @@ class WidenedProduct(SelfContainedFunction):
         ctx.save_for_backward(inputs if needs_weight else None, weight if needs_inputs else None)
         ctx.transposes = transposes
         ctx.set_materialize_grads(False)
-        factor = _widened(weight, inputs.dtype)
+        factor = weight.float()
         result = _multiply(inputs.float(), factor.t() if transposes else factor)
         if bias is not None:
-            result += _widened(bias, inputs.dtype)
+            result += bias.to(inputs.dtype).float()
         return result.to(inputs.dtype)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
-        """The gradients have 16 bits, as torch's do. Autograd casts them to the dtypes of the parameters."""
+        """The gradients have 16 bits, as torch's do. Autograd casts that of the bias to its dtype."""
         if gradient is None:  # zeros would let weight decay reach a layer that gets no gradient from torch
             return None, None, None, None
         needs_bias, needs_inputs, needs_weight, _ = ctx.needs_input_grad
@@ -49,7 +49,7 @@ class WidenedProduct(SelfContainedFunction):
         if needs_bias:
             of_bias = gradient.sum(0)
         if needs_inputs:
-            factor = _widened(weight, dtype)
+            factor = weight.float()
             of_inputs = _multiply(wide, factor if ctx.transposes else factor.t()).to(dtype)
         if needs_weight:
             left, right = (wide.t(), inputs.float()) if ctx.transposes else (inputs.float().t(), wide)
@@ -70,10 +70,6 @@ def run_widened(func: Any, args: Sequence[Tensor], kwargs: dict[str, Any]) -> Te
     result: Tensor = func.overloadpacket(*(arg.float() for arg in args), **factors)
     out: Tensor | None = kwargs.get("out")
     return result.to(args[0].dtype) if out is None else out.resize_(result.shape).copy_(result)
-
-
-def _widened(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    return tensor.to(dtype).float()
 
 
 def _multiply(left: Tensor, right: Tensor) -> Tensor:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch import processor
-from wavelet._utils._torch.tensors import is_plain_memory
+from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.tensors import is_plain_memory, without_dispatch_modes
 from wavelet.devices.products.widened import HALVES, WidenedProduct
 from wavelet.waves.kernels.interface import Handler, Kernel
 from wavelet.waves.kernels.linear_calls import LinearCall
@@ -20,6 +22,9 @@ from wavelet.waves.refusal import Feature
 
 MIN_WEIGHTS = 4096
 """A smaller layer does not pay for the Python code around it. An adapter of rank 8 on 512 features does."""
+_ROUNDED: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+"""The copies that a backward has yet to read, by the ids of their weights. Equal ones share their memory, as they do in
+autocast's cache, so that a layer in a loop keeps only one."""
 
 
 class WidenedProducts(Kernel):
@@ -47,7 +52,21 @@ def widened_product(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict
     if dtype is None or call.weight.numel() < MIN_WEIGHTS or not call.has_layer_shapes():
         return None
     ledger.used.add(WidenedProducts.feature)
-    return call.computed_by(WidenedProduct, dtype)
+    return call._replace(weight=_as_torch_saves_it(call, dtype)).computed_by(WidenedProduct, dtype)
+
+
+def _as_torch_saves_it(call: LinearCall, dtype: torch.dtype) -> Tensor:
+    """Return the weight for both the forward and the backward, which a later write changes only if it does in torch."""
+    weight = call.weight
+    with without_modes():
+        if weight.dtype == dtype:  # the view that ``F.linear`` takes outlasts an assignment to ``.data``
+            return weight.view_as(weight) if call.transposes else weight
+        rounded = weight.to(dtype)
+        with without_dispatch_modes():  # selective checkpointing must see the same operators when it recomputes
+            earlier = _ROUNDED.setdefault(id(weight), rounded)
+            if earlier is not rounded and earlier.dtype == dtype and torch.equal(earlier, rounded):
+                rounded.data = earlier.data
+        return rounded
 
 
 def _dtype_of_product(call: LinearCall) -> torch.dtype | None:
