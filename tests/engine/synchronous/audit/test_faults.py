@@ -236,6 +236,22 @@ def test_what_it_has_given_up_stays_off_after_resuming():
     assert "an audit has found the" in engine.schedule.reason
 
 
+def test_only_the_feature_at_fault_quotes_the_difference():
+    def loss(model, batch):
+        scale = 1 + (logits(model, batch) * strength).detach().amax(1)
+        return F.cross_entropy(pooled(model, batch) * scale, batch["classes"])
+
+    model, strength = Text(), 0.0
+    with wavelet.Wavelet(model, None, loss, audit=1, trim=False, skip=True) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+        assert engine.schedule.waves == 2
+        strength = 1.0
+        with pytest.warns(wavelet.ScheduleWarning, match="without the feature 'tokens'"):
+            assert_plain(engine, model, loss, texts(), path="split")
+    assert "there is one wave because this batch's audit has left that out" in engine.schedule.reason
+    assert engine.schedule.reason.count("an audit has found") == 1
+
+
 def test_after_a_mismatch_only_a_pass_lets_a_feature_stay():
     def compare(comparison, candidate):
         if now["weight"] and now.setdefault("first", candidate) is not candidate:

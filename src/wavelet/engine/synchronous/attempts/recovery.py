@@ -44,6 +44,7 @@ from wavelet.waves.skipping.experts import ExpertUnreached
 logger = logging.getLogger("wavelet")
 _MAX_FAILED_ALLOCATIONS = 5
 """Each halves the memory for activations. If a thirty-second of it cannot be had, something else is wrong."""
+_LEFT_OUT = "this batch's audit has left that out to look for a fault"
 
 
 class Recovery:
@@ -67,6 +68,7 @@ class Recovery:
         self._device = device
         self._planner = planner
         self._correction: Correction | None = None
+        self._suspect: Refusal | None = None  # the last feature that an audit has blamed
         self._num_failed_allocations = 0
         self._has_choice_faulted = False
         self._has_garbage = False
@@ -88,7 +90,7 @@ class Recovery:
         may_repeat = False
         try:
             if isinstance(error, AuditFailed):
-                self.retry.give_up([error.refusal])
+                self._after_audit(error.refusal)
                 may_repeat = True
             elif isinstance(error, AuditAgain):
                 may_repeat = True
@@ -120,6 +122,14 @@ class Recovery:
     def take_correction(self) -> Gradients | None:
         """After the last attempt, return what must be added to a gradient that other ranks have; usually None."""
         return None if self._correction is None else self._correction.take()
+
+    def _after_audit(self, refusal: Refusal) -> None:
+        """Give up a suspect. The one before it was not at fault, so its reason must not quote the difference."""
+        if refusal.code is Code.DIFFERENT_RESULT:
+            if self._suspect is not None:
+                self.retry.give_up([self._suspect._replace(text=_LEFT_OUT)])
+            self._suspect = refusal
+        self.retry.give_up([refusal])
 
     def _after_choosing(self, error: Exception) -> bool:
         if is_own_fault(error) and not self._has_choice_faulted:  # the plain way is chosen by the same code
