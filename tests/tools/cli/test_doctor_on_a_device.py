@@ -17,7 +17,7 @@ from tests.support.on_gpu import batch_of, loss, model_of
 
 def job():
     model = model_of("llama", device="cpu")
-    batches = [batch_of("llama", 0, 32)] * 4
+    batches = [batch_of("llama", seed, 32) for seed in range(4)]
     return wavelet.Job(model, torch.optim.SGD(model.parameters(), 0.1), loss, batches, samples_per_batch=32)
 """
 
@@ -45,6 +45,7 @@ def test_on_a_gpu_it_compares_six_ways_in_two_precisions():
         assert 0 < skipping["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
         assert bounded["peak_bytes"] < 0.6 * plain["peak_bytes"], (bounded, plain)
         exact = rows["tick-tock, exact", precision]
+        assert exact["reserved_bytes"] > 0
         assert "tick-tock over 4 batches" in exact["schedule"]
         assert exact["gradient_error"] < (1e-5 if precision == "float32" else 3e-2)
         assert "asynchronous" in rows["tick-tock, the paper's rule", precision]["schedule"]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle, islice
 from typing import Any
 
 import torch
@@ -24,21 +25,23 @@ from wavelet.engine.autotune import copies
 from wavelet.jobs import Job
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
+from wavelet.tools.report.gpu_memory import most_reserved
 from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.loss import split_result
 from wavelet.waves.memory.plan import BudgetError
 
 PLAIN, DEFAULT, ALWAYS, BUDGET = "plain loop", "default", "always skipping", "half the memory"
 EXACT, PAPERS_RULE = "tick-tock, exact", "tick-tock, the paper's rule"
-_COPIES = 4
-"""Of the batch whose gradient is compared under tick-tock. An engine's first two batches do not overlap."""
+_NUM_OVERLAPPED = 4
+"""The batches whose mean gradient is compared under tick-tock. An engine's first two batches do not overlap."""
 
 
 @dataclass(frozen=True)
 class WayResult:
     """What one way has given. The gradient's error is relative to the plain loop's, with dropout off.
 
-    An asynchronous rule has other gradients on purpose, so its error is None.
+    An asynchronous rule has other gradients on purpose, so its error is None. On a GPU the allocator keeps a pool for
+    each stream, so only ``reserved_bytes`` shows what a second one costs.
     """
 
     way: str
@@ -49,6 +52,7 @@ class WayResult:
     speed: Spread
     peak_bytes: int | None
     schedule: str
+    reserved_bytes: int | None = None
 
 
 class _Way:
@@ -70,14 +74,20 @@ class _Way:
             loss = split_result(self._job.loss(self._job.model, move(batch, self.device)))[0]
         loss.backward()
 
-    def gradient(self, batch: Any) -> Tensor | None:
+    def gradient_error(self, batches: Sequence[Any], plain: _Way) -> float | None:
+        """Return the distance from the plain loop's gradient of the first batch."""
+        return _relative_error(self.gradient(batches[:1]), plain.gradient(batches[:1]))
+
+    def gradient(self, batches: Sequence[Any]) -> Tensor:
+        """Return what is left in the model after these batches, with dropout off."""
         self._job.model.eval()
         try:
-            self.backward(batch)
+            self._run(batches)
         finally:
             self._job.model.train()
-        found = (each.grad for each in self._job.model.parameters() if each.grad is not None)
-        return torch.cat([each.to_dense().flatten().float().cpu() for each in found])
+        parameters = (parameter for parameter in self._job.model.parameters() if parameter.requires_grad)
+        found = (torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in parameters)
+        return torch.cat([gradient.flatten().float().cpu() for gradient in found])
 
     def seconds(self, batches: Sequence[Any]) -> float:
         self._wait()
@@ -100,6 +110,11 @@ class _Way:
         end = pool_stats()
         return None if start is None or end is None else end.peak - start.allocated
 
+    def reserved_bytes(self, batches: Sequence[Any]) -> int | None:
+        """Return the most that a GPU's allocator holds beyond the model's tensors; None on a CPU."""
+        self._job.model.zero_grad()
+        return most_reserved(partial(self._run, batches), self.device)
+
     def _run(self, batches: Sequence[Any]) -> None:
         for batch in batches:
             self.backward(batch)
@@ -112,8 +127,11 @@ class _Way:
 class _Overlapping(_Way):
     """Exact tick-tock, whose batches belong to one update."""
 
-    def backward(self, batch: Any) -> None:
-        self._run([batch] * _COPIES)
+    def gradient_error(self, batches: Sequence[Any], plain: _Way) -> float:
+        """The batches differ, since copies of one would hide memory that the next forward has overwritten."""
+        overlapped = list(islice(cycle(batches), _NUM_OVERLAPPED))
+        wanted = sum(plain.gradient([batch]) for batch in overlapped) / len(overlapped)
+        return _relative_error(self.gradient(overlapped), torch.as_tensor(wanted))
 
     def _run(self, batches: Sequence[Any]) -> None:
         assert self.engine is not None
@@ -124,7 +142,7 @@ class _Overlapping(_Way):
 class _Asynchronous(_Way):
     """The paper's rule."""
 
-    def gradient(self, batch: Any) -> None:
+    def gradient_error(self, batches: Sequence[Any], plain: _Way) -> None:
         return None
 
     def _run(self, batches: Sequence[Any]) -> None:
@@ -140,13 +158,12 @@ def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[
     for dtype in (None, torch.bfloat16) if is_gpu and torch.cuda.is_bf16_supported() else (None,):
         precision = "float32" if dtype is None else "bf16"
         with _ways(job, batches, dtype, tell) as ways:
-            wanted, errors = ways[PLAIN].gradient(batches[0]), {}
-            assert wanted is not None
+            errors = {}
             for name, way in list(ways.items()):
                 tell(f"Running {precision}, {name}.")
                 try:
-                    if (found := way.gradient(batches[0])) is not None:
-                        errors[name] = float((found - wanted).norm() / wanted.norm())
+                    if (gradient_error := way.gradient_error(batches, ways[PLAIN])) is not None:
+                        errors[name] = gradient_error
                     way.seconds(batches)  # the checks run here
                 except BudgetError as error:
                     tell(f"That is left out: {error}")
@@ -163,7 +180,12 @@ def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[
                     Spread.of(speedups(times[name], over=times[PLAIN])),
                     way.peak_bytes(batches),
                     "" if way.engine is None else str(way.engine.schedule),
+                    way.reserved_bytes(batches),
                 )
+
+
+def _relative_error(found: Tensor, wanted: Tensor) -> float:
+    return float((found - wanted).norm() / wanted.norm())
 
 
 def _turn(ways: dict[str, _Way], batches: Sequence[Any], name: str, _: int) -> float:

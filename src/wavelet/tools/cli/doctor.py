@@ -111,7 +111,7 @@ def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayR
         cells = (
             *(each.way, each.precision, error if each.is_right else f"{error} (wrong)"),
             *(f"{each.milliseconds.median:.1f}", "{:.2f} ({:.2f}–{:.2f})".format(*each.speed)),
-            *(mebibytes(each.peak_bytes), each.schedule),
+            *(mebibytes(each.reserved_bytes or each.peak_bytes), each.schedule),
         )
         print(f"| {' | '.join(cells)} |")
     return outcomes

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,6 +15,7 @@ import torch
 from wavelet.devices.allocator import MemoryReuse, pool_stats, reset_peak
 from wavelet.engine import Wavelet
 from wavelet.exchange import Alone
+from wavelet.tools.report.gpu_memory import most_reserved
 from wavelet.tools.report.style import Colours, axis, layout, plain, rounded
 
 if TYPE_CHECKING:
@@ -36,12 +38,14 @@ class Usage(NamedTuple):
         allocated: the most bytes beyond those at the start, since the reading before.
         processor_seconds: of all threads, from the start. A thread that spins while it waits counts as busy.
         schedule: that of the work's last batch.
+        reserved: on a GPU, the most bytes that the allocator has held for it, which counts the pool of each stream.
     """
 
     seconds: list[float]
     allocated: list[int]
     processor_seconds: list[float]
     schedule: str = ""
+    reserved: int | None = None
 
     def busy_cores(self) -> tuple[list[float], list[float]]:
         """Return the middle of each window of time, and the mean number of busy cores in it."""
@@ -103,14 +107,19 @@ def usage_of_waves(job: Job, batches: Sequence[Any], **options: Any) -> dict[str
             for name, waves in {ONE_WAVE: 1, TWO_WAVES: 2}.items()
         }
 
+        def add_up(engine: Wavelet) -> None:
+            engine.backward_many(batches)
+            job.model.zero_grad()
+
         def record(engine: Wavelet) -> Usage:
             usage = record_usage(lambda: engine.backward_many(batches), device)
             job.model.zero_grad()
             return usage._replace(schedule=str(engine.schedule))
 
         _audited, *rounds = ({name: record(engine) for name, engine in engines.items()} for _ in range(1 + _ROUNDS))
+        reserved = {name: most_reserved(partial(add_up, engine), device) for name, engine in engines.items()}
     by_time = {name: sorted((found[name] for found in rounds), key=lambda usage: usage.seconds[-1]) for name in engines}
-    return {name: usages[_ROUNDS // 2] for name, usages in by_time.items()}
+    return {name: usages[_ROUNDS // 2]._replace(reserved=reserved[name]) for name, usages in by_time.items()}
 
 
 def usage_figure(usages: dict[str, Usage], colours: Colours) -> dict[str, Any]:

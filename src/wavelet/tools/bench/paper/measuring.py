@@ -52,6 +52,9 @@ def measure(systems: Mapping[str, PaperSystem], device: torch.device, rounds: in
     rows = {}
     for name, system in systems.items():
         seconds, peaks = zip(*turns[name], strict=True)
+        if device.type == "cuda":  # the timed turns find what all systems have reserved, which keeps them fast
+            torch.cuda.empty_cache()
+            peaks = (_turn(system, device)[1],)
         rows[name] = {
             "seconds_per_sample": [turn / system.samples for turn in seconds],
             "step_bytes": None if None in peaks else max(peaks),
@@ -92,8 +95,8 @@ def _begin_peak(device: torch.device) -> int | None:
 
 
 def _peak(device: torch.device) -> int:
-    if device.type == "cuda":
-        return torch.cuda.max_memory_allocated(device)
+    if device.type == "cuda":  # each stream has a pool of its own, which the allocated bytes do not show
+        return torch.cuda.max_memory_reserved(device)
     stats = pool_stats()
     assert stats is not None
     return stats.peak
