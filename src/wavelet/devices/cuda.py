@@ -241,6 +241,13 @@ class TwoStreams(Streams):
             stack.enter_context(torch.cuda.stream(self._streams[index % 2]))
             yield
 
+    def keep_for_backward(self, tensors: Iterable[Tensor]) -> None:
+        # The allocator knows only the stream on which a tensor was made, which is the other one for a cached table.
+        stream = torch.cuda.current_stream(self._device)
+        for tensor in tensors:
+            if not tensor.is_cpu:
+                tensor.record_stream(stream)
+
     def mark(self) -> object:
         event = torch.cuda.Event()
         event.record(torch.cuda.current_stream(self._device))

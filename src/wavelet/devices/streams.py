@@ -30,6 +30,9 @@ class Streams:
         """Surround its backward, which adds to the gradient of each leaf after the earlier backwards have."""
         return nullcontext()
 
+    def keep_for_backward(self, tensors: Iterable[Tensor]) -> None:
+        """Keep the memory of what this forward has saved from any other wave, until its backward has run."""
+
     def mark(self) -> object:
         """Return what `follow` needs to wait for all that this wave has launched so far."""
         return None

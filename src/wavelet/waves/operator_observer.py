@@ -47,7 +47,10 @@ BeforeCall = Callable[[Any, Any, dict[str, Any]], None]
 """Takes a function of torch, and its positional and named arguments."""
 
 BACKWARDS = frozenset({Tensor.backward, torch.autograd.backward, torch.autograd.grad})
-_AUGMENTED = ("setitem", "iadd", "isub", "imul", "itruediv", "idiv", "ifloordiv", "imod", "ipow", "iand", "ior", "ixor")
+_AUGMENTED = (
+    *("setitem", "iadd", "isub", "imul", "itruediv", "idiv", "ifloordiv", "imod", "ipow"),
+    *("iand", "ior", "ixor", "ilshift", "irshift"),
+)
 _KEEP_VALUES = frozenset({"requires_grad_", "share_memory_", "detach_"})
 """These are named as in-place operators are, but write no values."""
 _FROM_END = "negative positions"
@@ -59,7 +62,7 @@ _local = threading.local()
 def _in_place_functions() -> set[Any]:
     """Return the functions that write to their first argument, which is a list for those named ``_foreach_``."""
     functions = {getattr(Tensor, f"__{name}__") for name in _AUGMENTED}
-    for owner in (Tensor, torch, nn.init):
+    for owner in (Tensor, torch, nn.init, nn.functional):
         names = (name for name in dir(owner) if name.endswith("_") and not name.endswith("__"))
         functions.update(getattr(owner, name) for name in names if name not in _KEEP_VALUES)
     return functions
@@ -72,7 +75,7 @@ _ASSIGN_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 _GET_GRADIENT = Tensor.grad.__get__  # type: ignore[union-attr]
 _TO_NUMPY = frozenset({Tensor.numpy, Tensor.__array__})
 _LOOKED_INTO = WRITERS | BACKWARDS | _ALIASES | _TO_NUMPY | {*KIND_OF_FUNCTION, Tensor.__getitem__, _GET_GRADIENT}
-"""The functions whose arguments matter, beside any call with ``out=``."""
+"""The functions whose arguments matter, beside any call with ``out=`` or ``inplace=True``."""
 
 
 def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
@@ -86,15 +89,20 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
     site = frame and (func, id(frame.f_code), frame.f_lasti, torch.is_grad_enabled())
     if site not in observer.settled_sites:  # each layer repeats the calls of the first
         observer.note_site(site, frame, func, args, kwargs)
-    if func in _LOOKED_INTO or "out" in kwargs:
+    if func in _LOOKED_INTO or "out" in kwargs or kwargs.get("inplace"):
         with without_modes():
             observer.see(func, args, kwargs)
+
+
+def is_write(func: Any, kwargs: dict[str, Any]) -> bool:
+    """Whether a call says by its name or its options that it changes one of its arguments."""
+    return func in WRITERS or "out" in kwargs or bool(kwargs.get("inplace"))
 
 
 def written_by(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Tensor]:
     """Return the dense tensors that a call is about to write to."""
     targets = [*_listed(kwargs.get("out"))]
-    if func in WRITERS:
+    if func in WRITERS or kwargs.get("inplace"):
         targets += _listed(args[0] if args else kwargs.get("tensor"))  # ``nn.init`` passes its tensor by name
     return list(filter(has_own_storage, targets))
 

@@ -11,6 +11,7 @@ CUDA = "devices/cuda.py"
 TESTS = "tests/engine/synchronous/overlap"
 GUARDS = f"{TESTS}/test_guards.py"
 DISTURBS = f"{GUARDS}::test_a_forward_that_would_disturb_the_backward"
+CARRIED = f"{GUARDS}::test_a_write_to_a_state_that_is_carried_over"
 ORDERED = f"{TESTS}/test_streams.py::test_everything_is_ordered[native]"
 VALLEY = f"{TESTS}/test_memory.py::test_two_waves_stay_within_a_quarter_above_one"
 
@@ -23,7 +24,7 @@ MUTANTS = [
     Mutant(
         "overlap-write",
         HAZARDS,
-        "if func in WRITERS or func",
+        "if is_write(func, kwargs) or func",
         "if func",
         f"{DISTURBS}[writes_through_data]",
     ),
@@ -103,8 +104,8 @@ MUTANTS = [
     Mutant(
         "overlap-data",
         HAZARDS,
-        " or func in _AS_GOOD_AS_WRITES or",
-        " or",
+        " or func in _AS_GOOD_AS_WRITES:",
+        ":",
         f"{DISTURBS}[replaces_the_data_of_a_tensor]",
     ),
     Mutant(
@@ -127,6 +128,42 @@ MUTANTS = [
         "if not storages.isdisjoint(self._weights):",
         "if False:",
         f"{GUARDS}::test_no_audit_writes_to_a_weight_through_numpy",
+    ),
+    Mutant(
+        "overlap-activations",
+        HAZARDS,
+        "for tensor in saved.activations:",
+        "for tensor in (tensor for tensor in saved.activations if tensor.grad_fn is None):",
+        f"{CARRIED}[index]",
+    ),
+    Mutant(
+        "overlap-inplace-option",
+        "waves/operator_observer.py",
+        'if func in WRITERS or kwargs.get("inplace"):',
+        "if func in WRITERS:",
+        f"{CARRIED}[inplace=True]",
+    ),
+    Mutant(
+        "overlap-operators",
+        HAZARDS,
+        "self._require_unread(storages_of(_written_without_saying(func, args, kwargs)))",
+        "pass",
+        f"{CARRIED}[operator]",
+    ),
+    Mutant("overlap-norms", HAZARDS, "func in _NORMS or ", "", f"{DISTURBS}[scales_by_running_statistics]"),
+    Mutant(
+        "overlap-audit-integers",
+        AUDIT,
+        "else buffer.double()",
+        "else buffer",
+        f"{GUARDS}::test_the_audit_finds_a_forward_that_reads_what_the_backward_before_it_writes[buffers]",
+    ),
+    Mutant(
+        "streams-saved",
+        CUDA,
+        "if not tensor.is_cpu:\n                tensor.record_stream(stream)\n\n    def mark",
+        "pass\n\n    def mark",
+        f"{TESTS}/test_streams.py::test_no_forward_takes_the_memory_of_a_cached_table_that_a_backward_reads",
     ),
     Mutant("streams-additions", CUDA, "self.follow(self._last_additions.get(id(leaf)))", "pass", ORDERED),
     Mutant("streams-forwards", CUDA, "self.follow(self._last_forward)", "pass", ORDERED),

@@ -68,10 +68,18 @@ def saved_tensors(node: Any) -> list[Tensor]:
 
 
 def running_statistics(node: Any) -> list[Tensor]:
-    """Return those that a node of BatchNorm has saved. Its backward reads them only if it was not ``training``."""
-    if "BatchNorm" not in type(node).__name__ or not hasattr(node, "_saved_training"):
+    """Return those that a node of BatchNorm, or of its derivative, has saved."""
+    if "BatchNorm" not in type(node).__name__ or not hasattr(node, "_saved_running_mean"):
         return []
     return [tensor for tensor in (node._saved_running_mean, node._saved_running_var) if tensor is not None]
+
+
+def reads_running_statistics(node: Any) -> bool:
+    """Return whether the backward of such a node reads them, which it does unless the layer was in training mode."""
+    for flag in ("_saved_training", "_saved_train", "_saved_update"):
+        if hasattr(node, flag):
+            return not getattr(node, flag)
+    return any(word in type(node).__name__ for word in ("NoUpdate", "NoTraining"))  # the others are only for training
 
 
 def saved(node: Any, name: str) -> Any:

@@ -2,7 +2,8 @@
 
 In the plain loop that backward has ended when the forward begins. Beside it, the forward must not:
 
-1. Write to a tensor that the backward reads, as ``self.codebook.data.lerp_(means, 0.01)`` does, or replace its data.
+1. Write to memory that the backward reads, as ``self.codebook.data.lerp_(means, 0.01)`` does, or replace its data. That
+   includes activations, which the next forward reaches if it carries a state over.
 2. Read or write a ``.grad``, or run a backward of its own.
 3. Freeze or change a parameter.
 4. Register a gradient hook, which would run beside the next forward.
@@ -22,10 +23,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch.interception import without_modes
+from wavelet._utils._torch.schemas import is_operator, mutable_arguments
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.host import Alarms
 from wavelet.waves.checks.sandbox import OWN_BACKWARD
-from wavelet.waves.operator_observer import WRITERS, has_own_storage, written_by
+from wavelet.waves.operator_observer import has_own_storage, is_write, written_by
 from wavelet.waves.overlap.saved import SavedByNode
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
 
@@ -46,6 +48,7 @@ _ON_PARAMETERS = {
     Tensor.requires_grad_: _CHANGES_PARAMETER,
 }
 _MAY_RENORMALIZE = frozenset({F.embedding, F.embedding_bag})
+_NORMS = frozenset({F.batch_norm, F.instance_norm})
 _AS_GOOD_AS_WRITES = frozenset({Tensor.data.__set__, Tensor.numpy, Tensor.__array__})  # type: ignore[attr-defined]
 """The first gives a saved tensor other memory. The others hand its memory to NumPy, whose writes no call shows."""
 
@@ -69,10 +72,10 @@ class Hazards:
             self._storages.update(storages_of(saved.parameters))  # some may be outside the model
             hidden = list(saved.statistics)
             for tensor in saved.activations:
-                if tensor.grad_fn is None:  # no later forward can write to any other
-                    self._storages.add(storage := tensor.untyped_storage())
-                    if not storage.resizable():  # its memory is not torch's, as that of a NumPy array
-                        hidden.append(tensor.detach())
+                storage = tensor.untyped_storage()
+                self._storages.add(storage)
+                if not storage.resizable():  # its memory is shared with a NumPy array, or is not torch's
+                    hidden.append(tensor.detach())
             self._copies += ((tensor, tensor.clone()) for tensor in hidden)
 
     def before_call(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
@@ -83,14 +86,15 @@ class Hazards:
             _refuse(_ON_PARAMETERS[func])
         if func in _MAY_RENORMALIZE and kwargs.get("max_norm") is not None:
             _refuse(_RENORMALIZES)
-        if func in WRITERS or func in _AS_GOOD_AS_WRITES or "out" in kwargs:
+        if is_write(func, kwargs) or func in _AS_GOOD_AS_WRITES:
             with without_modes():
-                targets = args[:1] if func in _AS_GOOD_AS_WRITES else written_by(func, args, kwargs)
-                storages = storages_of(targets)
+                storages = storages_of(args[:1] if func in _AS_GOOD_AS_WRITES else written_by(func, args, kwargs))
             if not storages.isdisjoint(self._weights):
                 _refuse(_CHANGES_PARAMETER)
-            if any(storage in self._storages for storage in storages):
-                _refuse(_WRITES)
+            self._require_unread(storages)
+        elif func in _NORMS or is_operator(func):
+            with without_modes():
+                self._require_unread(storages_of(_written_without_saying(func, args, kwargs)))
 
     def after_forward(self, alarms: Alarms) -> None:
         """Look for the writes that no call has shown. The backward may have read what they wrote."""
@@ -99,10 +103,23 @@ class Hazards:
         for tensor, earlier in self._copies:
             alarms.add((tensor != earlier).any(), lambda: _refuse(_WRITES))
 
+    def _require_unread(self, storages: Iterable[torch.UntypedStorage]) -> None:
+        if any(storage in self._storages for storage in storages):
+            _refuse(_WRITES)
+
 
 def storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
     """Return the storages of those that are dense."""
     return {tensor.untyped_storage() for tensor in tensors if has_own_storage(tensor)}
+
+
+def _written_without_saying(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
+    """Return the running statistics that one of `_NORMS` updates, or what an operator of ``torch.ops`` may write to."""
+    if func is F.batch_norm:
+        return list(args[1:3]) if kwargs["training"] else []
+    if func is F.instance_norm:
+        return [kwargs["running_mean"], kwargs["running_var"]] if kwargs["use_input_stats"] else []
+    return mutable_arguments(func, args, kwargs)
 
 
 def _refuse(refusal: Refusal) -> NoReturn:

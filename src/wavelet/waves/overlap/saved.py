@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from wavelet._utils._torch.autograd import node_number, running_statistics, saved, saved_tensors
+from wavelet._utils._torch.autograd import node_number, reads_running_statistics, running_statistics, saved_tensors
 from wavelet._utils._torch.tensors import base_of, without_dispatch_modes
 from wavelet.waves.graph import Graph
 from wavelet.waves.operator_observer import has_own_storage
@@ -29,6 +29,11 @@ class SavedByNode(NamedTuple):
     statistics: list[Tensor]
     activations: list[Tensor]
 
+    @property
+    def tensors(self) -> list[Tensor]:
+        """All of them."""
+        return [*self.parameters, *self.statistics, *self.activations]
+
 
 def saved_by_nodes(graph: Graph, first_node: int) -> list[SavedByNode]:
     """Return what the nodes have saved, in the order of a forward that began with the node of this number."""
@@ -38,7 +43,7 @@ def saved_by_nodes(graph: Graph, first_node: int) -> list[SavedByNode]:
             if not (tensors := saved_tensors(node)):
                 continue
             statistics = running_statistics(node)
-            read = [] if not statistics or saved(node, "training") else statistics
+            read = statistics if statistics and reads_running_statistics(node) else []
             entry = SavedByNode(node, node_number(node) - first_node, [], read, [])
             for tensor in tensors:
                 base = base_of(tensor)

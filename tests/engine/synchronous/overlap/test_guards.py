@@ -6,6 +6,7 @@ import numpy
 import pytest
 import torch
 from torch import nn
+from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
@@ -150,7 +151,56 @@ def catches_the_refusal():
     return loss
 
 
+def carrying_a_state(reset):
+    """The backward reads the state as an activation, and the next forward changes it before it uses it."""
+
+    def make_loss():
+        states = [torch.zeros(6, 8, 8, 8)]
+
+        def loss(model, batch):
+            reset(states[0])
+            hidden = (model[0](batch["images"]) + states[0]).tanh()
+            states[0] = hidden.data
+            return classify(model[1:], batch | {"images": hidden})
+
+        return loss
+
+    return make_loss
+
+
+RESETS = {
+    "index": lambda state: state.__setitem__(0, 0),
+    "inplace=True": lambda state: F.relu(state, inplace=True),
+    "functional": F.elu_,
+    "operator": lambda state: torch.ops.aten.mul_(state, 0.5),
+    "overload": lambda state: torch.ops.aten.neg.out(state, out=state),
+    "numpy": lambda state: state.numpy().fill(0),
+}
+
+
+@pytest.mark.without_audits("the audit of a pair might find the race too")
+@pytest.mark.parametrize("how", RESETS)
+def test_a_write_to_a_state_that_is_carried_over(how):
+    schedules = compare(cnn(), carrying_a_state(RESETS[how]), [update_of(0, 5)], audit=None, microbatches=1)
+    assert overlaps(schedules) == [[1] * 5]
+    assert WRITES in schedules[-1][-1].reason
+
+
+def test_a_state_that_is_carried_over_and_only_read_overlaps():
+    schedules = compare(cnn(), carrying_a_state(lambda _: None), [update_of(0, 5)], microbatches=1)
+    assert overlaps(schedules) == [[1, 1, 3, 3, 3]]
+
+
+def scales_by_running_statistics():
+    def loss(model, batch):
+        hidden = model[:2](batch["images"]) * model[1].running_var.view(8, 1, 1).data
+        return classify(model[2:], batch | {"images": hidden})
+
+    return loss
+
+
 HAZARDS = {
+    scales_by_running_statistics: WRITES,
     writes_through_data: WRITES,
     writes_through_numpy: WRITES,
     trains_then_evaluates: WRITES,
@@ -188,8 +238,8 @@ def test_an_embedding_that_renormalizes_its_weight():
 
 def test_a_write_to_a_parameter_that_no_call_shows():
     def loss(model, batch):
-        with torch.no_grad():
-            torch.ops.aten.mul_.Scalar(model[3].weight, 0.9)
+        with torch.no_grad(), torch._C.DisableTorchFunction():  # as in an extension
+            model[3].weight.mul_(0.9)
         return classify(model, batch)
 
     with wavelet.Wavelet(cnn(), None, loss, microbatches=1) as engine:
@@ -234,9 +284,9 @@ def test_batches_that_bring_a_graph_of_their_own():
     assert_close(gradient(overlapped), wanted)
 
 
-def test_the_audit_finds_what_no_guard_does(monkeypatch):
-    """The first forward's backward is held back until the second forward has ended, so the race has one outcome."""
-    monkeypatch.setattr(Hazards, "after_forward", lambda *_: None)
+@pytest.fixture
+def _late_backwards(monkeypatch):
+    """The first forward's backward is held back until the second forward has ended, so a race has one outcome."""
     run = OverlappedBatches.run
 
     def run_backwards_last(self, schedule):
@@ -248,9 +298,34 @@ def test_the_audit_finds_what_no_guard_does(monkeypatch):
 
     monkeypatch.setattr(OverlappedBatches, "run", run_backwards_last)
     monkeypatch.setattr("wavelet.waves.overlap.valley.MARGIN", 10)
+
+
+@pytest.mark.usefixtures("_late_backwards")
+def test_the_audit_finds_what_no_guard_does(monkeypatch):
+    monkeypatch.setattr(Hazards, "after_forward", lambda *_: None)
     schedules = compare(cnn(), writes_through_numpy, UPDATES[:2])
     assert overlaps(schedules) == [[1] * 4] * 2
     assert "an audit has found that to change the gradient" in schedules[-1][-1].reason
+
+
+@pytest.mark.usefixtures("_late_backwards")
+@pytest.mark.parametrize("name", ["loss", "buffers"])
+def test_the_audit_finds_a_forward_that_reads_what_the_backward_before_it_writes(name):
+    """A hook on a node counts the backwards, and the gradient does not depend on that count."""
+
+    def loss(model, batch):
+        value = classify(model, batch)
+        value.grad_fn.register_prehook(lambda _: model.backwards.append(None))
+        if name == "loss":
+            return value + len(model.backwards)
+        model.seen.fill_(len(model.backwards))
+        return value
+
+    model = cnn()
+    model.backwards, model.seen = [], nn.Buffer(torch.zeros((), dtype=torch.int64))
+    schedules = compare(model, lambda: loss, UPDATES[:1], microbatches=1)
+    assert overlaps(schedules) == [[1] * 4]
+    assert f"an audit has found that to change the {name}" in schedules[-1][-1].reason
 
 
 def test_a_pair_that_is_not_finite_permits_nothing():

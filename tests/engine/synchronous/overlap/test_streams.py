@@ -1,7 +1,11 @@
 """Two CUDA streams: their order on the stand-in, and their gradient on the emulated GPU."""
 
+from functools import lru_cache
+from unittest import mock
+
 import pytest
 import torch
+from torch import nn
 
 import wavelet
 from tests.devices.cuda_stand_in import install
@@ -9,6 +13,9 @@ from tests.emulated_cuda.worker import on_cuda
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
 from wavelet.devices.cuda import TwoStreams
+from wavelet.engine.synchronous.overlap import overlapper
+from wavelet.tools.bench.paper import measuring
+from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS
 
 from .cases import assert_same_buffers, classify, cnn, update_of
 
@@ -64,6 +71,57 @@ def test_a_forward_waits_for_the_backward_before_it_only_to_share_memory(machine
     train(machine, streams="separate")
     num_parameters = len(list(cnn().parameters()))
     assert (unawaited[-1] > num_parameters) == (backend == "native")
+
+
+def test_no_forward_takes_the_memory_of_a_cached_table_that_a_backward_reads(machine):
+    """The table is made on one stream, saved by the next batch on the other, and evicted by the batch after that."""
+
+    @lru_cache(maxsize=1)
+    def rotation(length):
+        return torch.arange(length, dtype=torch.float32)[:, None].cos()
+
+    def loss(model, batch):
+        return model[1](model[0](batch) * rotation(batch.size(1))).square().mean()
+
+    with machine.on(machine.default):
+        model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+        with wavelet.Wavelet(model, None, loss, streams="separate") as engine:
+            for _ in range(2):
+                engine.backward_many([torch.randn(4, length, 8) for length in (6, 6, 7, 7)])
+    assert engine.schedule.batches == 4
+    assert machine.faults == []
+
+
+def test_the_bench_reports_what_each_stream_reserves(machine, monkeypatch):
+    for name in ("synchronize", "reset_peak_memory_stats", "memory_allocated", "empty_cache"):
+        monkeypatch.setattr(torch.cuda, name, getattr(machine.cuda, name))
+    monkeypatch.setattr(torch.cuda, "max_memory_reserved", lambda _: machine.reserved)
+
+    def step_bytes(streams):
+        model, batches = nn.Sequential(*(nn.Linear(16, 16) for _ in range(12))), [torch.randn(1024, 16)] * 4
+        options = {"microbatches": 1, "audit": None, "streams": streams}
+        with wavelet.Wavelet(model, None, lambda model, batch: model(batch).mean(), **options) as engine:
+            system = measuring.PaperSystem(lambda: engine.backward_many(batches), 1, model, engine)
+            return measuring.measure({streams: system}, torch.device("cuda"), 1)[streams]["step_bytes"]
+
+    with machine.on(machine.default):
+        assert 1.7 * step_bytes("shared") < step_bytes("separate")
+
+
+@on_cuda
+def test_the_audit_allows_for_an_autocast_inside_the_model():
+    def loss(model, batch):
+        with torch.autocast("cuda", torch.bfloat16):
+            return model(batch).float().square().mean()
+
+    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)).cuda()
+    with (
+        mock.patch.object(overlapper, "audit_pair", wraps=overlapper.audit_pair) as audit_pair,
+        wavelet.Wavelet(model, None, loss, streams="separate") as engine,
+    ):
+        engine.backward_many([torch.randn(4, 8) for _ in range(4)])
+    assert engine.schedule.batches == 2
+    assert audit_pair.call_args.args[-1] == TOLERANCE_IN_16_BITS
 
 
 def test_without_the_option_a_gpu_has_one_stream(machine):

@@ -10,13 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from torch import Tensor
+
 from wavelet.devices import Cpu, Device, move
 from wavelet.devices.streams import Streams
 from wavelet.engine.synchronous.attempts.attempt import Workspace
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences, kept
 from wavelet.engine.synchronous.audit.runs import buffers_of, projection_of, traceless
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.loss import is_autocast, run_loss
+from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
@@ -41,25 +43,39 @@ def measure_cost(workspace: Workspace, device: Device, context: BatchContext) ->
 
 
 def audit_pair(
-    workspace: Workspace, device: Device, streams: Streams, pair: Sequence[ChosenBatch], schedule: Schedule
+    workspace: Workspace,
+    device: Device,
+    streams: Streams,
+    pair: Sequence[ChosenBatch],
+    schedule: Schedule,
+    tolerance: float,
 ) -> None:
     """Raise `Refused` unless the schedule gives two batches the results that they have without it."""
     in_turn = (action._replace(wave=None, after=()) for action in schedule.actions if action.kind != "weights")
-    wanted = _outcome(workspace, device, Streams(), pair, replace(schedule, waves=1, actions=tuple(in_turn)))
-    if not wanted.is_finite:
+    wanted = _outcomes(workspace, device, Streams(), pair, replace(schedule, waves=1, actions=tuple(in_turn)))
+    if not all(outcome.is_finite for outcome in wanted):
         text = "they could not be audited, as the loss or its gradient is not finite"
         raise Refused(Code.NOT_AUDITED, text, Feature.OVERLAP, Scope.UNTIL_RETRY)
-    found = _outcome(workspace, device, streams, pair, schedule)
-    errors = differences(workspace.model.module, found, wanted, ())
-    name = max(errors, key=errors.__getitem__)
-    if errors[name] > _tolerance(workspace, device):
-        text = f"an audit has found that to change the {name} by {errors[name]:.2g} of its size"
-        raise Refused(Code.DIFFERENT_RESULT, text, Feature.OVERLAP, Scope.FOREVER)
+    found = _outcomes(workspace, device, streams, pair, schedule)
+    for ours, plain in zip(found, wanted, strict=True):
+        errors = differences(workspace.model.module, ours, plain, ())
+        name = max(errors, key=errors.__getitem__)
+        if errors[name] > tolerance:
+            text = f"an audit has found that to change the {name} by {errors[name]:.2g} of its size"
+            raise Refused(Code.DIFFERENT_RESULT, text, Feature.OVERLAP, Scope.FOREVER)
 
 
-def _outcome(
+def tolerance_on(device: Device, *, has_16_bits: bool) -> float:
+    """Return that of `audit_pair`. A CPU repeats its rounding, whereas a GPU's atomic additions come in any order."""
+    if has_16_bits:
+        return TOLERANCE_IN_16_BITS
+    return TOLERANCE if isinstance(device, Cpu) else TOLERANCE_ON_GPU
+
+
+def _outcomes(
     workspace: Workspace, device: Device, streams: Streams, pair: Sequence[ChosenBatch], schedule: Schedule
-) -> BatchOutcome:
+) -> list[BatchOutcome]:
+    """Return the gradient and the buffers after both batches, and then the loss of each."""
     model = workspace.model
     trials = [
         ChosenBatch(
@@ -77,14 +93,13 @@ def _outcome(
         work.run(schedule)
         if work.failure is not None:
             raise work.failure
-        loss = sum(attempt.gradient.shares.loss().item() for attempt in work.attempts)
+        buffers = (buffer if buffer.is_floating_point() else _countable(buffer) for buffer in buffers_of(model))
         # Any other leaf may be made anew by each forward, so that it has no counterpart in the other run.
-        return BatchOutcome(loss, {}, projection_of(model.parameters), kept(buffers_of(model), None), {}, None)
+        of_both = BatchOutcome(0.0, {}, projection_of(model.parameters), kept(buffers, None), {}, None)
+        losses = (attempt.gradient.shares.loss().item() for attempt in work.attempts)
+        return [of_both, *(BatchOutcome(loss, {}, {}, (), {}, None) for loss in losses)]
 
 
-def _tolerance(workspace: Workspace, device: Device) -> float:
-    """A CPU repeats its own rounding, whereas a GPU's atomic additions come in any order."""
-    model = workspace.model
-    if is_autocast(model, workspace.options) or any(parameter.element_size() == 2 for parameter in model.parameters):
-        return TOLERANCE_IN_16_BITS
-    return TOLERANCE if isinstance(device, Cpu) else TOLERANCE_ON_GPU
+def _countable(buffer: Tensor) -> Tensor:
+    """`differences` leaves integers to rounding, but both sides run the same forwards here."""
+    return buffer if buffer.is_complex() else buffer.double()

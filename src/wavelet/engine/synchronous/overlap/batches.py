@@ -153,6 +153,7 @@ class OverlappedBatches:
         nodes = [] if graph is None else saved_by_nodes(graph, gates.first_node)
         leaves = [] if graph is None else list(graph.leaves.values())
         self.gradients.set_aside(leaves)  # the loss may train tensors outside the model
+        self._streams.keep_for_backward(tensor for saved in nodes for tensor in saved.tensors)
         self._hazards.append(Hazards(nodes, self._weights))
         self._valley = Valley(nodes, gates.stops, turns, self._streams)
         self._largest = max(self._largest, self._valley.peak)

@@ -21,7 +21,7 @@ from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.overlap.audit import audit_pair, measure_cost
+from wavelet.engine.synchronous.overlap.audit import audit_pair, measure_cost, tolerance_on
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
 from wavelet.engine.synchronous.overlap.verdict import OverlapVerdict
 from wavelet.engine.synchronous.ranks.peers import Peers
@@ -108,7 +108,7 @@ class Overlapper:
         chosen: list[ChosenBatch] = []
         described: list[Schedule] = []
         try:
-            if self._predicts_gain and self._cost_of(first) is None:
+            if self._needs_cost() and self._cost_of(first) is None:
                 self._runner.point_at(first)
                 with self._runner.auditor.timing():
                     verdict.note_cost(measure_cost(self._runner.workspace, self._device, first))
@@ -172,6 +172,15 @@ class Overlapper:
             return _CONVOLUTIONAL
         return _SATURATED if measured.saturates_beside_another(context.elements, threads) else None
 
+    def _needs_cost(self) -> bool:
+        """On a GPU no other check may have run, and an audit must know whether the forward casts to 16 bits."""
+        return self._predicts_gain or (not self._is_cpu and self._options.tuning.audit is not None)
+
+    def _has_16_bits(self, context: BatchContext) -> bool:
+        """A trainer puts its autocast inside the model's forward, where only a forward shows it."""
+        measured = self._cost_of(context)
+        return self._runner.chooser.fast_paths.has_16_bits(context) or (measured is not None and measured.casts_weights)
+
     def _cost_of(self, context: BatchContext) -> cost.Cost | None:
         own = self._verdicts.get(context.kind)
         if own is not None and own.cost is not None:
@@ -189,8 +198,10 @@ class Overlapper:
         setting = self._options.tuning.audit
         if setting is not None:
             self._runner.auditor.count_comparison()
+            schedule = self._schedule(len(pair))
+            tolerance = tolerance_on(self._device, has_16_bits=self._has_16_bits(first))
             with self._runner.auditor.timing():
-                audit_pair(self._runner.workspace, self._device, self._streams, pair, self._schedule(len(pair)))
+                audit_pair(self._runner.workspace, self._device, self._streams, pair, schedule, tolerance)
         verdict.accept(first.number, setting if isinstance(setting, int) else None)
 
     def _run_chosen(
