@@ -24,6 +24,7 @@ _BASE_ERRORS = {"Refused"}
 _REFUSING_CALLS = (
     "ledger.stop",
     "ledger.note",
+    "ledger.note_read",
     "ledger.forgo",
     "Split.whole",
     "BatchChoice.plain",

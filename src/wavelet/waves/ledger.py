@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
@@ -71,6 +71,8 @@ class Ledger:
         masked_calls: the numbers of the autograd nodes of each call that has skipped by a mask which the loss made.
         paddings: where the features of calls are padded, which the batch shows only at another resolution.
         kept_in: the attributes of modules in which the forward has kept values.
+        padding_uses: the names of the uses of padding that an audit must have seen, by the name of that padding.
+        read_paddings: the names of those paddings that the loss has been found to read.
         failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that only a GPU knows of so far. They must be read before the last `verify`.
     """
@@ -101,6 +103,8 @@ class Ledger:
         self.masked_calls: list[range] = []
         self.paddings: list[Tensor] = []
         self.kept_in: set[str] = set()
+        self.padding_uses: dict[str, set[str]] = {}
+        self.read_paddings: set[str] = set()
         self.failure: Refusal | None = None
         self.alarms = Alarms()
 
@@ -165,12 +169,22 @@ class Ledger:
         """Record values of which only an audit can show that they do not depend on skipped tokens."""
         self.kept_in |= places
 
+    def note_padding_uses(self, by_padding: Mapping[str, set[str]]) -> None:
+        """Record those of a forward."""
+        for padding, uses in by_padding.items():
+            self.padding_uses.setdefault(padding, set()).update(uses)
+
     def note(self, code: Code, text: str, part: Feature = TOKENS) -> None:
         """Record a failure, and let the forward run to its end, so that the loss function can clean up after itself.
 
         The first failure counts, since it may have caused the others.
         """
         self.failure = self.failure or Refusal(code, text, part)
+
+    def note_read(self, padding: str) -> None:
+        """Record the failure that the padding with this name is read."""
+        self.read_paddings.add(padding)
+        self.note(Code.READS_PADDING, NEEDS_SKIPPED)
 
     def note_compiled_call(self) -> None:
         """Record that a compiled function is called, which fails every part."""

@@ -9,6 +9,7 @@ that centers its features from step 100 on adds "mean with gradients in train.py
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from types import FrameType
@@ -77,6 +78,14 @@ def describe_call(function: Any, frame: FrameType | None) -> Call | None:
     else:
         mode = "in inference mode" if torch.is_inference_mode_enabled() else "under no_grad"
     return name, mode, frame.f_code.co_filename, frame.f_lineno
+
+
+def calling_line() -> str:
+    """Name the line of the forward that has called the running function mode."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and (passes_calls_on(frame) or frame.f_code.co_filename.startswith(_OWN_FOLDERS)):
+        frame = frame.f_back
+    return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
 
 
 class Program:

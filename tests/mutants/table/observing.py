@@ -202,14 +202,14 @@ MUTANTS = [
     Mutant(
         "reads-attention",
         "waves/skipping/reads.py",
-        "self._ledger.alarms.add(reads, self._fail)",
+        "self._ledger.alarms.add(reads, partial(self._fail, keys))",
         "pass",
         f"{READS_TESTS}::test_attention_that_begins_to_see_the_padding_computes_all_tokens[keys]",
     ),
     Mutant(
         "reads-failure",
         "waves/skipping/reads.py",
-        "self._ledger.note(Code.READS_PADDING, NEEDS_SKIPPED)",
+        "self._ledger.note_read(layout.name)",
         "pass",
         f"{READS_TESTS}::test_attention_that_begins_to_see_the_padding_computes_all_tokens[causal]",
     ),

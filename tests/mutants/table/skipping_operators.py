@@ -86,9 +86,9 @@ MUTANTS = [
     ),
     Mutant(
         "mode-custom-function-on-prefix",
-        MODE,
-        "layout = layout.unshared  #",
-        "pass  #",
+        "waves/skipping/lineage.py",
+        "self.mark(output, Descent(layout.unshared or layout, placement))",
+        "self.mark(output, Descent(layout, placement))",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[custom function]",
     ),
     Mutant(
@@ -164,7 +164,7 @@ MUTANTS = [
     Mutant(
         "deferred-gradient-at-padding",
         ROWS,
-        "partial(ledger.note, Code.READS_PADDING, NEEDS_SKIPPED)",
+        "partial(ledger.note_read, layout.name)",
         "lambda: None",
         f"{SKIPPING_TESTS}::test_a_loss_that_begins_to_read_padding_is_repeated_with_all_tokens",
     ),
@@ -205,9 +205,9 @@ MUTANTS = [
     ),
     Mutant(
         "operators-square-batch",
-        OPERATORS,
-        "may_move_samples(func, args):",
-        "False:",
+        "waves/skipping/placement.py",
+        "order[first], order[second] = order[second], order[first]",
+        "pass",
         f"{SKIPPING_TOGETHER_TESTS}::test_a_square_batch[True]",
     ),
     Mutant(
@@ -339,7 +339,7 @@ MUTANTS = [
     Mutant(
         "operators-selection-by-activations",
         OPERATORS,
-        "self._rankings.require_no_filler(item, self._layout(item))",
+        "self._rankings.require_no_filler(item, self.lineage.layout(item))",
         "pass",
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[selection by activations]",
     ),
@@ -360,7 +360,7 @@ MUTANTS = [
     Mutant(
         "prefixes-some-samples",
         PREFIXES,
-        "if not keeps_samples:",
+        "if not has_samples_first or not _may_have_samples(layout, result):",
         "if False:",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[some of the samples]",
     ),

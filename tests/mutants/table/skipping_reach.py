@@ -40,12 +40,10 @@ MUTANTS = [
     Mutant(
         "reach-embeddings-after-call",
         MASK_READER,
-        "ending.callback(self._mode.adopt,",
+        "ending.callback(lineage.mark,",
         "(",
         f"{MASKS}::test_a_teacher_does_not_inherit_the_padding_of_the_students_embeddings",
     ),
-    Mutant("reach-scattered-rows", EXPERTS, " or func in _MOVE_ROWS", "", f"{ROUTED}[scattered_back]"),
-    Mutant("reach-indexed-rows", EXPERTS, "func is Tensor.__getitem__", "False", f"{ROUTED}[indexed_back]"),
     Mutant(
         "reach-mask-after-call",
         MASK_READER,

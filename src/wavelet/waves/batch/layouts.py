@@ -51,6 +51,8 @@ class Layout:
         device: where the activations are. The layout itself is on the CPU.
         ids: those that were looked up, if the host knows them.
         priority: that of another layout, for which this one stands in.
+        name: says where in the forward it has begun, in the same words for every batch.
+        is_of_batch: whether the tokens are a field of the batch, unlike the positions that a model makes.
 
     Attributes:
         grid, size: the shape of the token ids, and their number.
@@ -73,6 +75,8 @@ class Layout:
         device: Any = "cpu",
         ids: Tensor | None = None,
         priority: tuple[bool, int] | None = None,
+        name: str = "",
+        is_of_batch: bool = False,
     ) -> None:
         if not real.any():  # padding is filled with copies of real tokens, so without any all of it is computed
             real = torch.ones_like(real)
@@ -82,6 +86,10 @@ class Layout:
         self.device = torch.device(device)
         self.device_type = self.device.type
         self.ids = ids
+        self.name = name
+        self.is_of_batch = is_of_batch
+        self._vocabulary = vocabulary
+        self._packs = packs
         real = real.flatten()
         self.real = real
 
@@ -103,7 +111,7 @@ class Layout:
         self.priority = (leaves_out_tokens, vocabulary) if priority is None else priority
         self.unshared: Layout | None = None
         if len(self.shared):  # that is only on the CPU, and neither in a measurement nor under FSDP
-            self.unshared = Layout(real.view(self.grid), vocabulary, priority=self.priority)
+            self.unshared = self._with_real(real, name)
 
     @cached_property
     def on_device(self) -> Indexes:
@@ -126,6 +134,32 @@ class Layout:
             return True
         # The tokens may be flattened, also together with something else, such as each token's experts.
         return any(length > 0 and length % self.size == 0 for length in shape)
+
+    def skips_tokens_of(self, other: Layout) -> bool:
+        """Whether another text of the same shape has a real token where this one has padding."""
+        if not self.num_skipped or not other.is_of_batch or other.grid != self.grid:
+            return False
+        may_be_positions = not other.num_skipped and other._vocabulary < self._vocabulary  # which a batch may hold too
+        return not may_be_positions and bool(other.real[self.skipped].any())
+
+    def joined_with(self, other: Layout) -> Layout:
+        """Return the layout whose padding is that of both."""
+        return self._with_real(self.real | other.real, f"{self.name} and {other.name}")
+
+    def without_padding(self) -> Layout:
+        """Return the same tokens, of which none is skipped or shared."""
+        return self._with_real(torch.ones_like(self.real), self.name)
+
+    def _with_real(self, real: Tensor, name: str) -> Layout:
+        return Layout(
+            real.view(self.grid),
+            self._vocabulary,
+            packs=self._packs,
+            device=self.device,
+            priority=self.priority,
+            name=name,
+            is_of_batch=self.is_of_batch,
+        )
 
 
 class Padding:
@@ -154,7 +188,14 @@ class Padding:
                 self._unpadded_fields += filter(_is_integer_matrix, fields.values())
 
     def layout_of(
-        self, ids: Tensor, vocabulary: int, *, min_shared: float | None = None, packs: bool = False, device: Any = "cpu"
+        self,
+        ids: Tensor,
+        vocabulary: int,
+        *,
+        min_shared: float | None = None,
+        packs: bool = False,
+        device: Any = "cpu",
+        name: str = "",
     ) -> Layout:
         """Return the layout of token ids, which the loss may have shifted or joined.
 
@@ -164,14 +205,16 @@ class Padding:
         has_padding = real is not None
         if real is None:
             real = torch.ones_like(ids, dtype=torch.bool)
+        is_of_batch = any(map(ids.equal, self._ids))
         if min_shared is not None and _may_be_ids(ids):
             # Other ids, such as positions, may be equal in samples whose texts differ.
-            is_text = has_padding or any(map(ids.equal, self._ids))
+            is_text = has_padding or is_of_batch
             if is_text:
-                layout = Layout(real, vocabulary, _first_with_prefix(ids, real), ids=ids)
+                sources = _first_with_prefix(ids, real)
+                layout = Layout(real, vocabulary, sources, ids=ids, name=name, is_of_batch=is_of_batch)
                 if len(layout.shared) >= min_shared * int(real.sum()):
                     return layout
-        return Layout(real, vocabulary, packs=packs, device=device, ids=ids)
+        return Layout(real, vocabulary, packs=packs, device=device, ids=ids, name=name, is_of_batch=is_of_batch)
 
     def note_call(self, ids: Tensor, real: Tensor) -> bool:
         """Note the ids that a module is called with and which its mask shows. Return whether that changes anything."""

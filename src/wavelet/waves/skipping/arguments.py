@@ -27,8 +27,6 @@ TOKEN_WISE = operators_named(
 NORMS = {F.layer_norm, F.rms_norm}
 ADDITIONS = operators_named("add", "sub", "__rsub__")
 ARITHMETIC = ADDITIONS | operators_named("mul", "div", "__truediv__")
-_TRANSPOSES = operators_named("transpose", "swapaxes", "swapdims", "movedim", "moveaxis")
-_PERMUTES = operators_named("permute", "einsum")
 _FULL_SLICES = slice(None), slice(0, None), Ellipsis
 
 
@@ -50,21 +48,6 @@ def runs_over_features(func: Any, args: Any, kwargs: Any) -> bool:
     if type(dim) is not int or dim != -1:
         return False
     return "softmax" in func.__name__ or kwargs.get("keepdim") is True
-
-
-def may_move_samples(func: Any, args: Any) -> bool:
-    """Whether an operator may move the first dimension of a tensor elsewhere. In doubt the answer is yes."""
-    if func in _TRANSPOSES:
-        if len(args) != 3:
-            return True
-        tensor, *dims = args
-        return any(type(dim) is not int or dim % tensor.dim() == 0 for dim in dims)
-    if func in _PERMUTES:
-        is_order_listed = len(args) == 2 and isinstance(args[1], (tuple, list))
-        order = args[1] if is_order_listed else args[1:]
-        keeps_first = order and type(order[0]) is int and order[0] == 0
-        return not keeps_first
-    return False
 
 
 def ranks_features(func: Any, args: Any, kwargs: Any, layout: Layout) -> bool:

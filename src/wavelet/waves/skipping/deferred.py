@@ -126,6 +126,7 @@ class Deferred(Lazy):
     device: Any = None
     source: Storage
     tokens: tuple[int, ...]
+    num_features: int
 
     @staticmethod
     def of(storage: Storage, rows: TokenRows, tokens: tuple[int, ...]) -> Deferred:
@@ -136,6 +137,7 @@ class Deferred(Lazy):
         deferred: Deferred = wrapper_of(Deferred, shape, dtype, device, requires_grad=rows.requires_grad)
         deferred.source = storage
         deferred.tokens = tokens
+        deferred.num_features = shape[-1]
         deferred.dtype = dtype
         deferred.device = device
         return deferred

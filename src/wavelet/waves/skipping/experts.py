@@ -2,7 +2,7 @@
 
 1. ``hidden[index]`` on flattened tokens gives its result a layout of its own, which knows the rows that are padding.
 2. An expert's linear layers skip by it as all others do. A grouped product runs on the packed rows, with new offsets.
-3. That layout ends at the first operator that may move rows, whose result has the layout of the original tokens again.
+3. That layout ends at the first operator that may move rows, whose result descends from the original tokens again.
 
 For example, of the tokens 0 to 3 the last is padding. Two experts get the rows [0, 3, 1, 2, 3] with the offsets [2, 5].
 They compute the rows [0, 1, 2] with the offsets [1, 3].
@@ -21,17 +21,9 @@ from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.graph import Graph
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, Refused, Scope
-from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice, operators_named
+from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
 from wavelet.waves.skipping.rows import ComputedRows, TokenRows
 
-_MOVE_ROWS = operators_named(
-    *("index_select", "gather", "take_along_dim", "flip", "roll"),
-    *(
-        name + suffix
-        for name in ("index_add", "index_copy", "index_put", "scatter", "scatter_add")
-        for suffix in ("", "_")
-    ),
-)
 _LOWEST_PRIORITY = False, -1
 """Where the experts' results are added to the original tokens, the layout of those holds."""
 _COMBINE_RESULTS = "IndexAdd", "IndexPut", "IndexCopy", "Scatter"
@@ -46,17 +38,8 @@ class RoutedLayout(Layout):
     """The tokens at some flat positions of another layout, which is its ``origin``."""
 
     def __init__(self, origin: Layout, positions: Tensor) -> None:
-        super().__init__(origin.real[positions][None], 0, priority=_LOWEST_PRIORITY)
+        super().__init__(origin.real[positions][None], 0, priority=_LOWEST_PRIORITY, name=origin.name)
         self.origin = origin.unshared or origin
-
-    def after(self, func: Any, args: Any, result: Any) -> Layout:
-        """Return the layout of what an operator has made of these rows."""
-        first = result[0] if type(result) in (tuple, list) and result else result
-        if not isinstance(first, Tensor) or not self.fits(first.shape) or func in _MOVE_ROWS:
-            return self.origin
-        if func is Tensor.__getitem__ and not (type(args[1]) is tuple and is_full_slice(args[1][0])):
-            return self.origin
-        return self
 
 
 def require_reached_experts(tree: ModuleTree, graph: Graph, leaf_ids: Collection[int]) -> None:
@@ -88,14 +71,18 @@ def _trained_ids(module: nn.Module) -> set[int]:
     return {id(weight) for layer in layers for weight in layer.parameters(recurse=False) if weight.requires_grad}
 
 
-def routed_layout(values: Tensor, index: tuple[Any, ...], layout: Layout | None) -> RoutedLayout | None:
-    """Return the layout of ``values[index]`` if that lists flattened tokens, of which only some are padding."""
-    if layout is None or isinstance(layout, RoutedLayout) or values.shape[:-1] != (layout.size,):
+def rows_taken(values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor | None:
+    """Return the flat positions that ``values[index]`` lists, if it takes whole rows of the flattened tokens."""
+    if isinstance(layout, RoutedLayout) or values.shape[:-1] != (layout.size,):
         return None
     of_tokens = index_of_tokens(index, list(map(is_full_slice, index)), values.dim())
     positions = of_tokens[0] if of_tokens else None
-    if type(positions) is not Tensor or positions.dim() != 1 or positions.dtype != torch.int64:
-        return None
+    is_list = type(positions) is Tensor and positions.dim() == 1 and positions.dtype == torch.int64
+    return positions if is_list else None
+
+
+def routed_layout(layout: Layout, positions: Tensor) -> RoutedLayout | None:
+    """Return the layout of the tokens at these flat positions, if only some of them are padding."""
     real = layout.real[positions]
     return RoutedLayout(layout, positions) if real.any() and not real.all() else None
 

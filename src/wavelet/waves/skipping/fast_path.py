@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,7 @@ from wavelet.waves.skipping.deferred import Lazy
 from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.operators import Skipping
+from wavelet.waves.skipping.uses import PaddingUses
 from wavelet.waves.skipping.verdict import SkipVerdict
 
 _ADDED_BY_DROPOUT = frozenset(
@@ -52,6 +53,7 @@ class FastPath:
         has_dropout: False gives the fast dropout masks that keep everything, as a sandbox has them anyway.
         masked: the modules whose masks may show padding that the loss has made.
         early: the ids of the weights that the verdict names so.
+        weight_names: of the model's parameters, by their ids.
         is_audited: whether audits are on, which then see each new line of the forward.
         has_features: whether the batch's padded sequences of floats are skipped too.
     """
@@ -69,6 +71,7 @@ class FastPath:
     has_dropout: bool = True
     masked: Sequence[nn.Module] = ()
     early: Container[int] = ()
+    weight_names: Mapping[int, str] = field(default_factory=dict)
     is_audited: bool = True
     has_features: bool = False
 
@@ -144,8 +147,10 @@ class FastPath:
         """Surround a module's microbatch, given the activations among its arguments, each with its real tokens."""
         ledger = Ledger(self.parts, is_bounded=self.is_bounded) if measuring else self.ledger
         mode = self._skipping(ledger, batch, measuring=measuring)
-        for activation, real in activations:
-            mode.adopt(activation, Layout(real | measuring, 0, packs=measuring, device=activation.device))
+        for number, (activation, real) in enumerate(activations, 1):
+            name = f"a module's input {number}"
+            layout = Layout(real | measuring, 0, packs=measuring, device=activation.device, name=name, is_of_batch=True)
+            mode.adopt(activation, layout)
         with mode.forward((), ()):
             yield
 
@@ -201,6 +206,8 @@ class FastPath:
         """Note in the verdict that an attempt has raised, and return what its batch must now do without."""
         if self.ledger.calls_compiled:  # any other error may come from running it uncompiled
             return self.refuse_compiled()
+        if self.compute_read_padding():
+            return []
         noted = self.ledger.failure
         if noted is not None and noted.feature is DROPOUT:  # under FSDP the error does not name the part
             self.verdict.refuse_parts([noted])
@@ -213,6 +220,20 @@ class FastPath:
         elif self.skips:
             self.verdict.note_failure(refusal)
         return _of_whole_fast_path(refusal)
+
+    def compute_read_padding(self) -> bool:
+        """If a failed check or audit has read only some paddings, keep skipping the others. Return whether it has.
+
+        That is so for queries whose padding stands for further tokens, beside documents whose padding is masked. A read
+        in any other batch may be an exception, so the audit that follows it decides.
+        """
+        read = self.ledger.read_paddings - self.verdict.read_paddings
+        unread = self.ledger.padding_uses.keys() - self.ledger.read_paddings
+        may_try_again = (self.is_trial or self.is_compared) and not self.sharded  # FSDP's ranks must skip alike
+        if not (read and unread and may_try_again):
+            return False
+        self.verdict.note_read_paddings(read)
+        return True
 
     def refusal_for(self, error: Exception, where: str) -> Refusal:
         """Return what an error says. An extension that reads the memory of queries raises only if they stay packed."""
@@ -230,13 +251,14 @@ class FastPath:
 
     def _skipping(self, ledger: Ledger, batch: Any, *, measuring: bool) -> Skipping:
         padding = None if measuring else Padding(batch, self.padding_ids)
-        return Skipping(ledger, padding, is_on_gpu=self.is_on_gpu, early=self.early)
+        uses = PaddingUses(self.weight_names, self.verdict.read_paddings)
+        return Skipping(ledger, padding, uses, is_on_gpu=self.is_on_gpu, early=self.early)
 
     def _adopt_features(self, mode: Rewriting, *batches: Any) -> None:
         for batch in batches:
-            for features, real in Padding(batch, self.padding_ids).features:
+            for number, (features, real) in enumerate(Padding(batch, self.padding_ids).features, 1):
                 if features.dim() > 2:  # samples of audio pass a convolution first, and then come with a mask
-                    mode.adopt(features, Layout(real, 0))
+                    mode.adopt(features, Layout(real, 0, name=f"the batch's features {number}", is_of_batch=True))
 
     def _require_unseen_inputs(self) -> None:
         """Fail if the user can still read the gradient of an input whose prefixes are shared.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -26,8 +26,10 @@ from wavelet.waves.batch.layouts import MASK, Layout, Padding, without_edge_run
 from wavelet.waves.graph import Graph
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code
+from wavelet.waves.skipping.lineage import at_start
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
+from wavelet.waves.skipping.uses import PaddingUses
 
 _INVERTED_MASK = "src_key_padding_mask"
 """That of torch's own transformer, which is True at the padding."""
@@ -43,7 +45,7 @@ class MaskedTokens(NamedTuple):
 class MaskReader:
     """Tells one forward what the masks of its calls show.
 
-    ``layout_of`` returns the layout of an activation, and ``has_features`` says whether the batch's may be skipped.
+    ``uses`` names the layouts that it makes, and ``has_features`` says whether the batch's may be skipped.
     """
 
     def __init__(
@@ -51,7 +53,7 @@ class MaskReader:
         mode: Rewriting,
         padding: Padding,
         mirror: Mirror,
-        layout_of: Callable[[Any], Layout | None],
+        uses: PaddingUses,
         *,
         has_features: bool,
     ) -> None:
@@ -59,7 +61,7 @@ class MaskReader:
         self._mode = mode
         self._padding = padding
         self._mirror = mirror
-        self._layout_of = layout_of
+        self._uses = uses
         self._endings: dict[int, ExitStack] = {}  # what follows each running call, by its module's id
 
     @contextmanager
@@ -99,17 +101,20 @@ class MaskReader:
 
     def _adopt_embeddings(self, embeddings: Tensor, real: Tensor, ending: ExitStack) -> bool:
         """Give a new layout to embeddings that were joined with others, or looked up before their mask was known."""
-        known = self._layout_of(embeddings)
-        if real.all() or (known is not None and known.fits(embeddings.shape) and len(known.live) < known.size):
+        name = self._uses.count_input()
+        lineage = self._mode.lineage
+        known = lineage.layout_of_rows(embeddings)
+        if real.all() or (known is not None and len(known.live) < known.size):
             return False
         if self._has_features and self._padding.pads_features_like(real):
             self._mode.ledger.note_downsampled_padding(~real)
         elif not (embeddings.is_cpu and _is_one_token(embeddings.detach()[~real])):  # a GPU would make the host wait
             return False
         # Another module may get the same embeddings with another mask, or without a gradient.
-        ending.callback(self._mode.adopt, embeddings, known or Layout(torch.ones_like(real), 0))
+        before = lineage.descent(embeddings) or at_start(Layout(torch.ones_like(real), 0), embeddings)
+        ending.callback(lineage.mark, embeddings, before)
         vocabulary = sys.maxsize  # so that this layout holds where positions are added
-        self._mode.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device))
+        self._mode.adopt(embeddings, Layout(real, vocabulary, device=embeddings.device, name=name, is_of_batch=True))
         return True
 
 

@@ -14,7 +14,6 @@ gets the same layout again, so that the same operators save tensors of the same 
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -52,6 +51,7 @@ from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Le
 from wavelet.waves.refusal import Code, Feature
 from wavelet.waves.skipping.arranged import LAZY_TYPES, Arranged
 from wavelet.waves.skipping.deferred import METADATA, Deferred, Lazy, computed
+from wavelet.waves.skipping.lineage import Descent, Lineage, at_start
 from wavelet.waves.skipping.scope import BlockScope
 
 GRADIENT_HOOKS = {Tensor.register_hook, Tensor.retain_grad}
@@ -66,12 +66,14 @@ _WORK_PER_MASK_ELEMENT = 50
 """A mask is ours if it has one element for each so many of `cost.MIN_WORK`. Seeding takes longer than a small one."""
 _NUM_CHECKPOINT_OPTIONS = 2
 """`CheckpointFunction` takes the block and ``preserve_rng_state`` before the block's inputs."""
+_POSITIONS_IN_ATTENTION = 2
+"""The dimension in which the fast attention takes them, behind the samples and the heads."""
 _DROPOUT_P_POSITION = 4
 """Where ``dropout_p`` is among the arguments of ``scaled_dot_product_attention``."""
 
 
 class Rewriting(TorchFunctionMode):
-    """Gives one forward the fast dropout and the fast kernels. It passes layouts on, for a subclass that skips."""
+    """Gives one forward the fast dropout and the fast kernels. It keeps a `Lineage`, for a subclass that skips."""
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__()
@@ -85,7 +87,7 @@ class Rewriting(TorchFunctionMode):
         self._sharded: Sequence[nn.Module] = ()
         self._gates: Sequence[nn.Module] = ()
         self._hidden: dict[int, Lazy] = {}  # outputs that pass FSDP's hook unseen, by the ids of their placeholders
-        self._layouts: dict[int, tuple[weakref.ref[Tensor], Layout]] = {}  # of ordinary tensors, by their ids
+        self.lineage = Lineage()
         self._handlers: dict[Any, Handler] = {
             F.dropout: self._dropout,
             F.scaled_dot_product_attention: self._attention,
@@ -114,7 +116,7 @@ class Rewriting(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         operator_observer.report(func, args, kwargs)
-        if not self._layouts and func not in self._handlers:
+        if not self.lineage.has_tokens and func not in self._handlers:
             return self._call(func, args, kwargs)
         if not _KNOWN_TYPES.issuperset(types):  # another subclass, such as a sharded weight
             if is_quantized_operator(func, args):
@@ -140,8 +142,8 @@ class Rewriting(TorchFunctionMode):
             # Handlers look for their input in the first position, and cannot write to an ``out``.
             has_usual_form = args and "out" not in kwargs
             if (handler or has_deferred) and has_usual_form and has_own_hooks and not is_out_of_reach():
-                if has_deferred and self._has_blocks:
-                    args, kwargs = computed((args, kwargs), self._computed_unless_in_scope)
+                if has_deferred and (self._has_blocks or self.lineage.has_overwritten):
+                    args, kwargs = computed((args, kwargs), self._computed_unless_usable)
                 result = self._handle(handler, func, args, kwargs, has_deferred=has_deferred)
                 if result is not None:
                     return result
@@ -160,12 +162,12 @@ class Rewriting(TorchFunctionMode):
                 yield
             return
         self._scope.flush()
-        layouts = list(map(self._layout, args))
+        descents = list(map(self.lineage.descent, args))
         kept: set[int] = set()  # the first run fills it, and the recomputation reads it
 
         def recompute(*inputs: Any, **named: Any) -> None:
-            input_layouts = layouts[len(layouts) - len(inputs) :]
-            with self.ledger.not_counting(), self._block(inputs, input_layouts, kept):
+            input_descents = descents[len(descents) - len(inputs) :]
+            with self.ledger.not_counting(), self._block(inputs, input_descents, kept):
                 try:
                     delegate(function, *inputs, **named)
                 except StopRecomputationError:  # in the context managers it would hold the graph in a cycle
@@ -176,13 +178,13 @@ class Rewriting(TorchFunctionMode):
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
         """Apply a custom function to ordinary tensors. That of ``use_reentrant=True`` runs its block under the mode."""
-        layouts = list(map(self._layout, args))
+        descents = list(map(self.lineage.descent, args))
         if function is CheckpointFunction and self._is_in_reach():
             self._scope.flush()
             block = args[0]
 
             def run_block(*inputs: Any) -> Any:
-                with within_reach(), self._block(inputs, layouts[_NUM_CHECKPOINT_OPTIONS:], set()):
+                with within_reach(), self._block(inputs, descents[_NUM_CHECKPOINT_OPTIONS:], set()):
                     outputs = self._plain(delegate(block, *inputs))
                 protect_custom_backwards(outputs, self.ledger)  # a recomputation has a graph of its own
                 return outputs
@@ -193,19 +195,21 @@ class Rewriting(TorchFunctionMode):
             if kernel.feature in self.ledger.used:  # the function may assume the strides that it gets in the plain loop
                 with without_modes():
                     args = tuple(map(kernel.as_plain, args))
-        layout = next(filter(None, layouts), None)
-        if layout is not None and layout.unshared is not None:
-            layout = layout.unshared  # the function's backward may treat each sample in a way of its own
-        return self._mark(call(*args, **kwargs), layout)
+        result = call(*args, **kwargs)
+        if operands := [(arg, descent) for arg, descent in zip(args, descents, strict=True) if descent is not None]:
+            with without_modes():
+                self.lineage.follow_custom_function(operands, result)
+        return result
 
     def hand_over(self, arguments: Any) -> tuple[Any, Callable[[Any], Layout | None]]:
         """Return a call's arguments as ordinary tensors, for code that runs without this mode, and their layouts."""
         self._scope.flush()
-        return self._plain(arguments), self._layout
+        return self._plain(arguments), self.lineage.layout_of_rows
 
     def adopt(self, tensor: Tensor, layout: Layout) -> None:
         """Take a tensor that was computed without this mode for the activations of some tokens."""
-        self._mark(tensor, layout)
+        with without_modes():
+            self.lineage.mark(tensor, at_start(layout, tensor))
 
     def _handle(self, handler: Handler | None, func: Any, args: Any, kwargs: Any, *, has_deferred: bool) -> Any:
         """Call a handler. If it fails on arguments that torch rejects too, the user gets torch's own error."""
@@ -238,13 +242,13 @@ class Rewriting(TorchFunctionMode):
             self._scope.flush()
 
     @contextmanager
-    def _block(self, inputs: Sequence[Any], layouts: Sequence[Layout | None], kept: set[int]) -> Iterator[None]:
+    def _block(self, inputs: Sequence[Any], descents: Sequence[Descent | None], kept: set[int]) -> Iterator[None]:
         """Surround one run of a checkpointed block with a scope of its own, and add what it flushes to ``kept``."""
         outer = self._scope
         self._scope = BlockScope(kept)
         self._has_blocks = True
-        for block_input, layout in zip(inputs, layouts, strict=True):
-            self._mark(block_input, layout)  # a recomputation may get other tensor objects than the first run
+        for block_input, descent in zip(inputs, descents, strict=True):
+            self.lineage.mark(block_input, descent)  # a recomputation may get other tensor objects than the first run
         try:
             with self._entered():
                 yield
@@ -316,12 +320,14 @@ class Rewriting(TorchFunctionMode):
         return not is_out_of_reach() and saved_tensor_hooks() == self._scope.hooks
 
     def _plain(self, value: Any) -> Any:
-        """Return ``value`` with ordinary tensors in the place of lazy ones. They keep their layouts."""
+        """Return ``value`` with ordinary tensors in the place of lazy ones. They keep their descent."""
         with without_modes():
-            return computed(value, lambda lazy: self._mark(lazy.value(), self._layout(lazy)))
+            return computed(value, lambda lazy: self.lineage.mark(lazy.value(), self.lineage.descent(lazy)))
 
-    def _computed_unless_in_scope(self, lazy: Lazy) -> Any:
-        """Compute a tensor from another scope, so that no chain of deferred operators crosses the edge of a block."""
+    def _computed_unless_usable(self, lazy: Lazy) -> Any:
+        """Compute a tensor whose tokens were moved, or one from another scope, so that no chain crosses its edge."""
+        if self.lineage.has_overwritten and self.lineage.is_overwritten(lazy):
+            return self._plain(lazy)
         if isinstance(lazy, Deferred) and lazy.source.scope is self._scope:
             return lazy
         if isinstance(lazy, Arranged) and lazy.step.scope is self._scope:
@@ -329,14 +335,14 @@ class Rewriting(TorchFunctionMode):
         return self._plain(lazy)
 
     def _dense(self, func: Any, args: Any, kwargs: Any, *, has_deferred: bool = True) -> Any:
-        """Call torch, and give the result the layout of its arguments."""
+        """Call torch, and give the result the descent of its arguments."""
         # Python functions announce only some of their tensors, so the others are looked at here.
         if has_deferred or not LAZY_TYPES.isdisjoint(map(type, (*args, *kwargs.values()))):
             plain_args, plain_kwargs = computed((args, kwargs))
             result = self._call(func, plain_args, plain_kwargs)
         else:
             result = self._call(func, args, kwargs)
-        if not self._layouts:
+        if not self.lineage.has_tokens:
             return result
         return self._pass_on(func, args, kwargs, result)
 
@@ -356,31 +362,7 @@ class Rewriting(TorchFunctionMode):
         return self._dense(func, args, kwargs)
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
-        """Give an operator's result its layout, and return it."""
-        return result
-
-    def _layout(self, value: Any) -> Layout | None:
-        """Return the layout of a tensor, or of the first tensor of a list such as that of ``torch.cat``."""
-        if type(value) is Deferred:
-            return value.source.layout
-        if type(value) is Arranged:
-            return value.token_layout
-        if type(value) in (list, tuple) and value:
-            return self._layout(value[0])
-        entry = self._layouts.get(id(value))
-        if entry is None:
-            return None
-        reference, layout = entry
-        return layout if reference() is value else None  # a new object may have the id of a freed tensor
-
-    def _mark(self, result: Any, layout: Layout | None) -> Any:
-        """Record the layout of the ordinary tensors in an operator's result, and return that result."""
-        if layout is None:
-            return result
-        outputs = result if type(result) in (list, tuple) else (result,)
-        for output in outputs:
-            if type(output) is Tensor:
-                self._layouts[id(output)] = weakref.ref(output), layout
+        """Give an operator's result its descent, and return it."""
         return result
 
     def _refuse_direct_access(self, func: Any, args: Any, kwargs: Any) -> None:
@@ -408,7 +390,7 @@ class Rewriting(TorchFunctionMode):
             self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
 
     def _shares_prefix(self, value: Any) -> bool:
-        layout = self._layout(value)
+        layout = self.lineage.layout(value)
         return layout is not None and layout.num_shared > 0
 
     def _mask(self, rate: float) -> Mask:
@@ -420,7 +402,7 @@ class Rewriting(TorchFunctionMode):
 
     def _is_fast(self, values: Tensor) -> bool:
         """Whether the dropout of this tensor is ours and not torch's."""
-        has_tokens = self._layout(values) is not None
+        has_tokens = self.lineage.layout(values) is not None
         is_worthwhile = has_tokens or _WORK_PER_MASK_ELEMENT * values.numel() >= cost.MIN_WORK
         return DROPOUT in self.ledger.parts and values.is_cpu and not values.is_nested and is_worthwhile
 
@@ -457,7 +439,7 @@ class Rewriting(TorchFunctionMode):
         plain_args, plain_kwargs = computed((args, kwargs))
         result = None
         if self._fast_attention is not None:
-            layout = self._layout(args[0])
+            layout = self.lineage.layout_along(args[0], _POSITIONS_IN_ATTENTION)
             result = self._fast_attention.attend(
                 plain_args, plain_kwargs, layout, self._mask, is_bounded=self.ledger.is_bounded
             )

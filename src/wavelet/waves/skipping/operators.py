@@ -1,8 +1,9 @@
 """The operators of a forward that skips tokens.
 
-1. A lookup in an embedding table gives its result a `Layout`, which every operator passes on. Padded features have
-   one from the start.
-2. A linear layer on such a tensor returns a `Deferred` one. Operators that treat each token by itself keep it so.
+1. A lookup in an embedding table gives its result a `Layout`, which operators pass on as `lineage` describes. Padded
+   features have one from the start.
+2. A linear layer on a tensor with a row for each of those tokens returns a `Deferred` one. Operators that treat each
+   token by itself keep it so.
 3. These wait, so that selecting tokens and cross-entropy compute only the tokens that they read. But waiting takes
    twice the Python code. So a layer runs at once if the check has seen it need all tokens, and any other operator
    does if its operands exist. Either way the values are the same.
@@ -46,6 +47,7 @@ from wavelet.waves.ledger import (
     SELECTION,
     Ledger,
 )
+from wavelet.waves.operator_observer import is_write
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping import arranging, counting, experts, long_sums, quantized
 from wavelet.waves.skipping.arguments import (
@@ -55,7 +57,6 @@ from wavelet.waves.skipping.arguments import (
     TOKEN_WISE,
     copies_when_indexing,
     is_full_slice,
-    may_move_samples,
     operators_named,
     runs_over_features,
     treats_rows_alike,
@@ -64,20 +65,24 @@ from wavelet.waves.skipping.arranged import Arranged, Memo
 from wavelet.waves.skipping.deferred import Deferred, Lazy, Storage, computed
 from wavelet.waves.skipping.fused import FusedCall, PerToken
 from wavelet.waves.skipping.heads import chunked_cross_entropy
+from wavelet.waves.skipping.lineage import SPLITS, Descent, at_start, without_placement
 from wavelet.waves.skipping.masks import MaskReader
 from wavelet.waves.skipping.mirror import Mirror
 from wavelet.waves.skipping.mode import Rewriting
+from wavelet.waves.skipping.placement import placement_of_rows
 from wavelet.waves.skipping.postponed import CallContext, Postponed, shape_after
 from wavelet.waves.skipping.prefixes import treats_alike
 from wavelet.waves.skipping.rankings import COUNTS, RANKINGS, Rankings
 from wavelet.waves.skipping.reads import PaddingReads
 from wavelet.waves.skipping.rows import ComputedRows, PendingRows, TokenRows
 from wavelet.waves.skipping.scope import PackedTensor
+from wavelet.waves.skipping.uses import PaddingUses
 
 _LINEAR = {F.linear, torch.addmm, *counting.MATRIX_PRODUCTS}
 _OVER_FEATURES = operators_named("softmax", "log_softmax", "mean", "sum")
 _CASTS = {Tensor.to, Tensor.float, Tensor.type_as, Tensor.contiguous}
 _RESHAPES = operators_named("view", "reshape", "flatten")
+_CUTS = operators_named("narrow", "split", "chunk", "tensor_split")
 _GATHERS = operators_named("gather", "take_along_dim", "index_select", "select")
 
 
@@ -87,18 +92,22 @@ class Skipping(Rewriting):
     Args:
         ledger: of the attempt.
         padding: of the batch; None to pack and compute every token.
+        uses: records what it does with each padding.
         is_on_gpu: whether the model is.
         early: the ids of the weights whose layers are known to need all real tokens.
     """
 
-    def __init__(self, ledger: Ledger, padding: Padding | None, *, is_on_gpu: bool, early: Container[int]) -> None:
+    def __init__(
+        self, ledger: Ledger, padding: Padding | None, uses: PaddingUses, *, is_on_gpu: bool, early: Container[int]
+    ) -> None:
         super().__init__(ledger)
         self._padding = padding
         self._is_on_gpu = is_on_gpu
         self._early = early
         self._mirror = Mirror(ledger)
-        self._reads = PaddingReads(ledger, self._mirror, self._layout)
-        self._rankings = Rankings(ledger, self._layout)
+        self._uses = uses
+        self._reads = PaddingReads(ledger, self._mirror, self.lineage)
+        self._rankings = Rankings(ledger, self.lineage.layout)
         self._selections: list[tuple[Storage, Tensor]] = []  # what `_select` has read from, and what it has returned
         self._fused_outputs: list[weakref.ref[PerToken]] = []
         self._shares_prefixes = False
@@ -111,6 +120,7 @@ class Skipping(Rewriting):
             **dict.fromkeys(_LINEAR, self._linear),
             **dict.fromkeys(RANKINGS | COUNTS, self._rankings.verify),
             **dict.fromkeys(_GATHERS, self._reads.verify_gather),
+            **dict.fromkeys(_CUTS, self._cut),
             GROUPED_PRODUCT: self._grouped_product,
             F.embedding: self._lookup,
             F.cross_entropy: self._cross_entropy,
@@ -121,14 +131,17 @@ class Skipping(Rewriting):
         """Surround a forward that may call these modules with padding of its own making."""
         if self._padding is None:
             return nullcontext()
-        return MaskReader(self, self._padding, self._mirror, self._layout, has_features=has_features).reading(modules)
+        return MaskReader(self, self._padding, self._mirror, self._uses, has_features=has_features).reading(modules)
+
+    def adopt(self, tensor: Tensor, layout: Layout) -> None:
+        super().adopt(tensor, self._uses.allowed(layout))
 
     def apply(self, call: Callable[..., Any], function: type, args: Any, kwargs: Any) -> Any:
         """Apply a custom function, which skips tokens if it looks like a quantized layer or a fused head."""
         if has_packed_weight(args):
             return self._quantized_layer(partial(super().apply, call, function), args, kwargs)
         may_postpone = FUSED_HEADS in self.ledger.parts and self._scope is self._root and self._is_in_reach()
-        if may_postpone and args and not kwargs and self._layout(args[0]) is not None:
+        if may_postpone and args and not kwargs and self.lineage.layout(args[0]) is not None:
             args = self._plain(args)
             outputs = self._postpone_fused_head(call, args)
             if outputs is not None:
@@ -145,13 +158,17 @@ class Skipping(Rewriting):
         def layer(tokens: Tensor) -> Any:
             return call((tokens, *others), kwargs)
 
-        layout = self._layout(inputs)
-        has_other_tokens = any(map(self._layout, (*others, *kwargs.values())))
+        layout = self.lineage.layout_of_rows(inputs)
+        weight = next((other for other in others if isinstance(other, Tensor)), None)
+        name = "a quantized layer" if weight is None else self._uses.count_call(weight)
+        has_other_tokens = any(map(self.lineage.layout, (*others, *kwargs.values())))
         may_pack = QUANTIZED in self.ledger.parts and self._is_in_reach() and not has_other_tokens
-        if not may_pack or layout is None or layout.is_full or not layout.fits(inputs.shape):
+        if not may_pack or layout is None or layout.is_full:
             return quantized.on_all_tokens(self.ledger, layer, self._plain(inputs))
+        if layout.num_skipped:
+            self._uses.note_layer(name, layout)
         with without_modes():
-            rows = self._rows(computed(inputs, self._computed_unless_in_scope), layout)
+            rows = self._rows(computed(inputs, self._computed_unless_usable), layout)
         outputs = quantized.on_real_tokens(self.ledger, layer, rows, inputs.dim())
         with without_modes():
             return self._deferred(outputs, inputs)
@@ -159,9 +176,10 @@ class Skipping(Rewriting):
     def _grouped_product(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle the product of all experts with their tokens."""
         inputs = args[0]
-        layout = self._layout(inputs)
+        layout = self.lineage.layout_of_rows(inputs)
         if not isinstance(layout, experts.RoutedLayout) or not experts.is_grouped_by_rows(args, kwargs):
             return None
+        self._uses.note_layer(self._uses.count_call(args[1]), layout)
         rows = experts.grouped_product(func, self._rows(inputs, layout), computed(args[1]), kwargs)
         return self._deferred(rows, inputs)
 
@@ -184,6 +202,9 @@ class Skipping(Rewriting):
         for reference in self._fused_outputs:
             computed(reference())  # an output that is still alive may be read after the weights have changed
         super()._finish()
+        for union in self.lineage.unions.values():
+            self._uses.note_union(union)
+        self.ledger.note_padding_uses(self._uses.by_padding)  # now, since a recomputation counts its calls again
 
     def _call(self, func: Any, args: Any, kwargs: Any) -> Any:
         result = self._mirror.call(func, args, kwargs) if self._is_on_gpu else delegate(func, *args, **kwargs)
@@ -193,6 +214,11 @@ class Skipping(Rewriting):
     def _arrange(self, func: Any, args: Any, kwargs: Any) -> Any:
         if PACKED_ATTENTION not in self.ledger.parts:
             return None
+        if func in ARITHMETIC and len(args) > 1:
+            packed, other = args[:2] if type(args[0]) is Arranged else (args[1], args[0])
+            is_mixed = type(packed) is Arranged and type(other) is Tensor
+            if is_mixed and self.lineage.has_tokens_at_padding(other, packed.token_layout):
+                return None
         return arranging.arrange(self.ledger, self._scope, func, args, kwargs)
 
     def _count(self, func: Any, args: Any, result: Any) -> None:
@@ -200,42 +226,42 @@ class Skipping(Rewriting):
             self.ledger.count_unskipped(counting.multiplications(func, args, result))
 
     def _pass_on(self, func: Any, args: Any, kwargs: Any, result: Any) -> Any:
-        layouts = [layout for layout in map(self._layout, args) if layout is not None]
-        layout: Layout | None
-        if not layouts:
-            layout = None
-        elif func in ARITHMETIC:  # such as the sum of the embeddings of words and of positions
-            layout = max(layouts, key=lambda candidate: candidate.priority)
-        else:
-            layout = layouts[0]
-        if isinstance(layout, experts.RoutedLayout):
-            layout = layout.after(func, args, result)
-        if self._shares_prefixes:
-            layout = self._unshared_if_samples_differ(layout, args, kwargs, result)
-        # In a square grid a tensor with the sequence first has the same shape as one with the samples first.
-        is_square = layout is not None and layout.grid[0] == layout.grid[1]
-        if is_square and may_move_samples(func, args):
-            return result
-        return self._mark(result, layout)
+        outputs = result if type(result) in (list, tuple) and result else (result,)
+        if type(result) is torch.return_types.topk:  # a router's gates, and not its choices, which `Rankings` allows
+            outputs = (result.values,)
+        for output in outputs:
+            descent = self.lineage.after(func, args, kwargs, output)
+            if descent is not None and is_write(func, kwargs):
+                self.lineage.follow_write(func, args, kwargs, descent)
+            if descent is not None and output is not outputs[0] and func not in SPLITS:
+                descent = without_placement(descent.layout)
+            if self._shares_prefixes:
+                descent = self._unshared_if_samples_differ(descent, args, kwargs, output)
+            self.lineage.mark(output, descent)
+        return result
 
-    def _unshared_if_samples_differ(self, layout: Layout | None, args: Any, kwargs: Any, result: Any) -> Layout | None:
-        """Return the layout of a result, which shares no prefix if the operator may tell the samples apart."""
-        operands = [(leaf, self._layout(leaf)) for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        if layout is not None and layout.unshared is not None:
-            if treats_alike(layout, operands, result):
-                return layout
-            layout = layout.unshared
+    def _unshared_if_samples_differ(
+        self, descent: Descent | None, args: Any, kwargs: Any, result: Any
+    ) -> Descent | None:
+        """Return the descent of a result, which shares no prefix if the operator may tell the samples apart."""
+        operands = [
+            (leaf, self.lineage.layout(leaf)) for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)
+        ]
+        if descent is not None and (unshared := descent.layout.unshared) is not None:
+            if treats_alike(descent, operands, result):
+                return descent
+            descent = Descent(unshared, descent.placement)
         # A new result can take another layout. A write also reaches all views of its target, which keep theirs.
         has_target = bool(args) and isinstance(args[0], Tensor)
-        is_write = has_target and (result is None or result is args[0])
-        if is_write and any(operand is not args[0] for operand, _ in operands):
+        writes = has_target and (result is None or result is args[0])
+        if writes and any(operand is not args[0] for operand, _ in operands):
             reason = "the forward writes to the activations of some samples"
             self._require_unshared(args[0], reason)
             base = base_of(args[0])
-            may_base_share = base is not None and (self._layout(base) is None or self._shares_prefix(base))
-            if layout is not None and may_base_share:
+            may_base_share = base is not None and (self.lineage.layout(base) is None or self._shares_prefix(base))
+            if descent is not None and may_base_share:
                 self.ledger.note(Code.DIFFERENT_PREFIXES, reason, PREFIXES)
-        return layout
+        return descent
 
     def _rows(self, tensor: Tensor, layout: Layout) -> TokenRows:
         """Return the rows of a lazy or an ordinary tensor."""
@@ -257,7 +283,7 @@ class Skipping(Rewriting):
             return tensor.source.rows()
         if isinstance(tensor, Arranged):
             return tensor.as_matrix(self.ledger)
-        return self._last_packed(tensor, self._layout(tensor))
+        return self._last_packed(tensor, self.lineage.layout(tensor))
 
     def _last_packed(self, tensor: Tensor, layout: Layout | None) -> TokenRows | None:
         """Return the rows of a tensor if it was the last to be packed, and has not changed since.
@@ -323,22 +349,26 @@ class Skipping(Rewriting):
         ids, table = args[:2]
         if ids.dim() != 2 or not ids.numel() or not (ids.is_cpu or ids.is_cuda):
             return None
-        layout = self._layout_of_ids(ids, table)
+        layout = self._uses.allowed(self._layout_of_ids(ids, table))
         if layout.unshared is not None:
             self._shares_prefixes = True
-        return self._mark(self._dense(func, args, kwargs), layout)
+        embeddings = self._dense(func, args, kwargs)
+        return self.lineage.mark(embeddings, at_start(layout, embeddings))
 
     def _layout_of_ids(self, ids: Tensor, table: Tensor) -> Layout:
         """Find the padding and the shared prefixes. All tokens count as real if the host does not know the ids."""
         host_ids = self._mirror.guess(ids)
+        call = self._uses.count_call(table)
         vocabulary = len(table)
         # A measurement must take the memory of packing. FSDP warns of outputs that are views, as they are without it.
         packs = self._padding is None or bool(self._sharded)
         if self._padding is None or host_ids is None:
             real = torch.ones(ids.shape, dtype=torch.bool, device="cpu")
             return Layout(real, vocabulary, packs=packs, device=ids.device, ids=host_ids)
-        min_shared = self._min_shared()
-        return self._padding.layout_of(host_ids, vocabulary, min_shared=min_shared, packs=packs, device=ids.device)
+        name = self._uses.name_of_text(call, host_ids)
+        return self._padding.layout_of(
+            host_ids, vocabulary, min_shared=self._min_shared(), packs=packs, device=ids.device, name=name
+        )
 
     def _min_shared(self) -> float | None:
         """Return the share of the tokens that must repeat a prefix for it to be shared; None to share nothing."""
@@ -361,16 +391,19 @@ class Skipping(Rewriting):
                 return None
         inputs = args[input_index]
         weight = after[0]
-        layout = self._layout(inputs)
-        if layout is None or not (type(inputs) is Deferred or layout.fits(inputs.shape)):
+        name = self._uses.count_call(weight)
+        layout = self.lineage.layout_of_rows(inputs)
+        if layout is None:
             return None
         is_early = id(weight) in self._early
-        if not is_early and self._layout(weight) is not None:  # it is an activation too
+        if not is_early and self.lineage.layout(weight) is not None:  # it is an activation too
             return None
         self._rankings.note_linear_layer(layout)
         if is_early and layout.is_full:  # the dense tensors are the packed ones
             return None
 
+        if layout.num_skipped:
+            self._uses.note_layer(name, layout)
         operand = self._rows(inputs, layout)
         if is_early:
             values = _run_linear_layer(self.ledger, func, before, after, kwargs, None, operand.get(None))
@@ -413,9 +446,11 @@ class Skipping(Rewriting):
         # An operand that is broadcast, or sparse, has no row for each token to pack.
         if activation.shape[:-1] != deferred.tokens or activation.layout != torch.strided:
             return False
-        own_layout, layout = self._layout(activation), deferred.source.layout
-        # Any layout will do, unless that shares prefixes, whose copies may differ in the tensor.
-        return own_layout is not None and (layout.unshared is None or own_layout is layout)
+        own_layout, layout = self.lineage.layout(activation), deferred.source.layout
+        if own_layout is None or own_layout is layout:
+            return own_layout is layout
+        # Another layout will do, unless copies of a prefix may differ in the tensor, or it has tokens at the padding.
+        return layout.unshared is None and not self.lineage.has_tokens_at_padding(activation, layout)
 
     def _over_features(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle a softmax or a reduction, which is token-wise if it runs over the last dimension and keeps that."""
@@ -456,7 +491,7 @@ class Skipping(Rewriting):
         """Drop elements. The mask covers the packed matrix, so a row is dropped alike whenever it is computed."""
         rows = self._existing_rows(values)
         if rows is None or (rows.layout.is_full and not rows.operands):
-            return self._mark(mask.apply(computed(values)), self._layout(values))
+            return self.lineage.mark(mask.apply(computed(values)), self.lineage.descent(values))
         if not rows.operands:
             return self._deferred(ComputedRows(self.ledger, rows.layout, mask.apply(rows.get(None))), values)
         num_rows = len(rows.layout.live)
@@ -488,11 +523,12 @@ class Skipping(Rewriting):
         for item in index:
             if type(item) is Tensor and item.dtype == torch.bool:
                 # A mask of activations may select made-up padding.
-                self._rankings.require_no_filler(item, self._layout(item))
-        # The experts' memory would depend on the routing, and the host would have to wait for a GPU's.
-        may_route = not (self.ledger.is_bounded or self._is_on_gpu)
-        if may_route and (routed := experts.routed_layout(values, index, self._layout(values))):
-            return self._mark(self._dense(func, args, kwargs), routed)
+                self._rankings.require_no_filler(item, self.lineage.layout(item))
+        if (routed := self._routed_layout(values, index)) is not None:
+            rows = self._dense(func, args, kwargs)
+            return self.lineage.mark(rows, Descent(routed, placement_of_rows(routed.grid, rows.size(-1))))
+        if (layout := self.lineage.layout_along(values, 1)) is not None:
+            self._uses.note_range(index, layout)
         if type(values) is not Deferred:
             self._reads.verify_index(values, index)
             return None
@@ -514,6 +550,22 @@ class Skipping(Rewriting):
         if not any(map(copies_when_indexing, index)):
             self._selections.append((values.source, selection))
         return selection
+
+    def _cut(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Note the padding in the parts that one of `_CUTS` returns, and leave the call to others."""
+        if (layout := self.lineage.layout_along(args[0], 1)) is not None:
+            self._uses.note_parts(func, args, kwargs, layout)
+
+    def _routed_layout(self, values: Tensor, index: tuple[Any, ...]) -> Layout | None:
+        """Return the layout of ``values[index]`` if that lists tokens for an expert, which can skip some of them."""
+        layout = self.lineage.layout_of_rows(values)
+        positions = None if layout is None else experts.rows_taken(values, index, layout)
+        if layout is None or positions is None:
+            return None
+        self.lineage.note_taken(positions, layout)
+        # The experts' memory would depend on the routing, and the host would have to wait for a GPU's.
+        may_route = not (self.ledger.is_bounded or self._is_on_gpu)
+        return experts.routed_layout(layout, positions) if may_route else None
 
     def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
         self._reads.verify_attention(args, kwargs)

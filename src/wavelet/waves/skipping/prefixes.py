@@ -3,7 +3,7 @@
 Equal activations are not enough to compute a prefix once. A stop-gradient for some samples, or a term for each sample
 that is zero for now, leaves the values equal and the gradients not. So a result shares its prefixes only if:
 
-1. It still has entries for all samples.
+1. It still has all tokens in their order, with the samples first.
 2. Each operand shares the same prefixes, has no entry for each sample, or is known to be equal at the shared tokens.
 
 For example, take activations of shape (4, 10, 16) whose samples share 6 tokens. Adding a bias of shape (16,) keeps the
@@ -20,14 +20,16 @@ import torch
 from torch import Tensor, nn
 
 from wavelet.waves.batch.layouts import Layout
+from wavelet.waves.skipping.lineage import Descent
 
 
-def treats_alike(layout: Layout, operands: Iterable[tuple[Tensor, Layout | None]], result: Any) -> bool:
+def treats_alike(descent: Descent, operands: Iterable[tuple[Tensor, Layout | None]], result: Any) -> bool:
     """Whether an operator's result is still one function of each prefix, given the layouts of its operands."""
-    outputs = result if type(result) in (list, tuple) else (result,)
-    keeps_samples = all(_may_have_samples(layout, output) for output in outputs if isinstance(output, Tensor))
-    if not keeps_samples:
-        return False
+    layout, placement = descent
+    if isinstance(result, Tensor):
+        has_samples_first = placement is not None and placement.sample_stride * layout.grid[0] == result.numel()
+        if not has_samples_first or not _may_have_samples(layout, result):
+            return False
     return all(_is_alike(layout, operand, operand_layout) for operand, operand_layout in operands)
 
 

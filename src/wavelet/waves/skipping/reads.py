@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,10 +20,10 @@ from torch import Tensor
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices.host import send
 from wavelet.waves.batch.layouts import Layout
-from wavelet.waves.ledger import NEEDS_SKIPPED, Ledger
-from wavelet.waves.refusal import Code
+from wavelet.waves.ledger import Ledger
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
 from wavelet.waves.skipping.deferred import computed
+from wavelet.waves.skipping.lineage import Lineage
 from wavelet.waves.skipping.mirror import Mirror
 
 _ATTENTION_ARGUMENTS = "query", "key", "value", "attn_mask", "dropout_p", "is_causal"
@@ -33,14 +34,14 @@ _HIDDEN = -1000.0
 class PaddingReads:
     """Notes a failure in the ledger for each known read of skipped tokens in one forward.
 
-    ``layout_of`` returns the layout of an activation. An index that only a GPU has is not looked at, since the host
-    would have to wait for it.
+    A tensor that descends from tokens and has their shape is verified even if it may have moved them, since that can
+    only refuse too much. An index that only a GPU has is not looked at, since the host would have to wait for it.
     """
 
-    def __init__(self, ledger: Ledger, mirror: Mirror, layout_of: Callable[[Any], Layout | None]) -> None:
+    def __init__(self, ledger: Ledger, mirror: Mirror, lineage: Lineage) -> None:
         self._ledger = ledger
         self._mirror = mirror
-        self._layout_of = layout_of
+        self._lineage = lineage
         self._last_mask: weakref.ref[Tensor] | None = None
         self._last_use: tuple[Any, ...] = ()
         self._columns: dict[Layout, set[int]] = defaultdict(set)  # that were selected from all samples
@@ -49,15 +50,13 @@ class PaddingReads:
         """Verify that a call of ``scaled_dot_product_attention`` lets no real query see a skipped key."""
         arguments = dict(zip(_ATTENTION_ARGUMENTS, args, strict=False)) | kwargs
         query = arguments["query"]
-        keys = self._layout_in_attention(arguments["key"])
-        if keys is None or not keys.num_skipped or query.is_nested or query.size(0) != keys.grid[0]:
+        keys = self._layout_of_keys(arguments["key"])
+        if keys is None or not keys.num_skipped or query.is_nested or query.dim() < 3 or query.size(0) != keys.grid[0]:
             return
         mask = computed(arguments.get("attn_mask"))
         if mask is not None and (type(mask) is not Tensor or 2 < mask.dim() < query.dim()):
             return  # it has no values, as torch's causal bias, or it starts with the heads
-        queries = self._layout_in_attention(query)
-        if queries is None and query.size(-2) == keys.grid[1]:
-            queries = keys
+        queries = self._lineage.layout_along(query, query.dim() - 2)
         is_causal = bool(arguments.get("is_causal"))
         if self._repeats_last(mask, (queries, keys, is_causal, query.size(-2))):  # as in all layers but the first
             return
@@ -67,7 +66,7 @@ class PaddingReads:
         else:
             real_queries = queries.real.view(queries.grid)
         reads = _attends_to_padding(mask, real_queries, keys.real.view(keys.grid), is_causal=is_causal)
-        self._ledger.alarms.add(reads, self._fail)
+        self._ledger.alarms.add(reads, partial(self._fail, keys))
 
     def verify_index(self, values: Tensor, index: tuple[Any, ...]) -> None:
         """Verify that ``values[index]`` selects no skipped token. Whole samples and ranges may keep their padding."""
@@ -91,7 +90,7 @@ class PaddingReads:
         if len(columns) == 1 and positions.numel() == num_samples:
             self._columns[layout].add(int(columns))
         elif not layout.real[positions].all():
-            self._fail()
+            self._fail(layout)
 
     def finish(self) -> None:
         """End the forward. A scan, as in an RNN or a CRF, takes each column in turn, and so may take the padding."""
@@ -99,7 +98,7 @@ class PaddingReads:
             layout, columns = self._columns.popitem()
             is_scan = len(columns) >= layout.grid[1] - 1  # one that predicts the next token leaves out the last
             if not is_scan and not layout.real.view(layout.grid)[:, sorted(columns)].all():
-                self._fail()
+                self._fail(layout)
 
     def indexed_positions(self, values: Tensor, index: tuple[Any, ...], layout: Layout) -> Tensor | None:
         """Return the flat positions of the tokens that an index selects; None unless it selects single, whole ones."""
@@ -142,16 +141,16 @@ class PaddingReads:
         self._last_use = use
         return False
 
-    def _layout_in_attention(self, tensor: Tensor) -> Layout | None:
-        """Return the layout of queries or keys if they have the samples first and the tokens before the features."""
-        layout = self._layout_of(tensor)
+    def _layout_of_keys(self, tensor: Tensor) -> Layout | None:
+        """Return the layout of keys if they have the samples first and the tokens before the features."""
+        layout = self._lineage.layout(tensor)
         if layout is None or tensor.is_nested or tensor.dim() < 3:
             return None
         return layout if (tensor.size(0), tensor.size(-2)) == layout.grid else None
 
     def _skipping_layout(self, values: Any) -> Layout | None:
         """Return the layout of activations of shape (samples, tokens, features) if it skips any."""
-        layout = self._layout_of(values)
+        layout = self._lineage.layout(values)
         if layout is None or not isinstance(values, Tensor) or not len(layout.skipped) or values.is_nested:
             return None
         return layout if values.shape[:-1] == layout.grid else None
@@ -159,8 +158,8 @@ class PaddingReads:
     def _is_known_to_host(self, items: Iterable[Any]) -> bool:
         return all(self._mirror.knows(item) for item in items if isinstance(item, Tensor))
 
-    def _fail(self) -> None:
-        self._ledger.note(Code.READS_PADDING, NEEDS_SKIPPED)
+    def _fail(self, layout: Layout) -> None:
+        self._ledger.note_read(layout.name)
 
 
 def _attends_to_padding(mask: Tensor | None, queries: Tensor, keys: Tensor, *, is_causal: bool) -> Tensor:

@@ -26,7 +26,7 @@ from wavelet._utils._torch.tensors import reshaped_in_place
 from wavelet.devices.gradients import has_nonzero
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.checks.stand_ins import write_stand_ins
-from wavelet.waves.ledger import NEEDS_SKIPPED, PREFIXES, Ledger
+from wavelet.waves.ledger import PREFIXES, Ledger
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping.postponed import CallContext, TensorType, recording
 
@@ -80,7 +80,7 @@ class TokenRows:
         def verify_padding_is_unread(gradients: tuple[Tensor | None, ...]) -> None:
             if gradients[0] is not None:
                 is_read = has_nonzero(gradients[0].index_select(0, layout.on_device.skipped))
-                ledger.alarms.add(is_read, partial(ledger.note, Code.READS_PADDING, NEEDS_SKIPPED))
+                ledger.alarms.add(is_read, partial(ledger.note_read, layout.name))
 
         if layout.num_skipped:
             ledger.note_padding()

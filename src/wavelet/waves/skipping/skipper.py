@@ -217,6 +217,9 @@ class Skipper(Checker):
                 path.refuse_compiled()
             if is_own_fault(error):
                 raise
+            if not ledger.calls_compiled and path.compute_read_padding():
+                probe.state.restore()
+                return self._first_that_runs(probe, samples, request, parts)
             refusal = ledger.failure or path.refusal_for(error, " in the check for skipping")
             optional = GUESSES | {PACKED_ATTENTION} | {kernel.feature for kernel in KERNELS}
             suspects = {refusal.feature} if refusal.feature in optional else optional & ledger.used

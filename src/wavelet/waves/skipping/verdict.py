@@ -32,6 +32,7 @@ class SkipVerdict:
         added: those among them that skipping has added.
         early: the names of the weights whose layers have computed all real tokens in the check, and so need not wait.
         kept_in: the attributes of modules in which an audit has found the plain loop's values after the forward.
+        read_paddings: the names of the paddings that are computed, since the loss reads them but not all others.
         casts_weights: whether a check has seen the forward make 16-bit copies of weights.
         is_compared: whether skipping has matched the plain loop since the last check.
         idle: the elements of a batch in which no operator was large enough to rewrite.
@@ -49,6 +50,7 @@ class SkipVerdict:
     added: set[str] = field(default_factory=set)
     early: set[str] = field(default_factory=set)
     kept_in: set[str] = field(default_factory=set)
+    read_paddings: set[str] = field(default_factory=set)
     casts_weights: bool = False
     is_compared: bool = False
     idle: int = 0
@@ -87,6 +89,10 @@ class SkipVerdict:
     def note_early(self, names: set[str]) -> None:
         """Keep which weights that forward has needed for all real tokens."""
         self.early = names
+
+    def note_read_paddings(self, names: set[str]) -> None:
+        """Have these paddings computed from now on."""
+        self.read_paddings |= names
 
     def accept(self, batch_number: int) -> None:
         """Allow skipping after a check. That makes an audit due, which compares it with the plain loop."""
@@ -142,6 +148,7 @@ class SkipVerdict:
             "early": sorted(self.early),
             "casts_weights": self.casts_weights,
             "kept_in": sorted(self.kept_in),
+            "read_paddings": sorted(self.read_paddings),
             # The format has the norm and the loss of a comparison, or zeros before one.
             "norm": float(self.is_compared),
             "loss": 0.0,
@@ -166,6 +173,7 @@ class SkipVerdict:
             added=set(state["added"]),
             early=set(state.get("early", ())),
             kept_in=set(state.get("kept_in", ())),
+            read_paddings=set(state.get("read_paddings", ())),
             casts_weights=state.get("casts_weights", False),
             is_compared=bool(state["norm"]),
             idle=state["idle"],

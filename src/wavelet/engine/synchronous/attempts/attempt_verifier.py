@@ -116,6 +116,7 @@ class AttemptVerifier:
             used.add("skipped padding")
         if fast is not None:
             used.update(f"a value kept in {place!r}" for place in fast.ledger.kept_in)
+            used.update(*fast.ledger.padding_uses.values())
         refusal = self._verification.add_to(choice.program, used)
         if refusal is None or not choice.refuses_new_program:
             return

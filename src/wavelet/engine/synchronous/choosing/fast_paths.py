@@ -162,6 +162,7 @@ class FastPaths:
             is_on_gpu=not self._is_cpu,
             masked=list(filter(takes_mask, before_sequences)) if may_hook else (),
             early={id(weight) for name, weight in self._model.tree.named_parameters if name in verdict.early},
+            weight_names={id(weight): name for name, weight in self._model.tree.named_parameters},
             is_audited=tuning.audit is not None,
             has_features=has_features,
         )
