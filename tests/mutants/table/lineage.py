@@ -6,7 +6,6 @@ LINEAGE = "waves/skipping/lineage.py"
 PLACEMENT = "waves/skipping/placement.py"
 OPERATORS = "waves/skipping/operators.py"
 TESTS = "tests/waves/skipping/test_lineage.py"
-QUERIES = f"{TESTS}::test_learned_queries_have_no_padding_when_a_text_is_as_long"
 MOVED = f"{TESTS}::test_tokens_that_were_moved_do_not_keep_the_padding_of_their_places"
 TWO_TEXTS = f"{TESTS}::test_where_two_texts_meet_only_the_padding_of_both_is_skipped"
 FIRST_MEETING = f"{TESTS}::test_a_real_token_that_first_meets_the_padding_of_another_text_is_audited"
@@ -23,7 +22,7 @@ MUTANTS = [
         f"{TESTS}::test_samples_have_no_padding_when_a_text_has_as_many_positions",
     ),
     Mutant(
-        "lineage-product", PLACEMENT, "dims[-1 if operand.number == left else -2] = None", "", f"{QUERIES}[products]"
+        "lineage-product", PLACEMENT, "dims[-1 if operand.number == left else -2] = None", "", f"{LOSES}[right factor]"
     ),
     Mutant("lineage-reordered", PLACEMENT, "dims[dim] = None", "pass", f"{MOVED}[roll]"),
     Mutant("lineage-size", PLACEMENT, " or result_shape[new_dim] != size", "", f"{LOSES}[range]"),

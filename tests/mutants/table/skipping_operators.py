@@ -362,7 +362,7 @@ MUTANTS = [
         PREFIXES,
         "if not has_samples_first or not _may_have_samples(layout, result):",
         "if False:",
-        f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[some of the samples]",
+        f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[some of the samples in a sum]",
     ),
     Mutant(
         "prefixes-unshared-operand",

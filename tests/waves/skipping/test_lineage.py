@@ -167,7 +167,7 @@ def test_a_text_keeps_its_padding_where_other_features_are_written_into_it():
 
 
 def added_in_place(first, second):
-    first.add_(second)
+    first.view(-1, WIDTH).add_(second.view(-1, WIDTH))
     return first
 
 

@@ -93,6 +93,7 @@ CHANGES = {
     "trained operand for each sample": with_a_trained_operand,
     "unshared operand": with_an_unshared_operand,
     "some of the samples": taken_apart,
+    "some of the samples in a sum": lambda states, flags, gate: states + taken_apart(states, flags, gate),
     "custom function": lambda states, flags, gate: Scaled.apply(states, 1 + flags),
     "write through a view": written_through_a_view,
     "write behind a view": written_with_an_older_view,
