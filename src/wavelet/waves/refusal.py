@@ -104,6 +104,7 @@ class Code(_Named):
 
     # The loss does something that cannot be repeated or seen.
     CHANGES_STATE = "changes state"
+    SIDE_EFFECT = "side effect"
     WRITES_IN_PLACE = "writes in place"
     RANDOM_NUMBERS = "random numbers"
     OWN_BACKWARD = "own backward"

@@ -97,7 +97,7 @@ MUTANTS = [
     Mutant(
         "verification-named-modules",
         VERIFICATION,
-        "self._state.add_named_by(loss)",
+        "self._state.add_all(self._loss_state.modules)",
         "pass",
         f"{UNDOING_TESTS}::test_a_module_that_is_called_through_a_method_is_restored[True]",
     ),

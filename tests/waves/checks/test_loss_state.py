@@ -254,17 +254,31 @@ def test_a_loss_that_uses_an_iterator_is_called_once_for_each_batch_after_one_wa
     assert {path_of(schedule) for schedule in schedules} == {"whole"}
 
 
-def test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told():
+def sizes_in_one_batch(**options):
     def loss(model, batch):
         sizes.append(len(batch["ids"]))
         return classify(model, batch)
 
-    model, sizes = Text(depth=1), []
-    with wavelet.Wavelet(model, None, loss, budget="1GiB") as engine:
-        with pytest.warns(wavelet.ScheduleWarning, match="changes 'sizes', and the budget .* for each microbatch"):
-            engine.backward(texts(size=12))
-    assert len(sizes) == engine.schedule.microbatches > 1
-    assert sum(sizes) == 12
+    sizes = []
+    with wavelet.Wavelet(Text(depth=8), None, loss, **options) as engine:
+        engine.backward(texts(size=32))
+    assert len(sizes) == engine.schedule.microbatches
+    assert sum(sizes) == 32
+    return sizes
+
+
+def test_a_batch_with_a_side_effect_stays_whole_if_it_fits_in_the_budget():
+    assert sizes_in_one_batch(budget="1GiB") == [32]
+
+
+def test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told():
+    with pytest.warns(wavelet.ScheduleWarning, match="changes 'sizes', and the budget .* for each microbatch"):
+        assert len(sizes_in_one_batch(budget="2MiB")) > 1
+
+
+def test_the_user_who_asks_for_microbatches_is_told_too():
+    with pytest.warns(wavelet.ScheduleWarning, match="changes 'sizes', and microbatches=2 .* for each microbatch"):
+        assert len(sizes_in_one_batch(microbatches=2)) == 2
 
 
 class Script:

@@ -1,16 +1,15 @@
 """Noticing and undoing what a forward changes in the model, and in any other module that the loss calls.
 
 Modules outside the model, such as a teacher or a metric, are not known beforehand. Each gets its `Snapshot` just before
-the loss first uses it. There are three ways to find them: the loss function names them, a global hook sees their call,
-or, once in each check, Python's profiler sees a call of any of their methods.
+the loss first uses it. There are three ways to find them: the loss function reaches them, a global hook sees their
+call, or, once in each check, Python's profiler sees a call of any of their methods.
 """
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import FrameType
 from typing import Any
 
@@ -70,18 +69,10 @@ class ModuleChanges:
         for module in self.called:
             yield from module.named_parameters(prefix=type(module).__name__)
 
-    def add_named_by(self, function: Any) -> None:
-        """Add the modules that a function names, since a call of their other methods goes unnoticed."""
-        named = [getattr(function, "__self__", None)]
-        function = getattr(function, "__func__", function)
-        if inspect.isfunction(function):
-            named += map(function.__globals__.get, function.__code__.co_names)
-            for cell in function.__closure__ or ():
-                with suppress(ValueError):  # a variable of the enclosing function that is not set yet
-                    named.append(cell.cell_contents)
-        for value in named:
-            if isinstance(value, nn.Module):
-                self._add(value)
+    def add_all(self, modules: Iterable[nn.Module]) -> None:
+        """Add the modules that the loss reaches, since a call of any method but their forward goes unnoticed."""
+        for module in modules:
+            self._add(module)
 
     def add_callers(self) -> None:
         """Add the modules whose methods are running on this thread, such as a metric's ``update``."""

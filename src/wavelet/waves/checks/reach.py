@@ -57,10 +57,8 @@ MAX_ITEMS = 2**17
 
 _ITEMS_PER_OBJECT = 100
 """Looking into an object costs as much as copying so many numbers or texts."""
-_MAX_OWNERS = 2 * MAX_ITEMS // _ITEMS_PER_OBJECT
-"""Twice as many as containers may give. A linked list has no container at which rule 7 would end it."""
-_MAX_NAME_LENGTH = 200
-"""The names along such a list would grow with each link."""
+_MAX_LINKS = 4
+"""How often one attribute is followed in a row of objects. A linked list has no container at which rule 7 ends it."""
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _ARRAYS_AND_GENERATORS = numpy.ndarray, numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator
 _NAMESPACES = SimpleNamespace, argparse.Namespace
@@ -200,8 +198,6 @@ class Reach:
 
     def _add_owner(self, owner: Named) -> None:
         """Apply rule 2."""
-        if len(self._with_any_name) > _MAX_OWNERS + len(self._tree.modules):
-            return
         self._with_any_name.append(owner)
         if id(owner.value) not in self._tree.by_id:
             self.owners.append(Owner(*owner, self._names.assigned))
@@ -252,8 +248,9 @@ class Reach:
             found.difference_update(self._code.postponed)
         for attribute in sorted(found):
             value = held[attribute]
-            if type(value) not in _SCALARS and id(value) not in self._seen:
-                self._pending.append(Named(f"{owner.name[-_MAX_NAME_LENGTH:]}.{attribute}", value))
+            is_new = type(value) not in _SCALARS and id(value) not in self._seen
+            if is_new and owner.name.split(".").count(attribute) < _MAX_LINKS:
+                self._pending.append(Named(f"{owner.name}.{attribute}", value))
 
     def _open(self, container: Named) -> None:
         """Apply rule 7. The objects in a container are reached all together or not at all."""

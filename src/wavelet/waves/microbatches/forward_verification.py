@@ -79,8 +79,8 @@ class ForwardVerification:
         self._has_leak_alarm = False
         self._has_leaked = False
         self._state = ModuleChanges(tree, others, covers_model=covers_model or verdict is not None)
-        self._state.add_named_by(loss)
         self._loss_state = LossState(loss, tree)
+        self._state.add_all(self._loss_state.modules)
         self._observer = OperatorObserver(
             self._state, self._loss_state, allows_backward=verdict is None, program=program, before_call=before_call
         )

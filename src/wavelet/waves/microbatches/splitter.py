@@ -34,6 +34,7 @@ from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Sco
 _TOO_FEW = Refusal(Code.TOO_FEW_SAMPLES, "the batch has too few samples to split")
 _UNDECIDED = Refusal(Code.TERMS, "the check could not tell what the loss is a mean over", scope=Scope.UNTIL_RETRY)
 _TOLD_BY_FORWARDS = (REPORTED, DIVISOR)
+_MISMATCHES = (Code.DIFFERENT_RESULT, Code.COUPLES_SAMPLES, Code.TERMS)
 _MAX_MIN_ROWS = 2
 """A loss that raises on a single sample, as after ``squeeze()``, gets microbatches of at least so many."""
 
@@ -98,6 +99,8 @@ class Splitter(Checker):
             if request.limit and is_allocation_failure(error):  # the budget's planner tries again with less
                 raise
             refusal = _refusal_for(error)
+            if self._side_effect and refusal.code in _MISMATCHES:  # each forward has started from another state
+                refusal = refusal._replace(text=self._side_effect_refusal().text)
             verdict.refuse(refusal)
             if passed_at is not None and refusal.scope is not Scope.UNTIL_RETRY:
                 _warn_of_withdrawal(passed_at, request.batch_number, "run whole", refusal)
@@ -116,17 +119,28 @@ class Splitter(Checker):
         if passed_at is not None and evidence.untrimmed and len(evidence.sides) < len(before.sides):
             _warn_of_withdrawal(passed_at, request.batch_number, "keep padding", evidence.untrimmed)
 
+    def allow_side_effect(self, verdict: Verdict) -> None:
+        """Split the batches that have stayed whole only for a side effect, since a budget has no room for them."""
+        assert verdict.refusal is not None
+        self._warn_of_side_effect(verdict.refusal, "the budget")
+        verdict.allow_side_effect()
+
     def _note_side_effect(self, verdict: Verdict, request: SplitRequest) -> None:
-        """Each microbatch would repeat it. The user who asks for a number of them has asked for that too."""
+        """Each microbatch would repeat it."""
         if request.count:
-            return
-        if request.limit is None:
-            verdict.keep_whole(Refusal(Code.CHANGES_STATE, f"the loss changes {self._side_effect!r}"))
-        elif not self._has_warned_of_side_effect:
+            self._warn_of_side_effect(self._side_effect_refusal(), f"microbatches={request.count}")
+        elif not verdict.allows_side_effect:
+            verdict.keep_whole(self._side_effect_refusal())
+
+    def _side_effect_refusal(self) -> Refusal:
+        return Refusal(Code.SIDE_EFFECT, f"the loss changes {self._side_effect!r}")
+
+    def _warn_of_side_effect(self, refusal: Refusal, cause: str) -> None:
+        if not self._has_warned_of_side_effect:
             self._has_warned_of_side_effect = True
             warn(
-                f"the loss changes {self._side_effect!r}, and the budget makes it do so once for each microbatch. To "
-                "get one value for the batch, return it among the outputs of the loss function.",
+                f"{refusal.text}, and {cause} makes it do so once for each microbatch. To get one value for the "
+                "batch, return it among the outputs of the loss function.",
                 ScheduleWarning,
             )
 

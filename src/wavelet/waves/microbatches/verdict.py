@@ -149,6 +149,7 @@ class Verdict:
         is_rescaled: whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
         obstacle: why a whole batch's backward is not shared between two waves, if it is not.
         has_side_effect: whether the first microbatch after the last check had one; None before it. It is not stored.
+        allows_side_effect: whether a budget needs microbatches although each repeats one. It is not stored either.
     """
 
     evidence: Evidence = field(default_factory=Evidence)
@@ -160,6 +161,7 @@ class Verdict:
     is_rescaled: bool = False
     obstacle: Refusal | None = None
     has_side_effect: bool | None = None
+    allows_side_effect: bool = False
 
     @property
     def allows_splitting(self) -> bool:
@@ -202,6 +204,11 @@ class Verdict:
     def keep_whole(self, refusal: Refusal) -> None:
         """Split nothing until the next check, although this one has passed. Ranks are still weighed as it has found."""
         self.refusal = refusal.of(Feature.SPLIT)
+
+    def allow_side_effect(self) -> None:
+        """Drop a refusal that is due only to a side effect, and make none for that again."""
+        self.refusal = None
+        self.allows_side_effect = True
 
     def reconsider(self) -> None:
         """Drop a refusal that says only that microbatches have not paid for the last batch."""

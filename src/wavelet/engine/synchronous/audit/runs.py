@@ -85,7 +85,7 @@ def run_plainly(
         sandbox, state, loss_state = stack.enter_context(traceless(workspace, device, model.others.values()))
         if rounding is not None:  # inside the sandbox, it sees each product in the precision that the loss asks for
             stack.enter_context(rounding)
-        state.add_named_by(workspace.options.loss)
+        state.add_all(loss_state.modules)
         num_named = len(state.called)
         first_node = next_node_number()
         with activations.of_activations(), _without_masks(model), state.tracing_once() if traces else nullcontext():

@@ -268,7 +268,7 @@ class Meter:
         others = list(model.others.values())
         loss_state = stack.enter_context(LossState(self._options.loss, model.module))
         state = stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
-        state.add_named_by(self._options.loss)
+        state.add_all(loss_state.modules)
         observer = OperatorObserver(state, loss_state)
         stack.callback(observer.undo)
         if not is_compiled:  # a mode would make it run uncompiled

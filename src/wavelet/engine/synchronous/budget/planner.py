@@ -187,6 +187,11 @@ class BudgetPlanner:
             waves=self._waves,
             given=self._given_plan,
         )
+        # A recomputation, or microbatches inside modules, would repeat the side effects of layers without a word.
+        runs_once = profile.peak <= memory.allowed and fit.whole is None and not fit.recomputed
+        if verdict is not None and split.is_whole_because(Code.SIDE_EFFECT) and not runs_once:
+            self._chooser.splitter.allow_side_effect(verdict)
+            return self.choose(context, retry)
         if profile.peak <= memory.allowed:
             return self._gated_choice(fit, verdict, profile, memory, retry)
         if fast is not None and given is None:
