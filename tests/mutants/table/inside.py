@@ -16,6 +16,13 @@ INSIDE_TESTS = "tests/engine/synchronous/inside/test_same_gradient.py"
 
 MUTANTS = [
     Mutant(
+        "independence-comparison",
+        INDEPENDENCE,
+        "_require_same_results(probe, whole, cut, microbatches, placements)",
+        "pass",
+        f"{INSIDE_GUARDS}::test_a_module_is_refused[coupled gradient]",
+    ),
+    Mutant(
         "independence-output-comparison",
         INDEPENDENCE,
         'raise Mismatch(Code.COUPLES_SAMPLES, "its outputs depend o',

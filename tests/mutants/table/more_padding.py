@@ -37,6 +37,20 @@ MUTANTS = [
         f"{TESTS}::test_a_loss_that_needs_whole_texts_is_compared_on_wider_rows",
     ),
     Mutant(
+        "padding-inside-modules",
+        "engine/synchronous/inside/independence.py",
+        'raise Mismatch(Code.READS_PADDING, "its results change with the amount of padding") from None',
+        "return",
+        f"{TESTS}::test_a_budget_does_not_trim_a_mean_over_the_width[inside modules]",
+    ),
+    Mutant(
+        "padding-inside-compared",
+        "engine/synchronous/inside/independence.py",
+        "_require_same_results(probe, whole, trimmed, [trimmed.piece(pair)], placements)",
+        "pass",
+        f"{TESTS}::test_a_budget_does_not_trim_a_mean_over_the_width[inside modules]",
+    ),
+    Mutant(
         "padding-in-audit",
         AUDIT,
         "if not difference.is_rounding:",

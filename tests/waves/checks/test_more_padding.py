@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
+from tests.engine.synchronous.inside.test_guards import contrast
 from tests.support.texts import assert_plain
 from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows
@@ -133,6 +134,38 @@ def test_a_loss_that_needs_its_samples_in_groups_is_compared_on_all_of_them():
     assert "on samples with more padding" in train(Tagger("inner autocast"), loss, "whole", microbatches=1, skip=True)
 
 
+def test_the_texts_of_a_multiple_choice_get_more_padding_too():
+    def loss(model, batch):
+        return model({name: field.flatten(0, 1) for name, field in batch.items()}, with_padding(0.05))
+
+    model = Tagger("inner autocast")
+    with wavelet.Wavelet(model, None, loss, microbatches=1, skip=True) as engine:
+        for shortest in (NEARLY_FULL, SPARSE):
+            batch = {name: field.unflatten(0, (-1, 3)) for name, field in texts(shortest).items()}
+            assert_plain(engine, model, loss, batch, 4e-2, path="whole")
+    assert "on samples with more padding" in engine.schedule.reason
+
+
+@pytest.mark.parametrize("couples_samples", [False, True], ids=["microbatches", "inside modules"])
+def test_a_budget_does_not_trim_a_mean_over_the_width(couples_samples):
+    class Encoder(Tagger):
+        def forward(self, input_ids, attention_mask):
+            with torch.autocast("cpu", torch.bfloat16):
+                hidden = self.layer(self.words(input_ids)).repeat(1, 1, 16).sigmoid()
+                return self.head(with_width(0.2)(hidden, attention_mask[..., None])[:, :32]).float()
+
+    def loss(model, batch):
+        scores = model(batch["input_ids"], batch["attention_mask"])
+        return contrast(scores) if couples_samples else F.cross_entropy(scores, batch["labels"])
+
+    model = Encoder()
+    paths = {"inside", "inside skipping"} if couples_samples else {"split", "split skipping"}
+    with wavelet.Wavelet(model, None, loss, budget="2MiB") as engine:
+        for shortest in (NEARLY_FULL, SPARSE):
+            assert_plain(engine, model, loss, texts(shortest), 4e-2, path=paths)
+            assert engine.schedule.kept == 1, engine.schedule
+
+
 def test_a_loss_that_needs_whole_texts_is_compared_on_wider_rows():
     def loss(model, batch):
         assert int(batch["attention_mask"].sum(1).min()) not in range(SPARSE + 1, NEARLY_FULL)
@@ -167,7 +200,7 @@ def test_a_field_that_counts_tokens_does_not_convict_shortened_texts(offset, is_
         batch = texts(40)
         batch["ends"] = batch["attention_mask"].sum(1) - offset
         assert_plain(engine, model, loss, batch, path="split skipping")
-    assert engine.schedule.trimmed, engine.schedule
+    assert engine.schedule.kept < 1, engine.schedule
 
 
 @pytest.mark.parametrize("left", [False, True])

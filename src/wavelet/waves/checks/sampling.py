@@ -36,6 +36,12 @@ def with_labels(rows: Rows, order: list[int]) -> list[int]:
     return labelled or order
 
 
+def shortest_with_labels(rows: Rows, sides: Sequence[Side], count: int) -> list[int]:
+    """Return so many short samples in the order of the batch, and prefer those that have labels."""
+    order = shortest_first(rows, sides)
+    return sorted(list(dict.fromkeys([*with_labels(rows, order), *order]))[:count])
+
+
 def at_quantiles(order: Sequence[int], quantiles: Sequence[float]) -> list[int]:
     """Return the samples at these places of ``order``, where 0 is the first and 1 the last."""
     return [order[int(quantile * (len(order) - 1))] for quantile in quantiles]

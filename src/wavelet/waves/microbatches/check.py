@@ -41,7 +41,7 @@ from wavelet.waves.checks.more_padding import LEAST_GRADIENT, fully_trimmed, wit
 from wavelet.waves.checks.probe import FLOOR, GRADIENT, LOSS, OUTPUTS, RANDOM_DATA, Probe, Probed, require_gradient
 from wavelet.waves.checks.projection import Projection, norm_of
 from wavelet.waves.checks.rounding import MeasuredRounding, largest_difference, within
-from wavelet.waves.checks.sampling import narrowed, shortest_first, with_labels
+from wavelet.waves.checks.sampling import narrowed, shortest_first, shortest_with_labels
 from wavelet.waves.checks.sandbox import DroppedActivations, refusing_replays
 from wavelet.waves.faults import is_due_to_the_loss
 from wavelet.waves.graph import Graph
@@ -219,9 +219,10 @@ class Check:
 
     def _compare_with_more_padding(self, rows: Rows, evidence: Evidence, norm: float) -> None:
         """Raise if trimming changes the gradient of a sample that is mostly padding; ``norm`` is that of real ones."""
-        order = shortest_first(rows, evidence.sides)
-        few = list(dict.fromkeys([*with_labels(rows, order), *order]))[: evidence.min_rows]
-        for padded in with_more_padding(rows, sorted(few), evidence.sides, may_widen=self._limit is None):
+        if not evidence.sides:
+            return
+        few = shortest_with_labels(rows, evidence.sides, evidence.min_rows)
+        for padded in with_more_padding(rows, few, evidence.sides, may_widen=self._limit is None):
             runs = self._run_untrimmed_and_trimmed(padded, evidence.sides, norm)
             if runs is None:
                 continue

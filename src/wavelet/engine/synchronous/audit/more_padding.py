@@ -6,9 +6,12 @@ rejects them, others are tried. The runs teach the engine's verdicts nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
+
+from torch import Tensor
 
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt
@@ -17,11 +20,11 @@ from wavelet.engine.synchronous.audit.baseline import Baseline, Difference, Inco
 from wavelet.engine.synchronous.audit.runs import candidate_for, run_candidate
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.waves.batch.padding import find_sides
-from wavelet.waves.batch.rows import Rows
+from wavelet.waves.batch.padding import Side, find_sides
+from wavelet.waves.batch.rows import Rows, fields_of, map_fields
 from wavelet.waves.checks.more_padding import LEAST_GRADIENT, fully_trimmed, with_more_padding
 from wavelet.waves.checks.projection import norm_of
-from wavelet.waves.checks.sampling import shortest_first, with_labels
+from wavelet.waves.checks.sampling import shortest_with_labels
 from wavelet.waves.checks.stand_ins import StandIns
 
 
@@ -48,16 +51,36 @@ def fault_with_more_padding(passed: Attempt, context: BatchContext, device: Devi
 
 
 def _samples_to_try(choice: BatchChoice, context: BatchContext) -> Iterator[Rows]:
-    """Yield as few as the loss may take, and then all, since it may need them in groups."""
+    """Yield samples with more padding. Each of several texts in a sample, as in multiple choice, is padded as a row."""
     batch = context.batch
-    sides = find_sides(batch, context.padding_ids) or choice.split.sides
     rows = context.rows if isinstance(context.rows, Rows) else Rows(batch, 1, lambda _: batch, is_aligned=False)
-    order = shortest_first(rows, sides)
-    few = list(dict.fromkeys([*with_labels(rows, order), *order]))[: parts.fewest_samples(choice)]
+    if sides := find_sides(batch, context.padding_ids) or choice.split.sides:
+        yield from _few_and_then_all(rows, sides, choice)
+        return
+
+    nested = {name: field for name, field in fields_of(batch).items() if field.dim() == 3}
+    num_texts = {name: field.size(1) for name, field in nested.items() if not field.is_floating_point()}
+    if not num_texts:
+        return
+
+    def flatten(name: str, field: Tensor) -> Tensor:
+        return field.flatten(0, 1) if name in num_texts else field
+
+    def unflatten(name: str, field: Tensor) -> Tensor:
+        return field.unflatten(0, (-1, num_texts[name])) if name in num_texts else field
+
+    flat = rows.subset(range(rows.size), partial(map_fields, change=flatten))._replace(is_aligned=False)
+    for padded in _few_and_then_all(flat, find_sides(flat.batch, context.padding_ids), choice):
+        yield padded.subset(range(padded.size), partial(map_fields, change=unflatten))
+
+
+def _few_and_then_all(rows: Rows, sides: Sequence[Side], choice: BatchChoice) -> Iterator[Rows]:
+    """Yield as few as the loss may take, and then all, since it may need them in groups."""
+    few = shortest_with_labels(rows, sides, parts.fewest_samples(choice))
     may_widen = choice.room is None
-    yield from with_more_padding(rows, sorted(few), sides, may_widen=may_widen)
+    yield from with_more_padding(rows, few, sides, may_widen=may_widen)
     if choice.split.is_whole and len(few) < rows.size:
-        yield from with_more_padding(rows, sorted(order), sides, may_widen=may_widen)
+        yield from with_more_padding(rows, list(range(rows.size)), sides, may_widen=may_widen)
 
 
 def _first_fault(passed: Attempt, rows: Rows, context: BatchContext, device: Device, norm: float) -> Difference | None:

@@ -162,6 +162,13 @@ class ModuleCall:
         arguments = self._arguments_with(given)
         return replace(untrimmed, arguments=arguments, tensors=given, size=len(rows), lengths=self.lengths[rows])
 
+    def with_fields(self, fields: Mapping[str, Tensor]) -> ModuleCall:
+        """Return the call with other values for the tensors that have rows, which may have other widths."""
+        given = {
+            name: field.detach().requires_grad_(self.tensors[name].requires_grad) for name, field in fields.items()
+        }
+        return replace(self, arguments=self._arguments_with(given), tensors=self.tensors | given)
+
     def piece(self, rows: list[int]) -> ModuleMicrobatch:
         """Return the microbatch of some samples. On each side it is as wide as its longest sample."""
         if not self.sides:

@@ -4,7 +4,8 @@
 2. The outputs must agree at the real tokens. So must the gradient of one fixed random combination of them, which
    stands in for the loss. A difference passes if other rounding moves the one call's results about as far.
 3. NaN in one sample must not reach the outputs of another.
-4. Padding is trimmed only if the loss is known not to read it from the outputs.
+4. Padding is trimmed only if the loss is known not to read it from the outputs, and if rule 2 also holds for samples
+   with far more of it.
 
 For example, an encoder gets ids of shape (256, 40). The check takes four rows, and runs them as (4, 40), and as (1, 6)
 and (3, 40). The hidden states have the shapes (4, 40, 384), (1, 6, 384) and (3, 40, 384), so they are placed by rows
@@ -29,7 +30,9 @@ from wavelet.engine.synchronous.inside.calls import ModuleCall, ModuleMicrobatch
 from wavelet.engine.synchronous.inside.poison import reaches_other_samples
 from wavelet.waves.batch.cost import Cost, work_of
 from wavelet.waves.batch.padding import Side
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.history import operators_of
+from wavelet.waves.checks.more_padding import fully_trimmed, with_more_padding
 from wavelet.waves.checks.probe import GRADIENT, OUTPUTS, Probe, probing
 from wavelet.waves.checks.projection import Projection
 from wavelet.waves.checks.rounding import largest_difference, within
@@ -179,12 +182,29 @@ def _checked_samples(call: ModuleCall, sides: Sequence[Side], sample: SampleByte
 def _compare(probe: Probe, whole: ModuleCall, cut: ModuleCall, sample: SampleBytes) -> Finding:
     """Raise `Mismatch` unless the microbatches of ``cut`` give the outputs and the gradient of ``whole``."""
     rows = list(range(whole.size))
-    all_rows = whole.piece(rows)
     # One sample and the others in reverse, which leaves no pairs or halves as they were.
     microbatches = [cut.piece([1]), cut.piece([row for row in reversed(rows) if row != 1])]
     placements, cost, operators = _outline(whole, cut, microbatches)
     if not placements:
         raise Mismatch(Code.OUTPUT, "it returns nothing for each sample")
+
+    _require_same_results(probe, whole, cut, microbatches, placements)
+    if reaches_other_samples(whole, placements):
+        raise Mismatch(Code.COUPLES_SAMPLES, "it combines several samples, if only with a weight of zero for now")
+    if cut.sides:
+        _compare_with_more_padding(probe, cut, placements)
+    return Finding(whole.with_rows, bool(cut.sides), placements, cost, probe.output_tolerance, operators, sample)
+
+
+def _require_same_results(
+    probe: Probe,
+    whole: ModuleCall,
+    cut: ModuleCall,
+    microbatches: Sequence[ModuleMicrobatch],
+    placements: Mapping[int, Placement],
+) -> None:
+    """Raise `Mismatch` if rule 2 is broken."""
+    all_rows = whole.piece(list(range(whole.size)))
 
     def run_whole() -> tuple[list[Tensor], Projection]:
         untrimmed = dict.fromkeys(placements, Placement())
@@ -207,9 +227,25 @@ def _compare(probe: Probe, whole: ModuleCall, cut: ModuleCall, sample: SampleByt
     error = probe.gradient_error(gradient, gradient_of_parts)
     if error > rounding.tolerance_in_check(GRADIENT, tolerance, within(error)):
         raise Mismatch(Code.COUPLES_SAMPLES, "its gradient depends on the other samples")
-    if reaches_other_samples(whole, placements):
-        raise Mismatch(Code.COUPLES_SAMPLES, "it combines several samples, if only with a weight of zero for now")
-    return Finding(whole.with_rows, bool(cut.sides), placements, cost, tolerance, operators, sample)
+
+
+def _compare_with_more_padding(probe: Probe, cut: ModuleCall, placements: Mapping[int, Placement]) -> None:
+    """Raise `Mismatch` if trimming changes the results for two samples that are mostly padding."""
+    rows = Rows(cut.fields, cut.size, lambda indexes: cut.subset(indexes).fields, is_aligned=True)
+    pair = [0, 1]
+    for padded in with_more_padding(rows, pair, cut.sides, may_widen=False):
+        whole = cut.subset(pair).with_fields(padded.batch)
+        trimmed = whole.trimming(fully_trimmed(cut.sides))
+        try:
+            _require_same_results(probe, whole, trimmed, [trimmed.piece(pair)], placements)
+        except Mismatch:
+            raise Mismatch(Code.READS_PADDING, "its results change with the amount of padding") from None
+        except Exception as error:
+            if not (isinstance(error, Refused) or is_due_to_the_loss(error)):
+                raise
+            probe.state.restore()  # the module rejects these made-up samples
+        else:
+            return
 
 
 def _outline(
