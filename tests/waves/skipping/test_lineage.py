@@ -166,6 +166,38 @@ def test_a_text_keeps_its_padding_where_other_features_are_written_into_it():
     assert_both_skip(loss, text(), text(width=WIDTH + 2))
 
 
+def copied_in_parts(states):
+    joined = states.new_empty(states.shape)
+    joined[..., :3].copy_(states[..., -3:])
+    joined[..., 3:].copy_(states[..., :-3])
+    return joined
+
+
+def with_named_factors(states):
+    return torch.zeros(WIDTH).baddbmm(batch1=states, batch2=torch.eye(WIDTH).expand(len(states), -1, -1))
+
+
+KEEPS = {
+    "copies": copied_in_parts,
+    "named factors": with_named_factors,
+    "sequence first": lambda states: states.transpose(0, 1).sin().permute(1, 0, 2),
+    "merged heads": lambda states: states.sin().mT.flatten(0, 1).cos().unflatten(0, (-1, WIDTH)).mT,
+}
+
+
+@pytest.mark.parametrize("how", KEEPS)
+def test_a_layer_skips_behind_operators_that_keep_the_tokens_in_order(how):
+    def loss(model, batch):
+        return model.loss_of(KEEPS[how](model.encode(batch)), batch["attention_mask"])
+
+    model, batch = Frozen(), text()
+    with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
+        assert_plain(engine, model, loss, batch, path="whole skipping")
+    at_tokens, at_head = 2 * WIDTH * batch["ids"].size(1), 3
+    real = batch["attention_mask"].float().mean().item()
+    assert engine.schedule.computed == pytest.approx((real * at_tokens + at_head) / (at_tokens + at_head))
+
+
 def added_in_place(first, second):
     first.view(-1, WIDTH).add_(second.view(-1, WIDTH))
     return first

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.utils.weak import WeakIdKeyDictionary
 
-from wavelet._utils._torch.tensors import is_custom_operator
+from wavelet._utils._torch.tensors import base_of, is_custom_operator
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.operator_observer import has_own_storage, written_by
 from wavelet.waves.skipping.arguments import operators_named
@@ -42,6 +42,10 @@ _WITHOUT_VALUES = operators_named("empty_like", "new_empty")
 """An extension fills such a tensor, and it has nothing of the one that it is like."""
 SPLITS = operators_named("split", "chunk", "tensor_split", "split_with_sizes", "unbind")
 """Each of their results is followed. Of any other operator's, such as attention's weights, only the first is."""
+_LIKE_ANOTHER = operators_named("expand_as", "view_as", "reshape_as", "type_as", "to")
+"""Only the first argument of these gives values."""
+_BATCHED_PRODUCTS = operators_named("baddbmm")
+"""Models call these with named factors too."""
 _PUT_ROWS = operators_named("index_add", "index_add_", "index_copy", "index_copy_")
 _PUT_ENTRIES = _PUT_ROWS | operators_named(
     *("__setitem__", "index_put", "index_put_", "scatter", "scatter_", "scatter_add", "scatter_add_"),
@@ -135,17 +139,15 @@ class Lineage:
 
     def after(self, func: Any, args: Any, kwargs: dict[str, Any], output: Any) -> Descent | None:
         """Return the descent of one value that a call has returned."""
-        operands = []
-        number = 0
-        for arg in args:
-            for item in arg if type(arg) in (list, tuple) else (arg,):
-                if isinstance(item, Tensor) and (descent := self.descent(item)) is not None:
-                    operands.append((number, item, descent))
-                number += 1
+        if func in _BATCHED_PRODUCTS:
+            args = (*args, *(kwargs[name] for name in ("batch1", "batch2") if name in kwargs))
+        operands = self._operands_in(args[:1] if func in _LIKE_ANOTHER else args)
         if not operands or func in _WITHOUT_VALUES:
             return None
         if func is F.scaled_dot_product_attention and operands[0][0] > 0:
             return None  # no skipped key may reach a real query, and these queries are all real
+        if func is Tensor.copy_ and (descent := self._after_copying(args)) is not None:
+            return descent
         if func in _PUT_ENTRIES and (descent := self._after_putting(func, args, kwargs)) is not None:
             return descent
 
@@ -175,8 +177,41 @@ class Lineage:
         if "out" in kwargs or not self._keeps_tokens(func, args, kwargs, descent):
             for target in written_by(func, *computed((args, kwargs))):
                 self._overwrite(target)
+        elif func is Tensor.copy_:
+            self._pass_to_base(computed(args[0]), descent)
+
+    def _operands_in(self, args: Any) -> list[tuple[int, Tensor, Descent]]:
+        """Return the tensors that have a descent, each with its number as an `Operand`."""
+        operands = []
+        number = 0
+        for arg in args:
+            for item in arg if type(arg) in (list, tuple) else (arg,):
+                if isinstance(item, Tensor) and (descent := self.descent(item)) is not None:
+                    operands.append((number, item, descent))
+                number += 1
+        return operands
+
+    def _after_copying(self, args: Any) -> Descent | None:
+        """Return the descent of the target of ``copy_``; None if that has had other tokens than the source has."""
+        if len(args) < 2 or (of_source := self.descent(args[1])) is None or of_source.placement is None:
+            return None
+        target, source = args[:2]
+        is_alike = target.shape == source.shape and self.descent(target) in (None, of_source)
+        return of_source if is_alike else None
+
+    def _pass_to_base(self, target: Tensor, descent: Descent) -> None:
+        """Mark a new tensor, of which a copy has filled some features, as if ``cat`` had made it."""
+        base, (layout, placement) = base_of(target), descent
+        if base is None or placement is None or self.descent(base) is not None:
+            return
+        if base.shape[:-1] == target.shape[:-1] and base.stride() == target.stride():
+            operand = Operand((), {}, 0, target.dim(), base.dim())
+            in_base = placement_after(torch.cat, operand, layout.grid, placement, target.shape, base.shape)
+            self.mark(base, Descent(layout, in_base))
 
     def _keeps_tokens(self, func: Any, args: Any, kwargs: dict[str, Any], descent: Descent) -> bool:
+        if func is Tensor.copy_:
+            return self._after_copying(args) is not None
         if func in _PUT_ENTRIES:
             return self._after_putting(func, args, kwargs) is not None
         return keeps_entries_in_place(func) and descent.layout not in self.unions.values()
