@@ -42,6 +42,7 @@ MUTANTS = [
         "return self.descent(source)",
         f"{MOVED}[index_add]",
     ),
+    Mutant("lineage-copy", LINEAGE, " and self.descent(target) in (None, of_source)", "", f"{TWO_TEXTS}[padded-copy]"),
     Mutant("lineage-union", LINEAGE, "if not layout.skips_tokens_of(other):", "if True:", f"{TWO_TEXTS}[padded-sum]"),
     Mutant(
         "lineage-union-in-place",

@@ -203,7 +203,13 @@ def added_in_place(first, second):
     return first
 
 
+def copied_over(first, second):
+    first.view(-1, WIDTH).copy_(second.view(-1, WIDTH))
+    return first
+
+
 MEETINGS = {
+    "copy": copied_over,
     "sum": torch.add,
     "in place": added_in_place,
     "joined features": lambda first, second: torch.cat([first[..., :4], second[..., 4:]], -1),
