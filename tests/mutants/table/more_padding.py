@@ -20,14 +20,14 @@ MUTANTS = [
         SAMPLES,
         "for width in (cheap_width, own_width)",
         "for width in (cheap_width,)",
-        f"{IN_CHECK}[inner autocast-64]",
+        f"{IN_CHECK}[inner autocast-48]",
     ),
     Mutant(
         "padding-fully-trimmed",
         SAMPLES,
         "side._replace(min_width=_MIN_LENGTH)",
         "side",
-        f"{IN_CHECK}[inner autocast-64]",
+        f"{IN_CHECK}[inner autocast-48]",
     ),
     Mutant(
         "padding-whole-texts",

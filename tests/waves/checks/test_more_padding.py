@@ -16,8 +16,8 @@ from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.more_padding import with_more_padding
 
 pytestmark = [pytest.mark.usefixtures("large_models"), pytest.mark.filterwarnings("ignore:this processor has no units")]
-WIDTH = 64
-NEARLY_FULL, SPARSE = 55, 4
+WIDTH = 48
+NEARLY_FULL, SPARSE = 40, 4
 """The shortest text of a batch. The former has just enough padding to skip it."""
 PRECISIONS = {"float32": 1e-5, "inner autocast": 4e-2, "16-bit model": 4e-2}
 """With the tolerance for each."""

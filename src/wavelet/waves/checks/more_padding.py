@@ -29,7 +29,7 @@ from wavelet.waves.batch.rows import Rows, fields_of, map_fields
 LEAST_GRADIENT = 0.01
 """Such samples prove nothing if their gradient is below this part of the real one, as when two have become equal."""
 
-_FEW_TOKENS = 128
+_FEW_TOKENS = 64
 """Of all samples together, padding included. So few cost little more than a pass over the weights."""
 _SHORTER = 8
 """How many times as wide as a shortened text its row is."""
@@ -74,8 +74,9 @@ def _shapes_for(
     num_rows = len(chosen_lengths)
     own_width = (side.width(fields) or 0) if may_widen else int(lengths.max())
     max_width = own_width * len(lengths) // num_rows if may_widen else own_width
+    least_width = max(_FEW_TOKENS // num_rows, _SHORTER * _MIN_LENGTH)
     # In a large batch, a wider row costs little beside the others, and shows an error that follows the width itself.
-    cheap_width = min(max_width, max(_FEW_TOKENS // num_rows, min(own_width, max_width // _SHORTER)))
+    cheap_width = min(max_width, max(least_width, min(own_width, max_width // _SHORTER)))
     longest = max(1, int(chosen_lengths.max()))
     return [
         *(_Shape(min(width, max(_MIN_LENGTH, width // _SHORTER)), width) for width in (cheap_width, own_width)),

@@ -187,7 +187,9 @@ class BatchAudit:
         choice = self._as_compared(choice)
         try:
             with self._auditor.timing(candidate):
-                error, name, is_rounding, where = self._comparison.compare(candidate)
+                difference = self._comparison.compare(candidate)
+                if difference.is_rounding and not self._is_routine:  # the first audit has compared the same program
+                    difference = self._comparison.fault_with_more_padding(candidate) or difference
         except Inconclusive as inconclusive:
             self._obstacle = str(inconclusive)
             if isinstance(inconclusive, Unrepeatable):  # the chooser warns, and calls the loss once if it can
@@ -197,6 +199,7 @@ class BatchAudit:
             return
         assert self._record is not None
         self._has_new_program |= self._suspect is None and self._record.program.has_grown
+        error, name, is_rounding, where = difference
         if not is_rounding:
             text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size{where}"
             suspect = self._suspect_in(choice, candidate)

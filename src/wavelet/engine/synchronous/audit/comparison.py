@@ -112,14 +112,17 @@ class BatchComparison:
         with self._with_more_samples_if_inconclusive():
             found = self._run_candidate(candidate)
             difference = self._baseline.difference(candidate, found)
-        if not difference.is_rounding:
-            return difference
-        self._require_independent_values(candidate, found)
-        self._record.note_stand_ins(self._stand_ins)
-        del found  # a budget has no room for its outputs beside another run
+        if difference.is_rounding:
+            self._require_independent_values(candidate, found)
+            self._record.note_stand_ins(self._stand_ins)
+        return difference
+
+    def fault_with_more_padding(self, passed: Attempt) -> Difference | None:
+        """Return how an attempt that has passed `compare` fails by rule 6, if it does."""
+        assert self._baseline is not None
         context = replace(self._context, batch=self._baseline.batch)
         norm = norm_of(self._baseline.reference.outcome.gradient)
-        return fault_with_more_padding(candidate, context, self._device, norm) or difference
+        return fault_with_more_padding(passed, context, self._device, norm)
 
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:
