@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
-LAST_RELEASE = "65ef36a"
+LAST_RELEASE = "36e91533"
 
 _SHORT = "benchmarks/pretrained/run.py DATA --cases"
 _LONG = "benchmarks/pretrained/run.py DATA --json benchmarks/pretrained/long.json --cases"
@@ -47,6 +47,7 @@ SECTIONS = {
     "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
     "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
+    "large_state": "benchmarks/large_state/run.py DATA",
     "host_time-jobs": "benchmarks/host_time/run.py DATA",
     "host_time-narrow": "benchmarks/host_time/run.py DATA --narrow",
     **{f"accuracy-{seed}": f"benchmarks/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
