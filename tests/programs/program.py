@@ -61,6 +61,8 @@ class Program:
         if has_16_bits:
             known = [event for event in known if event not in losses.UNSTABLE]
         shape = data.first_shape(draw, is_even=draw.random() < (0.5 if has_16_bits else 0.05))
+        if shape.padding == "even" and draw.random() < 0.5:
+            options = {**options, "skip": False}  # or the first batch with much padding would be audited for skipping
         drifts = draw.sample(list(data.DRIFTS), draw.randint(0, 2)) + ["uneven"] * (shape.padding == "even")
         return cls(
             seed,
@@ -96,6 +98,8 @@ class Training:
         torch.manual_seed(program.seed)
         self.program = program
         self.model = Network(random.Random(-program.seed), program.kinds).to(program.dtype)
+        if program.shape.padding == "even" and program.seed % 3 and program.kinds[0] == "text":
+            self.model.first.pooling = "divided by the width"
         self.loss = losses.Loss(
             self.model, program.objective, losses.SILENT in program.events, program.habits, program.has_16_bits
         )
