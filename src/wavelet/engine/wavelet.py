@@ -1,19 +1,19 @@
-"""The public engine: it checks the arguments, and passes every call on to the runtime of its update rule."""
+"""The public engine: it checks the arguments, and passes every call on to the runtime of its update rule.
+
+The asynchronous engine and the memory planner are imported only when an argument asks for them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 
 import torch
 from torch import Tensor, nn
 
 from wavelet._utils.formats.engine_state import VERSION, upgrade_engine_state
 from wavelet.devices import check_streams
-from wavelet.engine.asynchronous.runtime import ReplicaRuntime
-from wavelet.engine.asynchronous.validation import check_sharded_replicas, check_torch_allows_waves
-from wavelet.engine.autotune import choose_waves
 from wavelet.engine.common import validation
 from wavelet.engine.common.options import LossFunction, Options, Tuning
 from wavelet.engine.common.runtime import Runtime
@@ -26,9 +26,11 @@ from wavelet.exchange import Alone, Choice, check_exchange
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.batch.rows import SplitFunction
-from wavelet.waves.memory import Request
-from wavelet.waves.memory.plan import Plan
 from wavelet.waves.schedules import Schedule
+
+if TYPE_CHECKING:
+    from wavelet.waves.memory.plan import Plan
+    from wavelet.waves.memory.request import Request
 
 
 class Wavelet:
@@ -159,7 +161,7 @@ class Wavelet:
             fast_products=fast_products,
             audit=audit,
         )
-        if update is None and isinstance(plan, Plan) and plan.asked is None:
+        if update is None and _is_plan(plan) and plan.asked is None:
             update = plan.update
 
         def make_runtime(rule: str, accumulate: int, waves: int | Literal["auto"]) -> Runtime:
@@ -168,6 +170,8 @@ class Wavelet:
             )
             in_place, wanted = rule == "synchronous", exchange
             if not in_place and waves != 1:
+                from wavelet.engine.asynchronous.validation import check_torch_allows_waves
+
                 check_torch_allows_waves(rule)
             if not in_place and isinstance(audit, int):
                 raise ValueError(f"update={rule!r} does not train as the plain loop does, so leave out audit=.")
@@ -180,6 +184,8 @@ class Wavelet:
                     "waves": not in_place and waves == "auto" and waves,
                 }
                 if not in_place:
+                    from wavelet.engine.asynchronous.validation import check_sharded_replicas
+
                     check_sharded_replicas(model, waves)
                 validation.check_sharded(exchange, unknown)
             elif is_tensor_parallel(model):
@@ -187,7 +193,7 @@ class Wavelet:
                 validation.check_tensor_parallel(rule, exchange, grad_scaler, is_bounded=is_bounded)
             if is_sharded(model) or (in_place and exchange is None and is_covered_by_ddp(model)):
                 wanted = Alone()  # the wrapper synchronizes the ranks in each backward
-            planned = plan.for_rule(rule) if isinstance(plan, Plan) else plan
+            planned = plan.for_rule(rule) if _is_plan(plan) else plan
             options = Options(
                 rule,
                 settings,
@@ -199,7 +205,7 @@ class Wavelet:
                 streams,
                 replicate,
                 timeout,
-                Request.of(model, waves, budget, planned, blocks),
+                _memory_request(model, waves, budget, planned, blocks),
                 check_exchange(
                     wanted,
                     timeout,
@@ -217,6 +223,10 @@ class Wavelet:
                 waves = planned.check(model, waves, rule, accumulate)
             if in_place:
                 return SynchronousRuntime(model, optimizer, scheduler, options, 2 if waves == "auto" else waves)
+
+            from wavelet.engine.asynchronous.runtime import ReplicaRuntime
+            from wavelet.engine.autotune import choose_waves
+
             return ReplicaRuntime(model, optimizer, scheduler, options, choose_waves if waves == "auto" else waves)
 
         self._given, self._make_runtime = (update, accumulate, waves), make_runtime
@@ -373,3 +383,21 @@ class Wavelet:
         if state.get("accumulate_argument") == accumulate:
             accumulate = state["accumulate"]
         return update or state["update"], accumulate, waves_of(state) if waves == "auto" else waves
+
+
+def _is_plan(plan: object) -> TypeGuard[Plan]:
+    if plan is None:
+        return False
+
+    from wavelet.waves.memory.plan import Plan
+
+    return isinstance(plan, Plan)
+
+
+def _memory_request(model: nn.Module, waves: int | str, budget: object, plan: object, blocks: object) -> Request | None:
+    if budget is None and plan is None and blocks is None:
+        return None
+
+    from wavelet.waves.memory.request import Request
+
+    return Request.of(model, waves, budget, plan, blocks)

@@ -117,7 +117,7 @@ class Choice:
 
 @functools.singledispatch
 def implementation(choice: Choice, channel: Any) -> Exchange:
-    """Build the exchange that runs ``choice``. `wavelet.exchange.factory` registers the built-in ones."""
+    """Build the exchange that runs ``choice``. `wavelet.exchange.sync.implementations` registers the built-in ones."""
     raise TypeError(f"{type(choice).__name__} cannot run: derive it from Strategy, or override make().")
 
 

@@ -1,4 +1,7 @@
-"""Validates the engine's ``exchange`` argument, connects the ranks, and builds the exchange that it selects."""
+"""Validates the engine's ``exchange`` argument, connects the ranks, and builds the exchange that it selects.
+
+The strategies and their transport are imported only once it is clear that this rank does not train alone.
+"""
 
 from __future__ import annotations
 
@@ -12,42 +15,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from wavelet.exchange.algorithms.all_reduce import AllReduce
-from wavelet.exchange.algorithms.diloco import DiLoCo
-from wavelet.exchange.algorithms.dream_ddp import DreamDDP
-from wavelet.exchange.algorithms.gossip import Gossip
-from wavelet.exchange.algorithms.strategy import Strategy
-from wavelet.exchange.choice import Choice, Training, implementation
+from wavelet.exchange.choice import Choice, Training
 from wavelet.exchange.exchange import Alone, Exchange
 from wavelet.exchange.groups import group_of
-from wavelet.exchange.parsing import complete_choice_of
-from wavelet.exchange.sync.async_messages import AsyncMessages
-from wavelet.exchange.sync.local_updates import LocalUpdates
-from wavelet.exchange.sync.ordered import OrderedAllReduce
-from wavelet.exchange.sync.streaming import Streaming
 from wavelet.exchange.tensor_parallel import check_not_exchanged, check_spans_all_ranks, is_tensor_parallel
-from wavelet.exchange.transport.channel import Channel
-from wavelet.exchange.transport.ranks import Ranks
-
-implementation.register(AllReduce, OrderedAllReduce)
-
-
-@implementation.register(Strategy)
-def _run_strategy(strategy: Strategy, channel: Channel) -> Exchange:
-    return (AsyncMessages if strategy.asynchronous else LocalUpdates)(channel, strategy)
-
-
-@implementation.register(DreamDDP)
-def _run_dream_ddp(strategy: DreamDDP, channel: Channel) -> Exchange:
-    return Streaming(channel, strategy, measures=strategy.measure, fills=strategy.fill)
-
-
-@implementation.register(DiLoCo)
-@implementation.register(Gossip)
-def _run_streamable(strategy: DiLoCo | Gossip, channel: Channel) -> Exchange:
-    if strategy.stream:
-        return Streaming(channel, strategy, measures=False, fills=False)
-    return _run_strategy(strategy, channel)
 
 
 def check_exchange(
@@ -72,20 +43,16 @@ def check_exchange(
             has no meaning with the rest; or torchrun has started several ranks that have not met; or the model is
             tensor-parallel, and has an exchange or covers only some of the ranks.
     """
+    if isinstance(choice, Alone) or (choice is None and _trains_alone(model)):
+        return None
+
+    from wavelet.exchange.algorithms.all_reduce import AllReduce
+    from wavelet.exchange.parsing import complete_choice_of
+
     if choice is None:
-        if not (dist.is_available() and dist.is_initialized()):
-            _check_no_others()
-            return None
-        if dist.get_world_size() == 1:
-            return None
-        if is_tensor_parallel(model):
-            check_spans_all_ranks(model)
-            return None
         choice = AllReduce(timeout=min(60.0, timeout / 2))
     if isinstance(choice, str):
         choice = complete_choice_of(choice)()
-    if isinstance(choice, Alone):
-        return None
     if not isinstance(choice, Choice):
         what = f"the class {choice.__name__}" if isinstance(choice, type) else f"a {type(choice).__name__}"
         raise ValueError(
@@ -111,6 +78,19 @@ def check_exchange(
     return None if num_ranks == 1 else choice
 
 
+def _trains_alone(model: nn.Module) -> bool:
+    """Return whether a rank that was given no exchange needs none."""
+    if not (dist.is_available() and dist.is_initialized()):
+        _check_no_others()
+        return True
+    if dist.get_world_size() == 1:
+        return True
+    if is_tensor_parallel(model):
+        check_spans_all_ranks(model)
+        return True
+    return False
+
+
 def _check_no_others() -> None:
     """Refuse to let ranks that torchrun has started train one model each, which nobody would notice."""
     if "TORCHELASTIC_RUN_ID" in os.environ and int(os.environ.get("WORLD_SIZE", "1")) > 1:
@@ -131,7 +111,11 @@ def connect(
     """
     if choice is None:
         return Alone()
+
+    from wavelet.exchange.sync.implementations import make_exchange
+    from wavelet.exchange.transport.ranks import Ranks
+
     ranks = Ranks(group_of(choice.group), device, choice.timeout - min(6.0, choice.timeout / 4))
     ranks.check_alike({**facts, **choice.facts()})
     ranks.broadcast(tensors)
-    return choice.make(Channel(ranks))
+    return make_exchange(choice, ranks)

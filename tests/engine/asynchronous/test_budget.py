@@ -414,7 +414,7 @@ def test_an_interruption_while_auto_measures_ends_the_engine(monkeypatch):
     def interrupted(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("wavelet.engine.wavelet.choose_waves", interrupted)
+    monkeypatch.setattr("wavelet.engine.autotune.choose_waves", interrupted)
     engine = engine_of(conv(), waves="auto")
     with pytest.raises(KeyboardInterrupt):
         engine.step(batches(1, image=True)[0])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -12,7 +12,9 @@ from torch import Tensor, nn
 from wavelet.engine.common.validation import check_count
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
-from wavelet.waves.memory import Request
+
+if TYPE_CHECKING:
+    from wavelet.waves.memory.request import Request
 
 LossFunction = Callable[[nn.Module, Any], "Tensor | Mapping[str, Any]"]
 

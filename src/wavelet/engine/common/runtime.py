@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -16,9 +16,11 @@ from wavelet.engine.common.step import Step
 from wavelet.engine.common.validation import check_scheduler
 from wavelet.engine.optimizers import members
 from wavelet.exchange import Exchange
-from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
+
+if TYPE_CHECKING:
+    from wavelet.waves.memory.plan import Plan
 
 _Self = TypeVar("_Self", bound="Runtime")
 
