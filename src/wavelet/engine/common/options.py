@@ -101,34 +101,56 @@ class Tuning:
             check_count("audit", audit)
         if not divide and microbatches not in (None, "auto", 1):
             raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
-        fused = not is_plain if fused is None else fused
-        count: Any = 1 if not divide else microbatches or (1 if is_plain and not bounded else "auto")
-        skip = bool(trim) and count != 1 if skip is None else skip
-        fast = {
-            "skip": skip,
-            "fast_dropout": fast_dropout,
-            "chunk_loss": chunk_loss,
-            "channels_last": channels_last,
-            "fast_attention": fast_attention,
-            "fast_products": fast_products,
-        }
-        fast = {name: skip or count != 1 if each is None else each for name, each in fast.items()}
-        for name, value in {"trim": trim, "fused": fused, "all_threads": all_threads, **fast}.items():
-            if not isinstance(value, bool):
-                raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
-        if split is not None and not callable(split):
-            raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
-        return cls(
-            count,
-            trim,
-            fused,
-            all_threads,
-            split,
-            microbatches is not None,
-            **fast,
+
+        count: int | Literal["auto"]
+        if not divide:
+            count = 1
+        elif microbatches is not None:
+            count = microbatches
+        elif is_plain and not bounded:  # a budget may need microbatches even in one wave
+            count = 1
+        else:
+            count = "auto"
+        may_split = count != 1
+
+        _check_switch("trim", trim)
+        fused = _switch("fused", fused, default=not is_plain)
+        _check_switch("all_threads", all_threads)
+        skip = _switch("skip", skip, default=trim and may_split)
+        # Kernels round differently, so they are on by default only where the plain loop's bits are given up anyway.
+        changes_bits = skip or may_split
+        tuning = cls(
+            microbatches=count,
+            trim=trim,
+            fused=fused,
+            all_threads=all_threads,
+            split=split,
+            is_explicit=microbatches is not None,
+            skip=skip,
+            fast_dropout=_switch("fast_dropout", fast_dropout, default=changes_bits),
+            chunk_loss=_switch("chunk_loss", chunk_loss, default=changes_bits),
+            channels_last=_switch("channels_last", channels_last, default=changes_bits),
             asks_for_channels_last=channels_last is True,
             audit=audit,
+            fast_attention=_switch("fast_attention", fast_attention, default=changes_bits),
+            fast_products=_switch("fast_products", fast_products, default=changes_bits),
         )
+        if split is not None and not callable(split):
+            raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
+        return tuning
+
+
+def _switch(name: str, value: bool | None, *, default: bool) -> bool:
+    """Return the user's setting, or the default for None."""
+    if value is None:
+        return default
+    _check_switch(name, value)
+    return value
+
+
+def _check_switch(name: str, value: object) -> None:
+    if not isinstance(value, bool):
+        raise ValueError(f"{name}={value!r} makes no sense: use True or False.")
 
 
 @dataclass(frozen=True)
