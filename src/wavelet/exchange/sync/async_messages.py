@@ -205,46 +205,46 @@ class AsyncMessages(LocalUpdates):
         # One message to and one from each other rank may be in memory.
         return whole * (1 + 2 * len(self._mailbox.others) + len(self._keeps))
 
-    def _share(self, mine: Trajectory, *, live: bool) -> float:
-        return 0.0 if self._strategy.centre and mine.rank else super()._share(mine, live=live)
+    def _share(self, trajectory: Trajectory, *, live: bool) -> float:
+        return 0.0 if self._strategy.centre and trajectory.rank else super()._share(trajectory, live=live)
 
-    def _begins(self, wave: int, mine: Trajectory) -> Count | None:
+    def _plan_update(self, wave: int, trajectory: Trajectory) -> Count | None:
         return None
 
-    def _updated(self, wave: int, mine: Trajectory) -> None:
-        mine.updates, mine.fresh = mine.updates + 1, 1
-        self._read(wave, mine)
+    def _after_update(self, wave: int, trajectory: Trajectory) -> None:
+        trajectory.updates, trajectory.fresh = trajectory.updates + 1, 1
+        self._read(wave, trajectory)
         for rank in self._ended:
             self._send(rank, _Kind.STILL_TRAINING)
-        if not self._unanswered and self._strategy.due(mine):
-            self._send_messages(wave, mine)
+        if not self._unanswered and self._strategy.due(trajectory):
+            self._send_messages(wave, trajectory)
 
-    def _join(self) -> bool:
-        mine, wave = self._trajectories[0], self._runtime.newest_wave()
-        self._pattern(self._trains(wave))
-        self._read_until(lambda: not self._unanswered, wave, mine)
-        if mine.updates:
-            self._send_messages(wave, mine)
-            self._read_until(lambda: not self._unanswered, wave, mine)
+    def _serve_other_ranks(self) -> bool:
+        trajectory, wave = self._trajectories[0], self._runtime.newest_wave()
+        self._note_trained(self._requires_grad(wave))
+        self._read_until(lambda: not self._unanswered, wave, trajectory)
+        if trajectory.updates:
+            self._send_messages(wave, trajectory)
+            self._read_until(lambda: not self._unanswered, wave, trajectory)
         for rank in self._mailbox.others:
             self._send(rank, _Kind.OUT_OF_DATA)
-        self._read_until(lambda: len(self._ended) == len(self._mailbox.others), wave, mine)
+        self._read_until(lambda: len(self._ended) == len(self._mailbox.others), wave, trajectory)
         self._ended.clear()
-        if self._strategy.centre and mine.fresh and mine.rank == 0:
-            self._enter(mine, self._weights.of(wave))
+        if self._strategy.centre and trajectory.fresh and trajectory.rank == 0:
+            self._select_weights(trajectory, self._weights.of(wave))
             with torch.no_grad():
-                foreach.copy_(mine.weights, mine.keep(self._strategy.centre))
+                foreach.copy_(trajectory.weights, trajectory.keep(self._strategy.centre))
         return False
 
     @torch.no_grad()
-    def _write(self, wave: int, mine: Trajectory, means: Gradients | None, *, closes: bool) -> None:
+    def _merge(self, wave: int, trajectory: Trajectory, means: Gradients | None, *, closes: bool) -> None:
         if means is not None:
-            self._enter(mine, self._weights.of(wave), means)
-            foreach.copy_(mine.weights, [mean for mean in means if mean is not None])
+            self._select_weights(trajectory, self._weights.of(wave), means)
+            foreach.copy_(trajectory.weights, [mean for mean in means if mean is not None])
 
     @torch.no_grad()
     def _send_messages(self, wave: int, mine: Trajectory) -> None:
-        self._enter(mine, self._weights.of(wave))
+        self._select_weights(mine, self._weights.of(wave))
         for rank, tensors in self._strategy.letters(mine):
             check_like_weights(f"{self._name}.letters", tensors, mine.weights)
             if rank != mine.rank:
@@ -268,7 +268,7 @@ class AsyncMessages(LocalUpdates):
 
     @torch.no_grad()
     def _read(self, wave: int, mine: Trajectory, *, has_ended: bool = False) -> None:
-        self._enter(mine, self._weights.of(wave))
+        self._select_weights(mine, self._weights.of(wave))
         self._about(mine)
         self._mailbox.inbox.extendleft(reversed(self._early))
         self._early.clear()

@@ -1,4 +1,17 @@
-"""Runs strategies such as local SGD, in which ranks update independently and average their weights periodically."""
+"""Runs strategies such as local SGD, in which ranks update independently and average their weights periodically.
+
+A trajectory is one sequence of weights that the optimizer updates. A rank has one, or under ``update="neighbour"`` one
+for each wave. The runtime makes these calls for each update:
+
+1. `begins`, before the last forward, decides whether the update ends a period.
+2. `finish`, after the last backward, lets the strategy change the gradient.
+3. `updated`, after the optimizer's step, averages the weights if the period has ended.
+
+During the strategy's warm-up, these calls all-reduce the gradients instead. At a flush, `settle` makes the ranks equal.
+
+An average has two parts. `_start_averaging` sends a header, with this rank's share in the mean and whether it is
+``live``, which means that it comes with an update. `_finish_averaging` sends the weights, and merges their means.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +39,9 @@ from wavelet.exchange.sync.weights import Averaging, Weights
 from wavelet.exchange.transport.channel import AmongRanks, Channel
 
 # The names of the state that compression keeps for each weight. They are keys in saved states.
-_LAST_SYNCED, _RESIDUAL = "weights when all ranks were alike", "changes that were left out"
+_LAST_SYNCED = "weights when all ranks were alike"
+_RESIDUAL = "changes that were left out"
+# The fields of a trajectory that a saved state holds.
 _SAVED = ("period", "updates", "samples", "warmed", "fresh", "kept")
 
 
@@ -36,12 +51,12 @@ class PendingUpdate:
 
     number: int = 0  # The number of its last batch.
     pattern: tuple[bool, ...] = ()  # Which weights have ever been trained.
-    is_warm_up: bool = False  # Whether it all-reduces gradients as part of the warm-up.
-    begun: bool = False  # Whether the next forward is its last.
-    rate: float = 0.0
-    seen: int = 0  # The samples of the forwards so far.
-    counted: int | None = None  # Its number of samples, once its last forward has run.
-    ends: int | None = None  # The period that it ends, if any.
+    warm_up: OrderedAllReduce | None = None  # What all-reduces its gradients, if it belongs to the warm-up.
+    awaits_last_forward: bool = False  # Whether the next forward is its last.
+    rate: float = 0.0  # Its largest learning rate.
+    samples_so_far: int = 0  # The samples of the forwards so far.
+    num_samples: int | None = None  # Its number of samples, once its last forward has run.
+    ended_period: int | None = None  # The period that it ends, if any.
 
 
 class LocalUpdates(AmongRanks):
@@ -63,11 +78,14 @@ class LocalUpdates(AmongRanks):
 
     def __init__(self, channel: Channel, strategy: Strategy) -> None:
         super().__init__(channel)
-        self._strategy, self._name, self.max_step_norm = strategy, type(strategy).__name__, strategy.max_step_norm
+        self._strategy = strategy
+        self._name = type(strategy).__name__
+        self.max_step_norm = strategy.max_step_norm
         gradients = AllReduce(strategy.group, timeout=strategy.timeout)
         self._warm_up = OrderedAllReduce(gradients, channel) if strategy.warmup else None
         codec = codec_of(strategy.compress)
         self._weights = Weights(channel, codec)
+        # As in `Strategy.keeps`, True starts as a copy of the weight, and False as zeros.
         self._compression_state = {} if codec is None else {_LAST_SYNCED: True, _RESIDUAL: False}
         self._keeps = {**strategy.keeps, **self._compression_state}
         self._layouts: dict[tuple[bool, ...], BucketLayout] = {}
@@ -77,13 +95,14 @@ class LocalUpdates(AmongRanks):
         if self._warm_up is not None:
             self._warm_up.attach(setting)
         self._buffers = AveragedBuffers(self._runtime.buffers)
-        ranks, notes = self._channel.ranks, dict[str, Any]()
+        ranks = self._channel.ranks
+        notes: dict[str, Any] = {}  # All trajectories share them.
         self._trajectories = [Trajectory(ranks.rank, ranks.size, notes) for _ in range(self._runtime.num_trajectories)]
         self._pending = [PendingUpdate() for _ in self._runtime.weights]
         self._next = 0  # The trajectory that is averaged next.
         self._trained = [False] * len(self._runtime.weights[0])  # Whether each weight has ever been trained.
-        self._last_pattern: tuple[bool, ...] = ()
-        self._begun: list[tuple[bool, ...]] = [()] * self._runtime.num_trajectories  # Which weights have state.
+        self._compared_pattern: tuple[bool, ...] = ()  # The trained weights that the ranks have last compared.
+        self._has_state: list[tuple[bool, ...]] = [()] * self._runtime.num_trajectories  # Which weights have state.
         self._forward_since = False  # Whether a forward has run since the last flush.
         self._warned = False
 
@@ -93,20 +112,21 @@ class LocalUpdates(AmongRanks):
 
     def joins(self, wave: int) -> bool:
         # All trajectories end the warm-up together, even if a flush came between their updates.
-        return min(mine.warmed for mine in self._trajectories) < self._strategy.warmup
+        return min(trajectory.warmed for trajectory in self._trajectories) < self._strategy.warmup
 
     def begins(
         self, wave: int, number: int, count: int, numbers: Sequence[float], rate: float, trained: Sequence[bool]
     ) -> Count:
-        pending, mine = self._pending[wave], self._trajectory(wave)
+        pending, trajectory = self._pending[wave], self._trajectory(wave)
         pending.rate = rate
-        pending.is_warm_up, pending.number, pending.begun = self.joins(wave), number, True
-        if pending.is_warm_up:
-            assert self._warm_up is not None
-            mine.warmed += 1
-            return self._warm_up.begins(wave, number, count, numbers, rate, trained)
-        pending.pattern = self._pattern(trained)
-        return self._begins(wave, mine) or Own(count)
+        pending.number = number
+        pending.awaits_last_forward = True
+        pending.warm_up = self._warm_up if self.joins(wave) else None
+        if pending.warm_up is not None:
+            trajectory.warmed += 1
+            return pending.warm_up.begins(wave, number, count, numbers, rate, trained)
+        pending.pattern = self._note_trained(trained)
+        return self._plan_update(wave, trajectory) or Own(count)
 
     def skip(self, wave: int) -> None:
         assert self._warm_up is not None
@@ -115,27 +135,28 @@ class LocalUpdates(AmongRanks):
 
     @contextmanager
     def backward(self, wave: int) -> Iterator[None]:
-        if self._pending[wave].is_warm_up:
-            assert self._warm_up is not None
-            with self._warm_up.backward(wave):
+        warm_up = self._pending[wave].warm_up
+        if warm_up is not None:
+            with warm_up.backward(wave):
                 yield
         else:
             yield
-            self._backward_done(wave)
+            self._after_backward(wave)
 
     def finish(self, wave: int, total: Gradients, share: Share) -> tuple[Gradients, float]:
-        if self._pending[wave].is_warm_up:
-            assert self._warm_up is not None
-            return self._warm_up.finish(wave, total, share)
-        self._finish(wave, self._trajectory(wave))
+        warm_up = self._pending[wave].warm_up
+        if warm_up is not None:
+            return warm_up.finish(wave, total, share)
+        self._before_update(wave, self._trajectory(wave))
         self._runtime.unscale_gradients([gradient for gradient in total if gradient is not None], wave)
-        if type(self._strategy).gradient is Strategy.gradient:
+        if type(self._strategy).gradient is Strategy.gradient:  # the strategy leaves gradients alone
             return total, share.size
-        self._show_gradient(wave, total, share.size or 1.0)
+        self._adjust_gradient(wave, total, share.size or 1.0)
         return total, 1.0
 
     @torch.no_grad()
-    def _show_gradient(self, wave: int, total: Gradients, size: float) -> None:
+    def _adjust_gradient(self, wave: int, total: Gradients, size: float) -> None:
+        """Turn the sum into a mean, with zeros for unused weights, and let the strategy change it in place."""
         foreach.div_([gradient for gradient in total if gradient is not None], size)
         weights = self._runtime.weights[wave]
         for index, weight in enumerate(weights):
@@ -143,76 +164,85 @@ class LocalUpdates(AmongRanks):
                 total[index] = torch.zeros_like(weight)
         given = (index for index, gradient in enumerate(total) if gradient is not None)
         places = [number for index in given for number in self._weights.places(index)]
-        mine, parts = self._trajectory(wave), self._weights.cut(total)
-        mine.rate = self._pending[wave].rate
-        mine.enter(self._keeps, self._weights.of(wave), places)
-        self._strategy.gradient(mine, [parts[number] for number in places])
+        trajectory, parts = self._trajectory(wave), self._weights.cut(total)
+        trajectory.rate = self._pending[wave].rate
+        trajectory.enter(self._keeps, self._weights.of(wave), places)
+        self._strategy.gradient(trajectory, [parts[number] for number in places])
 
     def numbers(self, wave: int) -> list[float] | None:
-        return self._warm_up.numbers(wave) if self._warm_up is not None and self._pending[wave].is_warm_up else None
+        warm_up = self._pending[wave].warm_up
+        return None if warm_up is None else warm_up.numbers(wave)
 
     def updated(self, wave: int) -> None:
-        pending, mine = self._pending[wave], self._trajectory(wave)
-        num_samples, pending.counted = pending.counted, None
-        if num_samples is None:  # an update at a flush has no forward
-            num_samples = self._count(wave)
-        if not pending.is_warm_up:
-            mine.samples += num_samples
-            mine.rate = pending.rate
+        pending, trajectory = self._pending[wave], self._trajectory(wave)
+        samples = pending.num_samples
+        pending.num_samples = None
+        if samples is None:  # an update at a flush has no forward
+            samples = self._take_samples(wave)
+        if pending.warm_up is None:
+            trajectory.samples += samples
+            trajectory.rate = pending.rate
             self.apart = True
-            self._updated(wave, mine)
+            self._after_update(wave, trajectory)
 
     def before_forward(self, wave: int) -> None:
         self._buffers.before_forward(wave)
 
     def after_forward(self, wave: int, batch: Any) -> None:
         pending = self._pending[wave]
-        pending.seen += num_samples(batch)
-        if pending.begun:  # Later forwards belong to the next update, even if they run before this one.
-            pending.counted, pending.begun = self._count(wave), False
+        pending.samples_so_far += num_samples(batch)
+        if pending.awaits_last_forward:
+            # Later forwards belong to the next update, even if they run before this one.
+            pending.num_samples = self._take_samples(wave)
+            pending.awaits_last_forward = False
         self._forward_since = True
         self._buffers.after_forward(wave)
 
     def rewritten(self, index: int) -> None:
-        follow = [name for name, is_weight in self._keeps.items() if is_weight]
-        if follow and self.apart and not self._warned:
+        weight_copies = [name for name, is_weight in self._keeps.items() if is_weight]
+        if not weight_copies:
+            return
+        if self.apart and not self._warned:
             self._warned = True
             warn(
                 f"weights were modified between synchronizations, and {self._name} assumes that all ranks made the "
                 "same change: do so on all ranks, or call engine.flush() first.",
                 ExchangeWarning,
             )
-        for place, mine in enumerate(self._trajectories) if follow else ():
-            weights = self._weights.of(self._wave(place, self._runtime.newest_wave()))
-            for name, number in product(follow, self._weights.places(index)):
-                kept = mine.kept[name][number] if name in mine.kept else None
+        for place, trajectory in enumerate(self._trajectories):
+            weights = self._weights.of(self._wave_holding(place, self._runtime.newest_wave()))
+            for name, number in product(weight_copies, self._weights.places(index)):
+                kept = trajectory.kept[name][number] if name in trajectory.kept else None
                 if kept is not None:
                     kept.copy_(weights[number].detach())
 
     def settle(self) -> int:
         self._buffers.apply_now()
-        while self._join():
+        while self._serve_other_ranks():
             pass
         newest = self._runtime.newest_wave()
         if len(self._trajectories) > 1:  # ranks with more data may have ended on another one
             newest = self._channel.ranks.of_first(newest)
-        for place, mine in enumerate(self._trajectories):
-            self._close(mine, self._wave(place, newest))
-        self._close_buffers()
+        for place, trajectory in enumerate(self._trajectories):
+            self._average_at_flush(trajectory, self._wave_holding(place, newest))
+        self._average_buffers_at_flush()
         if (other := self._channel.ranks.first_that_differs(self._runtime.weights[newest])) is not None:
             raise ValueError(
                 f"after a flush rank {other} has other weights than rank 0: merge and close of {self._name} must "
                 "leave all ranks with equal weights. If merge is not meant to, set unites = False."
             )
-        latest = max(mine.period for mine in self._trajectories)  # Unequal periods would reorder the averages.
-        for mine in self._trajectories:
-            mine.period, mine.updates = latest, 0
+        latest = max(
+            trajectory.period for trajectory in self._trajectories
+        )  # Unequal periods would reorder the averages.
+        for trajectory in self._trajectories:
+            trajectory.period = latest
+            trajectory.updates = 0
         self._next = 0
         self.apart = self._forward_since = False
         return newest
 
     def resting_bytes(self) -> int:
-        layout = self._layout(self._pattern(self._trains(0)))
+        layout = self._layout(self._note_trained(self._requires_grad(0)))
         whole = sum(bucket.nbytes for bucket in layout.buckets)
         warm_up = 0 if self._warm_up is None else self._warm_up.resting_bytes()
         # The profiled steps may precede the first average, so its buckets are counted here.
@@ -234,10 +264,10 @@ class LocalUpdates(AmongRanks):
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "trajectories": [{name: getattr(mine, name) for name in _SAVED} for mine in self._trajectories],
+            "trajectories": [{name: getattr(trajectory, name) for name in _SAVED} for trajectory in self._trajectories],
             "notes": self._trajectories[0].notes,
             "numbers": [pending.number for pending in self._pending],
-            "seen": [pending.seen for pending in self._pending],
+            "seen": [pending.samples_so_far for pending in self._pending],
             "trained": list(self._trained),
             "next": self._next,
             "forward_since": self._forward_since,
@@ -246,63 +276,69 @@ class LocalUpdates(AmongRanks):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for mine, saved in zip(self._trajectories, state["trajectories"], strict=True):
-            vars(mine).update(self._strategy.upgrade(saved))
+        for trajectory, saved in zip(self._trajectories, state["trajectories"], strict=True):
+            vars(trajectory).update(self._strategy.upgrade(saved))
         self._trajectories[0].notes.clear()
         self._trajectories[0].notes.update(state["notes"])
         for pending, number, seen in zip(self._pending, state["numbers"], state["seen"], strict=True):
-            pending.number, pending.seen = number, seen
-        self._trained, self._last_pattern = list(state["trained"]), ()
-        self._begun = [()] * len(self._trajectories)
-        self._next, self._forward_since = state["next"], state["forward_since"]
+            pending.number, pending.samples_so_far = number, seen
+        self._trained = list(state["trained"])
+        self._compared_pattern = ()
+        self._has_state = [()] * len(self._trajectories)
+        self._next = state["next"]
+        self._forward_since = state["forward_since"]
         self._buffers.load_state_dict(state["buffers"])
         if self._warm_up is not None:
             self._warm_up.load_state_dict(state["warm_up"])
 
     # These methods decide which weights are averaged, and when. Subclasses override them.
 
-    def _begins(self, wave: int, mine: Trajectory) -> Count | None:
+    def _plan_update(self, wave: int, trajectory: Trajectory) -> Count | None:
         """Count an update before its last forward, in the caller's thread, and decide if it ends the period."""
-        mine.updates += 1
-        if self._strategy.due(mine):
-            self._pending[wave].ends = mine.period
-            if self._averages_buffers(mine, mine.period):
+        trajectory.updates += 1
+        if self._strategy.due(trajectory):
+            self._pending[wave].ended_period = trajectory.period
+            if self._averages_buffers(trajectory, trajectory.period):
                 self._buffers.want(wave)
-            mine.updates, mine.period = 0, mine.period + 1
+            trajectory.updates = 0
+            trajectory.period += 1
         return None
 
-    def _backward_done(self, wave: int) -> None:
+    def _after_backward(self, wave: int) -> None:
         """React to the end of the last backward before an update."""
         return
 
-    def _finish(self, wave: int, mine: Trajectory) -> None:
+    def _before_update(self, wave: int, trajectory: Trajectory) -> None:
         """Create the strategy's state before the first update, while all ranks still have equal weights."""
         place, pattern = wave % len(self._trajectories), self._pending[wave].pattern
-        if self._keeps and self._begun[place] != pattern:
-            self._enter(mine, self._weights.of(self._wave(place, self._runtime.newest_wave())))
-            self._begun[place] = pattern
+        if self._keeps and self._has_state[place] != pattern:
+            self._select_weights(trajectory, self._weights.of(self._wave_holding(place, self._runtime.newest_wave())))
+            self._has_state[place] = pattern
 
-    def _updated(self, wave: int, mine: Trajectory) -> None:
+    def _after_update(self, wave: int, trajectory: Trajectory) -> None:
         """Average the weights if the update has ended a period."""
-        pending, mine.fresh = self._pending[wave], 1
-        period, pending.ends = pending.ends, None
+        trajectory.fresh = 1  # the next average takes this update's changes
+        pending = self._pending[wave]
+        period = pending.ended_period
+        pending.ended_period = None
         if period is not None:
-            flight = self._start_averaging(wave, mine, period, pending.pattern, live=True)
-            if pending.pattern != self._last_pattern:
+            flight = self._start_period_average(wave, trajectory, period, pending.pattern, live=True)
+            if pending.pattern != self._compared_pattern:
                 self._await_header(flight, pending.pattern)
-            self._finish_averaging(wave, mine, flight)
+            self._finish_averaging(wave, trajectory, flight)
 
-    def _open_next(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
+    def _start_without_update(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
         """Start and count a trajectory's next average, on a rank that has no update for it."""
-        mine.period += 1
-        return self._start_averaging(wave, mine, mine.period - 1, pattern, live=False)
+        trajectory.period += 1
+        return self._start_period_average(wave, trajectory, trajectory.period - 1, pattern, live=False)
 
-    def _start_averaging(
-        self, wave: int, mine: Trajectory, period: int, pattern: tuple[bool, ...], *, live: bool
+    def _start_period_average(
+        self, wave: int, trajectory: Trajectory, period: int, pattern: tuple[bool, ...], *, live: bool
     ) -> Averaging:
-        told = self._strategy.tell(mine, period) if mine is self._trajectories[0] else ()
+        """Start the average of all trained weights that ends a period, with the strategy's numbers in its header."""
+        told = self._strategy.tell(trajectory, period) if trajectory is self._trajectories[0] else ()
         more = told if live else [0.0] * len(told)
-        return self._open(wave, mine, period, self._layout(pattern), live=live, more=more)
+        return self._start_averaging(wave, trajectory, period, self._layout(pattern), live=live, more=more)
 
     def _learn(self, flight: Averaging, told: Tensor) -> None:
         """Pass the strategy the numbers that the headers carried, summed over the ranks."""
@@ -311,24 +347,27 @@ class LocalUpdates(AmongRanks):
 
     def _averaging_bytes(self, whole: int) -> int:
         """Return the peak bytes of averages and their state, where ``whole`` is the size of the weights."""
-        gathered = whole * self.num_ranks // 2 if self._compression_state else 0
-        some = (self._strategy.peers(self._trajectories[0], period) or () for period in range(self.num_ranks))
-        gathered += whole * 2 * max(0, *(len(peers) - 1 for peers in some))
-        return gathered + whole * (1 + len(self._keeps) * len(self._trajectories))  # One average runs at a time.
+        # Compressed changes arrive from every rank, in at most half the size of the weights.
+        compressed = whole * self.num_ranks // 2 if self._compression_state else 0
+        groups = (self._strategy.peers(self._trajectories[0], period) or () for period in range(self.num_ranks))
+        num_other_peers = max(0, *(len(peers) - 1 for peers in groups))
+        with_peers = 2 * whole * num_other_peers  # one copy to each, and one from each
+        state = whole * len(self._keeps) * len(self._trajectories)
+        return whole + compressed + with_peers + state  # One average runs at a time.
 
     def _layout(self, pattern: tuple[bool, ...]) -> BucketLayout:
         """Return the bucket layout of all weights that were ever trained."""
         if pattern not in self._layouts:
-            own = [index for index in reversed(range(len(pattern))) if pattern[index]]
-            self._layouts[pattern] = BucketLayout(self._runtime.weights[0], own, BUCKET_BYTES)
+            indexes = [index for index in reversed(range(len(pattern))) if pattern[index]]
+            self._layouts[pattern] = BucketLayout(self._runtime.weights[0], indexes, BUCKET_BYTES)
         return self._layouts[pattern]
 
     # The remaining methods are shared with the subclasses.
 
-    def _open(
+    def _start_averaging(
         self,
         wave: int,
-        mine: Trajectory,
+        trajectory: Trajectory,
         period: int,
         layout: BucketLayout,
         *,
@@ -336,155 +375,169 @@ class LocalUpdates(AmongRanks):
         more: Sequence[float],
         buffers: bool = True,
     ) -> Averaging:
-        assert mine is self._trajectories[self._next]
+        """Send the header of the next average, as `Weights.begin` does. With ``buffers``, they join it when due."""
+        assert trajectory is self._trajectories[self._next]
         self._next = (self._next + 1) % len(self._trajectories)
         number = self._pending[wave].number if live else self._last_number
-        others = buffers and self._buffers.any and self._averages_buffers(mine, period)
-        share, peers = self._share(mine, live=live), checked_peers(self._strategy, mine, period)
+        with_buffers = buffers and self._buffers.any and self._averages_buffers(trajectory, period)
+        share = self._share(trajectory, live=live)
+        peers = checked_peers(self._strategy, trajectory, period)
         flight = self._weights.begin(
-            wave, number, layout, live=live, share=share, peers=peers, more=more, others=others
+            wave, number, layout, live=live, share=share, peers=peers, more=more, others=with_buffers
         )
         flight.period = period
-        flight.own = self._mixed_state(wave, mine, layout)
+        flight.own = self._mixed_state(wave, trajectory, layout)
         if self._compression_state:
-            mine.begin_to_keep(self._compression_state, self._weights.of(wave), list(layout.places))
-            flight.since = mine.kept[_LAST_SYNCED], mine.kept[_RESIDUAL]
+            trajectory.begin_to_keep(self._compression_state, self._weights.of(wave), list(layout.places))
+            flight.since = trajectory.kept[_LAST_SYNCED], trajectory.kept[_RESIDUAL]
         return flight
 
-    def _mixed_state(self, wave: int, mine: Trajectory, layout: BucketLayout) -> Gradients | None:
+    def _mixed_state(self, wave: int, trajectory: Trajectory, layout: BucketLayout) -> Gradients | None:
         """Return the state that the strategy averages instead of the weights, or None if it averages the weights."""
         if not self._strategy.mixes:
             return None
-        mine.begin_to_keep(self._keeps, self._weights.of(wave), list(layout.places))
-        return mine.kept[self._strategy.mixes]
+        trajectory.begin_to_keep(self._keeps, self._weights.of(wave), list(layout.places))
+        return trajectory.kept[self._strategy.mixes]
 
-    def _averages_buffers(self, mine: Trajectory, period: int) -> bool:
+    def _averages_buffers(self, trajectory: Trajectory, period: int) -> bool:
         """Return whether this period also averages the buffers.
 
         The previous mean must have been applied before the next is taken. Waves that share a trajectory can average in
         immediate succession, so they skip some periods.
         """
-        return mine is self._trajectories[0] and period % (len(self._pending) // len(self._trajectories)) == 0
+        waves_per_trajectory = len(self._pending) // len(self._trajectories)
+        return trajectory is self._trajectories[0] and period % waves_per_trajectory == 0
 
     def _await_header(self, flight: Averaging, pattern: tuple[bool, ...]) -> None:
         """Check the header before sending more, because gloo aborts if collectives differ in size."""
         self._weights.know(flight)
-        self._last_pattern = pattern
+        self._compared_pattern = pattern
 
-    def _finish_averaging(self, wave: int, mine: Trajectory, flight: Averaging) -> None:
+    def _finish_averaging(self, wave: int, trajectory: Trajectory, flight: Averaging) -> None:
         """Send the remaining buckets, wait for the means, and merge them into the weights."""
-        self._complete(wave, flight)
+        self._send_rest(wave, flight)
         means = self._weights.means(flight)
-        mine.fresh = max(0, mine.fresh - 1)
-        if not mine.fresh:
-            mine.samples = 0
-        self._write(wave, mine, means, closes=False)
-        if not self._strategy.unites:
-            mine.fresh = 1
+        trajectory.fresh = max(0, trajectory.fresh - 1)
+        if not trajectory.fresh:
+            trajectory.samples = 0
+        self._merge(wave, trajectory, means, closes=False)
+        if not self._strategy.unites:  # the ranks still differ, so this one counts in the next average too
+            trajectory.fresh = 1
         if flight.others is not None:
             self._buffers.arrived(wave, flight.others)
         self._learn(flight, self._weights.know(flight))
 
     @torch.no_grad()
-    def _write(self, wave: int, mine: Trajectory, means: Gradients | None, *, closes: bool) -> None:
+    def _merge(self, wave: int, trajectory: Trajectory, means: Gradients | None, *, closes: bool) -> None:
         """Let the strategy merge the means. At a flush they are None if no rank has trained since the last average."""
-        self._enter(mine, self._weights.of(wave), means)
-        if mine.indexes:
+        self._select_weights(trajectory, self._weights.of(wave), means)
+        if trajectory.indexes:
             given = None if means is None else [mean for mean in means if mean is not None]
-            checked_merge(self._strategy, mine, given, closes=closes)
-            if _LAST_SYNCED in mine.kept:
-                foreach.copy_(mine.keep(_LAST_SYNCED), mine.weights)
+            checked_merge(self._strategy, trajectory, given, closes=closes)
+            if _LAST_SYNCED in trajectory.kept:
+                foreach.copy_(trajectory.keep(_LAST_SYNCED), trajectory.weights)
                 if closes:
-                    foreach.zero_(mine.keep(_RESIDUAL))
+                    foreach.zero_(trajectory.keep(_RESIDUAL))
 
     @torch.no_grad()
-    def _enter(self, mine: Trajectory, weights: Sequence[Tensor], means: Gradients | None = None) -> None:
+    def _select_weights(
+        self, trajectory: Trajectory, weights: Sequence[Tensor], means: Gradients | None = None
+    ) -> None:
         """Select for the strategy the weights that have means, or by default all that were ever trained."""
         if means is None:
             trained = (index for index, ever in enumerate(self._trained) if ever)
             indexes = [number for index in trained for number in self._weights.places(index)]
         else:
             indexes = [number for number, mean in enumerate(means) if mean is not None]
-        mine.enter(self._keeps, weights, indexes)
+        trajectory.enter(self._keeps, weights, indexes)
 
-    def _complete(self, wave: int, flight: Averaging) -> None:
+    def _send_rest(self, wave: int, flight: Averaging) -> None:
         """Send the buckets that have not been sent yet."""
         if not flight.complete:
-            rows = flight.size > 1 + len(flight.parcel.layout.buckets)
-            self._weights.complete(flight, wave, self._buffers.packed(flight.share) if rows else None)
+            has_buffers = flight.size > 1 + len(flight.parcel.layout.buckets)  # beyond the header and the weights
+            self._weights.complete(flight, wave, self._buffers.packed(flight.share) if has_buffers else None)
 
-    def _join(self) -> bool:
+    def _serve_other_ranks(self) -> bool:
         """Join the next average without an update of this rank. Return False if no rank has an update."""
-        place = self._next
-        mine, wave = self._trajectories[place], self._wave(place, self._runtime.newest_wave())
-        pattern = self._pattern(self._trains(wave))
-        flight = self._open_next(wave, mine, pattern)
+        trajectory = self._trajectories[self._next]
+        wave = self._wave_holding(self._next, self._runtime.newest_wave())
+        pattern = self._note_trained(self._requires_grad(wave))
+        flight = self._start_without_update(wave, trajectory, pattern)
         self._await_header(flight, pattern)
         if self._weights.num_live(flight) == 0:
             self._weights.skip(flight)
             return False
-        self._finish_averaging(wave, mine, flight)
+        self._finish_averaging(wave, trajectory, flight)
         self._buffers.apply_now()
         return True
 
-    def _close(self, mine: Trajectory, wave: int) -> None:
+    def _average_at_flush(self, trajectory: Trajectory, wave: int) -> None:
         """Average all weights over the ranks that have trained since the last average, if there are any."""
-        share, layout = self._share(mine, live=False), self._layout(self._pattern(self._trains(wave)))
-        flight = self._weights.begin(wave, self._last_number, layout, live=False, share=share)
-        self._weights.know(flight)
-        mine.fresh = mine.samples = 0
-        if self._weights.shares(flight) > 0:
+        share = self._share(trajectory, live=False)
+        layout = self._layout(self._note_trained(self._requires_grad(wave)))
+        flight = self._start_at_flush(wave, layout, share)
+        trajectory.fresh = trajectory.samples = 0
+        means = None
+        if flight is not None:
             if self._strategy.mixes_at_flush:
-                flight.own = self._mixed_state(wave, mine, layout)
-            self._complete(wave, flight)
-            self._write(wave, mine, self._weights.means(flight), closes=True)
-            return
-        self._weights.skip(flight)
-        self._write(wave, mine, None, closes=True)
+                flight.own = self._mixed_state(wave, trajectory, layout)
+            self._send_rest(wave, flight)
+            means = self._weights.means(flight)
+        self._merge(wave, trajectory, means, closes=True)
 
-    def _close_buffers(self) -> None:
+    def _average_buffers_at_flush(self) -> None:
         """Average the buffers over the ranks that ran a forward, since forwards may follow the last average."""
-        if self._buffers.any:
-            share, nothing = float(self._forward_since), BucketLayout(self._runtime.weights[0], [], 1)
-            flight = self._weights.begin(0, self._last_number, nothing, live=False, share=share, others=True)
-            self._weights.know(flight)
-            if self._weights.shares(flight) == 0:
-                self._weights.skip(flight)
-                return
-            self._complete(0, flight)
+        if not self._buffers.any:
+            return
+        no_weights = BucketLayout(self._runtime.weights[0], [], 1)
+        flight = self._start_at_flush(0, no_weights, float(self._forward_since), buffers=True)
+        if flight is not None:
+            self._send_rest(0, flight)
             self._weights.means(flight)
             assert flight.others is not None
             self._buffers.arrived(0, flight.others)
             self._buffers.apply_now()
 
+    def _start_at_flush(
+        self, wave: int, layout: BucketLayout, share: float, *, buffers: bool = False
+    ) -> Averaging | None:
+        """Exchange the header of a final average. Return None if no rank has a share in it."""
+        flight = self._weights.begin(wave, self._last_number, layout, live=False, share=share, others=buffers)
+        self._weights.know(flight)
+        if self._weights.shares(flight) > 0:
+            return flight
+        self._weights.skip(flight)
+        return None
+
     @property
     def _last_number(self) -> int:
         return max(pending.number for pending in self._pending)
 
-    def _share(self, mine: Trajectory, *, live: bool) -> float:
-        return self._strategy.counts(mine) if live or mine.fresh else 0.0
+    def _share(self, trajectory: Trajectory, *, live: bool) -> float:
+        """Return this rank's coefficient in a mean, which is 0 if it has nothing new."""
+        return self._strategy.counts(trajectory) if live or trajectory.fresh else 0.0
 
-    def _count(self, wave: int) -> int:
+    def _take_samples(self, wave: int) -> int:
         """Return and reset the number of samples behind the next update of ``wave``."""
-        own = [self._pending[wave]] if self._runtime.updates_per_wave else self._pending
-        num_samples = sum(pending.seen for pending in own)
-        for pending in own:
-            pending.seen = 0
-        return num_samples
+        contributing = [self._pending[wave]] if self._runtime.updates_per_wave else self._pending
+        samples = sum(pending.samples_so_far for pending in contributing)
+        for pending in contributing:
+            pending.samples_so_far = 0
+        return samples
 
-    def _pattern(self, trained: Sequence[bool]) -> tuple[bool, ...]:
+    def _note_trained(self, trained: Sequence[bool]) -> tuple[bool, ...]:
         """Return which weights were ever trained. A weight that was frozen midway may still differ between ranks."""
         for index, weight in enumerate(self._runtime.weights[0]):
             if trained[index] and (weight.is_floating_point() or weight.is_complex()):
                 self._trained[index] = True
         return tuple(self._trained)
 
-    def _trains(self, wave: int) -> list[bool]:
+    def _requires_grad(self, wave: int) -> list[bool]:
         return [parameter.requires_grad for parameter in self._runtime.weights[wave]]
 
     def _trajectory(self, wave: int) -> Trajectory:
         return self._trajectories[wave % len(self._trajectories)]
 
-    def _wave(self, place: int, newest: int) -> int:
+    def _wave_holding(self, place: int, newest: int) -> int:
         """Return the wave that holds a trajectory's weights while all waves are idle."""
         return place if len(self._trajectories) > 1 else newest

@@ -77,35 +77,35 @@ class Streaming(LocalUpdates):
             with self._runtime.wave_stream(wave), torch.no_grad():
                 self._weights.send(flight, wave)
 
-    def _begins(self, wave: int, mine: Trajectory) -> Count | None:
+    def _plan_update(self, wave: int, trajectory: Trajectory) -> Count | None:
         pattern = self._pending[wave].pattern
-        if mine.updates == self._updates - 1 and self._averages_buffers(mine, mine.period):
+        if trajectory.updates == self._updates - 1 and self._averages_buffers(trajectory, trajectory.period):
             self._buffers.want(wave)
-        flight = self._flights[wave] = self._next_flight(wave, mine, pattern, live=True)
-        flight.must_be_known, self._last_pattern = pattern != self._last_pattern, pattern
+        flight = self._flights[wave] = self._next_flight(wave, trajectory, pattern, live=True)
+        flight.must_be_known, self._compared_pattern = pattern != self._compared_pattern, pattern
         return flight
 
-    def _backward_done(self, wave: int) -> None:
+    def _after_backward(self, wave: int) -> None:
         flight = self._flights[wave]
         assert flight is not None
-        self._complete(wave, flight)  # buffers, which the forward has changed
+        self._send_rest(wave, flight)  # buffers, which the forward has changed
         if wave in self._had_backward:  # the first takes longer than all others
             self._computed.append(time.perf_counter() - self._started[wave])
         self._had_backward.add(wave)
 
-    def _finish(self, wave: int, mine: Trajectory) -> None:
-        super()._finish(wave, mine)
+    def _before_update(self, wave: int, trajectory: Trajectory) -> None:
+        super()._before_update(wave, trajectory)
         flight, self._flights[wave] = self._flights[wave], None
         assert flight is not None
         if flight.must_be_known:  # At a flush, the runtime has not checked the header.
             self._weights.know(flight)
-        self._finish_averaging(wave, mine, flight)
+        self._finish_averaging(wave, trajectory, flight)
 
-    def _updated(self, wave: int, mine: Trajectory) -> None:
-        mine.fresh = self._updates
+    def _after_update(self, wave: int, trajectory: Trajectory) -> None:
+        trajectory.fresh = self._updates
 
-    def _open_next(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
-        return self._next_flight(wave, mine, pattern, live=False)
+    def _start_without_update(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
+        return self._next_flight(wave, trajectory, pattern, live=False)
 
     def _next_flight(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...], *, live: bool) -> Averaging:
         period, phase = mine.period, mine.updates
@@ -113,7 +113,7 @@ class Streaming(LocalUpdates):
         mine.period, mine.updates = period + ends, 0 if ends else phase + 1
         layout, is_first = self.schedule(period, pattern).layouts[phase], mine is self._trajectories[0]
         more = self._times_to_share() if is_first and phase == 0 and self._measures else ()
-        return self._open(wave, mine, period, layout, live=live, more=more, buffers=ends)
+        return self._start_averaging(wave, mine, period, layout, live=live, more=more, buffers=ends)
 
     def _averaging_bytes(self, whole: int) -> int:
         # A schedule may send everything at once, and each wave may have an average in flight.
@@ -124,8 +124,8 @@ class Streaming(LocalUpdates):
 
     # Measured times.
 
-    def _finish_averaging(self, wave: int, mine: Trajectory, flight: Averaging) -> None:
-        super()._finish_averaging(wave, mine, flight)
+    def _finish_averaging(self, wave: int, trajectory: Trajectory, flight: Averaging) -> None:
+        super()._finish_averaging(wave, trajectory, flight)
         buckets = flight.parcel.layout.buckets
         seconds = [flight.seconds[number] for number in range(1, len(buckets) + 1) if number in flight.seconds]
         if seconds:  # of all together: two that are under way at once arrive at once
