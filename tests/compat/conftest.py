@@ -6,16 +6,25 @@ from pathlib import Path
 import pytest
 
 ARCHIVES = Path(__file__).with_name("releases")
-RELEASES = ["ef82622", "cfec9d5", "f827f5d", "78ecc17", "65ef36a", "36e91533"]
+RELEASES = {
+    "0.1.0.early": "ef82622",
+    "0.1.0": "cfec9d5",
+    "0.2.0.early": "f827f5d",
+    "0.2.0": "78ecc17",
+    "0.3.0": "65ef36a",
+    "0.4.0": "36e91533",
+}
+"""The commit of each version, which names the folder in its archive. Two versions were released twice."""
 
 
 @pytest.fixture(scope="session")
 def recordings(tmp_path_factory):
     folder = tmp_path_factory.mktemp("releases")
-    for name in RELEASES:
-        with tarfile.open(ARCHIVES / f"{name}.tar.xz") as archive:
+    for version, commit in RELEASES.items():
+        with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)
             archive.extractall(folder)
+        (folder / commit).rename(folder / version)
     return folder
 
 

@@ -1,6 +1,6 @@
 """Programs whose engines hold every kind of verdict. A release records their states, and how it continues from them.
 
-PYTHONPATH=SOURCE_OF_THE_RELEASE python -m tests.compat.decisions tests/compat/releases/COMMIT-decisions.pt
+PYTHONPATH=SOURCE_OF_THE_RELEASE python -m tests.compat.decisions tests/compat/releases/VERSION-decisions.pt
 """
 
 import sys

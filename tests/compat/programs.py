@@ -29,7 +29,7 @@ class Program:
     only: tuple = ()  # the releases that can run it, if not all
 
 
-WITH_MICROBATCHES = ("f827f5d", "78ecc17", "65ef36a", "36e91533")
+WITH_MICROBATCHES = ("0.2.0.early", "0.2.0", "0.3.0", "0.4.0")
 SYNCHRONOUS = {"update": "synchronous"}
 ONE_RANK = {
     "default": Program(),
@@ -54,8 +54,8 @@ TWO_RANKS = {
     "all-reduce-synchronous-accumulate-2": Program({**SYNCHRONOUS, "accumulate": 2}, ("AllReduce", {})),
     "bf16": Program({}, ("AllReduce", {"compress": "bf16"})),
     "bf16-synchronous": Program(SYNCHRONOUS, ("AllReduce", {"compress": "bf16"})),
-    "powersgd": Program({}, ("AllReduce", {"compress": "powersgd"}), saved_at=13, only=("ef82622",)),
-    "powersgd-warming-up": Program({}, ("AllReduce", {"compress": "powersgd"}), only=("ef82622",)),
+    "powersgd": Program({}, ("AllReduce", {"compress": "powersgd"}), saved_at=13, only=("0.1.0.early",)),
+    "powersgd-warming-up": Program({}, ("AllReduce", {"compress": "powersgd"}), only=("0.1.0.early",)),
     "local-sgd": Program({}, ("LocalSGD", {"period": 3, "weights": "samples"}), batch_norm=True),
     "local-sgd-synchronous": Program(SYNCHRONOUS, ("LocalSGD", {"period": 2})),
     "local-sgd-warming-up": Program({}, ("LocalSGD", {"period": 2, "warmup": 5})),
@@ -65,7 +65,7 @@ TWO_RANKS = {
     "celgc": Program({}, ("CELGC", {"period": 3, "max_norm": 0.005}), plain_sgd=True),
     "biased": Program({}, ("BiasedLocalSGD", {"period": 3, "periods": [3, 3]})),
     "dream-ddp": Program({}, ("DreamDDP", {"period": 3, "measure": False})),
-    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("cfec9d5", *WITH_MICROBATCHES)),
+    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("0.1.0", *WITH_MICROBATCHES)),
 }
 TRAIN_FLAGS = {"default": [], "synchronous": ["--update", "synchronous"]}
 JSON_COMMANDS = {

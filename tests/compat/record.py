@@ -1,6 +1,6 @@
-"""Records what a release exports and stores: ``python -m tests.compat.record COMMIT``.
+"""Records what a release exports and stores: ``python -m tests.compat.record VERSION``.
 
-The commit's own source runs `programs`, and the result is written to ``releases/COMMIT.tar.xz``.
+The source of its commit in `RELEASES` runs `programs`, and the result is written to ``releases/VERSION.tar.xz``.
 """
 
 import importlib
@@ -21,6 +21,7 @@ from wavelet.cli.app import run
 import wavelet
 
 from . import json_keys, programs, surface
+from .conftest import RELEASES
 
 
 def record_program(program, folder, rank=0):
@@ -36,9 +37,9 @@ def record_program(program, folder, rank=0):
         torch.save([saved, train(programs.MORE_STEPS)], folder / f"expected-{rank}.pt")
 
 
-def record_rank(rank, commit, root):
+def record_rank(rank, version, root):
     dist.init_process_group("gloo", init_method=f"file://{root}/store", rank=rank, world_size=2)
-    for name in programs.names(programs.TWO_RANKS, commit):
+    for name in programs.names(programs.TWO_RANKS, version):
         record_program(programs.TWO_RANKS[name], root / "out/two-ranks" / name, rank)
     dist.destroy_process_group()
 
@@ -48,18 +49,17 @@ def record_surface(root):
     packages = ["wavelet", *(each.name for each in found if each.ispkg)]
     described = {
         "documented": {name: surface.parameters(name) for name in surface.documented(root)},
-        "modules": [each.name for each in found],
         "exported": {name: getattr(importlib.import_module(name), "__all__", []) for name in packages},
         "commands": surface.commands(),
     }
     (root / "out/surface.json").write_text(json.dumps(described, indent=1))
 
 
-def record(commit, root):
+def record(version, root):
     assert root in Path(wavelet.__file__).parents
     out = root / "out"
-    torch.multiprocessing.start_processes(record_rank, (commit, root), 2, start_method="fork")
-    for name in programs.names(programs.ONE_RANK, commit):
+    torch.multiprocessing.start_processes(record_rank, (version, root), 2, start_method="fork")
+    for name in programs.names(programs.ONE_RANK, version):
         record_program(programs.ONE_RANK[name], out / "one-rank" / name)
     for name in programs.TRAIN_FLAGS:
         assert run(programs.train_command(name, out / "train" / name, 7)) == 0
@@ -71,13 +71,14 @@ def record(commit, root):
     record_surface(root)
 
 
-def main(commit):
+def main(version):
+    commit = RELEASES[version]
     with tempfile.TemporaryDirectory() as root:
         subprocess.run(["git", "archive", "-o", f"{root}/release.zip", commit, "src", "docs", "README.md"], check=True)
         shutil.unpack_archive(f"{root}/release.zip", root)
         environment = os.environ | {"PYTHONPATH": f"{root}/src", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-        subprocess.run([sys.executable, "-m", __spec__.name, commit, root], check=True, env=environment)
-        with tarfile.open(Path(__file__).with_name("releases") / f"{commit}.tar.xz", "w:xz") as archive:
+        subprocess.run([sys.executable, "-m", __spec__.name, version, root], check=True, env=environment)
+        with tarfile.open(Path(__file__).with_name("releases") / f"{version}.tar.xz", "w:xz") as archive:
             archive.add(f"{root}/out", commit)
 
 

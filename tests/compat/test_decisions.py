@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("group_of_one")
 
 @pytest.fixture(scope="module")
 def recorded():
-    return torch.load(Path(__file__).with_name("releases") / "78ecc17-decisions.pt")
+    return torch.load(Path(__file__).with_name("releases") / "0.2.0-decisions.pt")
 
 
 @pytest.mark.parametrize("name", decisions.PROGRAMS)
@@ -36,7 +36,7 @@ def test_a_run_continues_with_the_schedules_and_checks_of_the_release(recorded, 
 
 @pytest.mark.parametrize("name", decisions.PROGRAMS)
 def test_a_run_continues_from_the_verdicts_and_audits_of_version_0_4(name):
-    state, expected = torch.load(Path(__file__).with_name("releases") / "36e91533-decisions.pt")[name]
+    state, expected = torch.load(Path(__file__).with_name("releases") / "0.4.0-decisions.pt")[name]
     assert state["version"] == 8
     assert decisions.resume(name, state) == expected
 

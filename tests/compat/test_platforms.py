@@ -34,7 +34,7 @@ def test_training_needs_no_unix_names(tmp_path):
 
 
 def test_a_plan_prints_the_same_words_without_rich(recordings, monkeypatch):
-    plan = wavelet.Plan.from_json(json.loads((recordings / "cfec9d5/plan.json").read_text())["plan"])
+    plan = wavelet.Plan.from_json(json.loads((recordings / "0.1.0/plan.json").read_text())["plan"])
     expected = f"{plan}{plan.profile}"
     monkeypatch.setitem(sys.modules, "rich.console", None)
     found = f"{plan}{plan.profile}"

@@ -13,7 +13,8 @@ from .conftest import RELEASES
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 one_rank = pytest.mark.parametrize(
-    ("commit", "name"), [(commit, name) for commit in RELEASES for name in programs.names(programs.ONE_RANK, commit)]
+    ("version", "name"),
+    [(version, name) for version in RELEASES for name in programs.names(programs.ONE_RANK, version)],
 )
 
 
@@ -33,14 +34,14 @@ def resume(rank, size, program, folder):
 
 
 @one_rank
-def test_a_checkpoint_continues(recordings, commit, name):
-    folder = recordings / commit / "one-rank" / name
+def test_a_checkpoint_continues(recordings, version, name):
+    folder = recordings / version / "one-rank" / name
     assert_continues(folder, *resume(0, 1, programs.ONE_RANK[name], folder))
 
 
 @one_rank
-def test_a_state_dict_continues_and_survives_another_save(recordings, commit, name):
-    folder = recordings / commit / "one-rank" / name
+def test_a_state_dict_continues_and_survives_another_save(recordings, version, name):
+    folder = recordings / version / "one-rank" / name
     states, seen = torch.load(folder / "state.pt"), []
     for steps in (4, programs.MORE_STEPS - 4):
         with programs.running(programs.ONE_RANK[name], seed=steps) as (parts, train):
@@ -51,7 +52,7 @@ def test_a_state_dict_continues_and_survives_another_save(recordings, commit, na
     assert_continues(folder, seen[0], seen[-1])
 
 
-@pytest.mark.ci_cases("ef82622-None", "78ecc17-*", "36e91533-*")
+@pytest.mark.ci_cases("0.1.0.early-None", "0.2.0-*", "0.4.0-*")
 @pytest.mark.distributed
 @pytest.mark.parametrize("rule", ["synchronous", None])
 def test_checkpoints_of_two_ranks_continue(release, rule):

@@ -9,9 +9,9 @@ import sys
 import pytest
 
 import wavelet
+from wavelet import _moved
 
 from . import surface
-from .conftest import RELEASES
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -44,10 +44,11 @@ def test_flags_keep_their_defaults(old):
             assert now[command].get(flag) in (default, "None"), (command, flag)
 
 
-@pytest.mark.parametrize("commit", RELEASES[1:])
-def test_every_module_of_a_release_imports(recordings, commit):
-    names = json.loads((recordings / commit / "surface.json").read_text())["modules"]
-    assert all(map(importlib.import_module, names))
+def test_every_alias_leads_somewhere():
+    homes = [home for homes in _moved.MODULES.values() for home in homes]
+    for path in (*_moved.PATHS, *_moved.MODULES, *homes):
+        importlib.import_module(f"wavelet.{path}")
+    assert not [name for name in _moved.NAMES if not surface.exists(f"wavelet.{name}")]
 
 
 def test_documented_paths_of_moved_packages_are_the_same_modules_and_do_not_warn():
