@@ -35,8 +35,8 @@ test-second-tier: .venv/ready  ## the other tests of CI
 test-all: test-quantized  ## both tiers, and the remaining model families, seeds and rank combinations
 	$(BIN)/pytest $(PYTEST_OPTIONS)
 
-durations: .venv/ready  ## renew the recorded durations of the tests, on two idle cores: [TIERS=first]
-	for tier in $(or $(TIERS),first second); do $(BIN)/pytest $(PYTEST_OPTIONS) --tier=$$tier --record-durations || exit; done
+durations: .venv/ready  ## renew the recorded durations of the tests, on two idle cores: [TIERS="first second"]
+	for tier in $(or $(TIERS),first); do $(BIN)/pytest $(PYTEST_OPTIONS) --tier=$$tier --record-durations || exit; done
 	$(BIN)/pytest tests/tiers/test_limit.py
 
 # They have a folder of their own, since transformers and peft would import them in every process of the other tests.
@@ -51,6 +51,10 @@ test-quantized: .venv/quantized  ## skipping in the layers of bitsandbytes and t
 .PHONY: mutants
 mutants: .venv/ready  ## disable each guard of the gradient in turn, and require that its test fails
 	$(BIN)/python -m tests.mutants
+
+.PHONY: mutants-sample
+mutants-sample: .venv/ready  ## the twelve mutants that CI runs, drawn with a fixed seed
+	$(BIN)/python -m tests.mutants --sample 12 --seed 0
 
 # Python is not built with the sanitizers, so their runtime is preloaded. It finds leaks in Python and torch themselves.
 .PHONY: sanitizers

@@ -79,6 +79,8 @@ def main():
     parser.add_argument("--data", help="the folder with the data files of the pretrained jobs; without it, none runs")
     parser.add_argument("--file", type=Path, default=RECORD)
     options = parser.parse_args()
+    if options.action == "compare" and not options.file.exists():
+        parser.error(f"there is no {options.file}: run `record` before the change")
     warnings.simplefilter("ignore")
     torch.set_num_threads(2)
     runs = dict(itertools.chain(family_runs(), job_runs(options.data) if options.data else ()))

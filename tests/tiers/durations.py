@@ -12,8 +12,9 @@ FOLDER = Path(__file__).with_name("seconds")
 
 
 def read_durations(tier):
-    """Return the seconds of each test of a tier, by its id."""
-    return json.loads((FOLDER / f"{tier}.json").read_text(encoding="utf-8"))["seconds"]
+    """Return the seconds of each test of a tier, by its id. A fresh clone has those of the first tier only."""
+    record = FOLDER / f"{tier}.json"
+    return json.loads(record.read_text(encoding="utf-8"))["seconds"] if record.exists() else {}
 
 
 class Recorder:
