@@ -20,15 +20,15 @@ ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
 LAST_RELEASE = "36e91533"
 
-_SHORT = "benchmarks/pretrained/run.py DATA --cases"
-_LONG = "benchmarks/pretrained/run.py DATA --json benchmarks/pretrained/long.json --cases"
-_BETWEEN_AUDITS = f"benchmarks/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
-_SCHEDULES = "benchmarks/schedules/run.py DATA --rounds 4 --cases"
-_AUDITS = "benchmarks/audits/run.py DATA --cases"
-_TRAINERS = "benchmarks/trainers/run.py DATA --rounds 6 --cases"
-_SLOW_TRAINERS = "benchmarks/trainers/run.py DATA --rounds 3 --cases"
-_SLOW_NETWORKS = "benchmarks/slow_networks/run.py DATA --cases"
-_RELATED = "benchmarks/related/run.py DATA --cases"
+_SHORT = "benchmarks/speed/pretrained/run.py DATA --cases"
+_LONG = "benchmarks/speed/pretrained/run.py DATA --json benchmarks/speed/pretrained/long.json --cases"
+_BETWEEN_AUDITS = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
+_SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
+_AUDITS = "benchmarks/overhead/audits/run.py DATA --cases"
+_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 6 --cases"
+_SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
+_SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
+_RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
     "short-objectives": f"{_SHORT} masked contrastive",
@@ -47,50 +47,50 @@ SECTIONS = {
     "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
     "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
-    "large_state": "benchmarks/large_state/run.py DATA",
-    "host_time-jobs": "benchmarks/host_time/run.py DATA",
-    "host_time-narrow": "benchmarks/host_time/run.py DATA --narrow",
-    **{f"accuracy-{seed}": f"benchmarks/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
+    "large_state": "benchmarks/overhead/large_state/run.py DATA",
+    "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
+    "host_time-narrow": "benchmarks/overhead/host_time/run.py DATA --narrow",
+    **{f"accuracy-{seed}": f"benchmarks/speed/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
     **{f"trainers-{case}": f"{_SLOW_TRAINERS} {case}" for case in ("sft-defaults", "dpo-defaults")},
     "trainers-speech": f"{_TRAINERS} speech",
     "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
     "trainers-sft": f"{_TRAINERS} sft-packing-long",
     "trainers-grpo": f"{_TRAINERS} grpo",
-    "trainers-qlora": "benchmarks/trainers/run.py DATA --rounds 12 --cases qlora",
-    "budgets": "benchmarks/budgets/run.py DATA --cases distilbert",
-    "contrastive": "benchmarks/contrastive/run.py DATA --cases cached",
+    "trainers-qlora": "benchmarks/speed/trainers/run.py DATA --rounds 12 --cases qlora",
+    "budgets": "benchmarks/memory/budgets/run.py DATA --cases distilbert",
+    "contrastive": "benchmarks/memory/contrastive/run.py DATA --cases cached",
     "two_ranks": (
-        "benchmarks/two_ranks/run.py DATA --cases minilm-500mbit --rows ddp trimmed default plain computation "
+        "benchmarks/multi_rank/two_ranks/run.py DATA --cases minilm-500mbit --rows ddp trimmed default plain computation "
         "--rounds 6 --side-rounds 3"
     ),
-    "two_ranks-simulated": "benchmarks/simulated_ranks/run.py",
+    "two_ranks-simulated": "benchmarks/multi_rank/simulated_ranks/run.py",
     "sharded-transformer": (
-        "benchmarks/sharded/run.py --models transformer --rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"
+        "benchmarks/multi_rank/sharded/run.py --models transformer --rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"
     ),
-    "sharded-minilm": "benchmarks/sharded/run.py DATA --models minilm",
-    "sharded_budget": "benchmarks/sharded_budget/run.py DATA --rounds 2",
+    "sharded-minilm": "benchmarks/multi_rank/sharded/run.py DATA --models minilm",
+    "sharded_budget": "benchmarks/multi_rank/sharded_budget/run.py DATA --rounds 2",
     "slow_networks-gradients": f"{_SLOW_NETWORKS} ddp all-reduce",
     "slow_networks-averages": f"{_SLOW_NETWORKS} local-sgd dream-ddp diloco bmuf biased easgd",
     "slow_networks-peers": f"{_SLOW_NETWORKS} gossip private server parzen",
     "slow_networks-sgd": f"{_SLOW_NETWORKS} ddp-sgd celgc ssd-sgd",
     "slow_networks-variants": f"{_SLOW_NETWORKS} powersgd int4 sparse diloco-stream easgd-async",
-    "paper-all": "-m wavelet bench --paper --json benchmarks/paper/results.json --force",
+    "paper-all": "-m wavelet bench --paper --json benchmarks/papers/paper/results.json --force",
     "paper-larger": (
         "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
-        "--json benchmarks/paper/larger.json --force"
+        "--json benchmarks/papers/paper/larger.json --force"
     ),
-    "valley": "benchmarks/valley/run.py",
+    "valley": "benchmarks/papers/valley/run.py",
     "related-timed": f"{_RELATED} gossip biased osdp",
     "related-counted": f"{_RELATED} private ssd-sgd",
     "related-epoch": f"{_RELATED} epoch",
-    "failures-sudden": "benchmarks/failures/run.py --cases kill kill-first forward backward memory disk interrupt",
-    "failures-silent": "benchmarks/failures/run.py --cases stop cut",
+    "failures-sudden": "benchmarks/multi_rank/failures/run.py --cases kill kill-first forward backward memory disk interrupt",
+    "failures-silent": "benchmarks/multi_rank/failures/run.py --cases stop cut",
     "asynchronous": (
         "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
-        "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/asynchronous/results.json --force"
+        "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
     ),
-    "models": "benchmarks/models/run.py --rounds 8 --json benchmarks/models/results.json",
-    "gpu": "benchmarks/gpu/run.py",
+    "models": "benchmarks/speed/models/run.py --rounds 8 --json benchmarks/speed/models/results.json",
+    "gpu": "benchmarks/speed/gpu/run.py",
 }
 """Python's arguments for each section. A section should take at most about ten minutes on two cores."""
 EXTRA_PACKAGES = {"trainers-qlora": Path(sys.prefix, "quantized")}
@@ -133,7 +133,7 @@ def run(section: str, data: Path) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", nargs="?", help="the folder that benchmarks/pretrained/README.md describes")
+    parser.add_argument("data", nargs="?", help="the folder that benchmarks/speed/pretrained/README.md describes")
     parser.add_argument("sections", nargs="*")
     parser.add_argument("--again", action="store_true", help="forget that the selected sections have finished")
     given = parser.parse_args(arguments)

@@ -17,7 +17,7 @@ from wavelet.testing import as_large_model
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
 from helpers.families import NUM_SAMPLES, families
-from models.run import gradient_error, reproducible
+from speed.models.run import gradient_error, reproducible
 
 WHOLE = ("ResNet", "U-Net", "VAE", "MoCo", "GAN", "weight and spectral", "compiled")
 """The families that couple samples, draw noise, write state or are compiled. All others must be split."""

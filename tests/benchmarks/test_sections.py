@@ -1,5 +1,6 @@
 """`make bench-all` covers every script and every strategy, and resumes where it stopped."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from wavelet.jobs import suite
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import sections
-from slow_networks.run import CASES
+from multi_rank.slow_networks.run import CASES
 
 SCRIPT = """
 import pathlib, sys
@@ -29,9 +30,17 @@ def cases_of(group):
 
 
 def test_every_script_has_a_section():
-    scripts = {path.parent.name for path in sections.ROOT.glob("benchmarks/*/run.py")}
+    scripts = {path.parent.name for path in sections.ROOT.glob("benchmarks/*/*/run.py")}
     used = {Path(command.split()[0]).parent.name for command in sections.SECTIONS.values()}
+    assert scripts
     assert scripts <= used
+
+
+def test_the_index_lists_every_measurement():
+    root = sections.ROOT / "benchmarks"
+    files = [*root.glob("*/*/run.py"), *root.glob("*/*/results.json")]
+    listed = re.findall(r"^\| `(\S+)`", (root / "README.md").read_text("utf-8"), re.MULTILINE)
+    assert {root / folder for folder in listed} == {file.parent for file in files}
 
 
 def test_every_job_and_every_strategy_runs():

@@ -23,7 +23,7 @@ from wavelet.tools.report.machine import machine
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
 from helpers.families import NUM_SAMPLES, families
-from models.run import made
+from speed.models.run import made
 
 RECORD = Path(__file__).with_name("record.json")
 FAMILY_STEPS = 10

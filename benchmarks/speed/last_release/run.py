@@ -1,0 +1,190 @@
+"""The default's speed and memory in this tree, relative to an earlier commit's.
+
+python benchmarks/speed/last_release/run.py COMMIT DATA [--cases minilm dpo] [--between-checks] [--json FILE]
+python benchmarks/speed/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with their checks
+
+DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
+checks and audits is taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs,
+they are made on 300 batches of the job's data. For the trainers, the last that ran is counted again for batch 64.
+Memory is the resident peak up to the last round, which includes the first checks and audits.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+
+import wavelet
+from wavelet.jobs import FineTuning, load, suite
+from wavelet.jobs.loops import WavesLoop
+from wavelet.tools.bench.scripts import print_markdown, read_cases, run_script, spread, store_case
+from wavelet.tools.bench.turns import speedups
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers.trainer_cases import CASES
+from helpers.trainer_sides import TrainerSide, run_sides
+
+RUN_STEPS = 300
+TRAINERS = "trainer", "sft-lora", "dpo"
+
+
+def own_loop(name: str, side: TrainerSide, run_steps: int) -> None:
+    """Train a pretrained job. Its last turn makes the checks of the remaining batches, without training on them."""
+    torch.set_flush_denormal(True)
+    job = load(name, seed=0, fine_tuning=FineTuning(str(side.data)))
+    loop = WavesLoop(job)
+    engine = loop.engine
+    batches = iter(wavelet.LoaderPosition(job.loader))
+    trained = list(itertools.islice(batches, side.steps - side.per_round))
+    side.wait()
+    for batch in trained:
+        side.stepped(loop.step(batch)(), engine)
+    for batch in itertools.islice(batches, max(0, run_steps - len(trained))):
+        check_without_training(engine.runtime, batch)
+    for _ in range(side.per_round):
+        side.stepped(0.0, engine)
+
+
+def check_without_training(runtime: Any, batch: Any) -> None:
+    if hasattr(runtime, "check_without_training"):
+        runtime.check_without_training(batch)
+    elif verdict := runtime._runner.choose(batch, is_last=True, accumulates=False).verdict:  # up to 78ecc17
+        verdict.seen += 1
+
+
+def train(side: dict[str, Any], case: str, run_steps: int) -> None:
+    """The worker of one system."""
+    if case in suite.JOBS:
+        own_loop(case, TrainerSide.begin(side), run_steps)
+    else:
+        CASES[case][1](TrainerSide.begin(side))
+
+
+def summary_of(reports: list[Any], per_round: int, *, is_job: bool, charges: bool) -> dict[str, Any]:
+    """Return the seconds of a step in each round but the first, the share of the checks in them, and the memory."""
+    totals = [0, *(report.get("check_seconds", 0) for report in reports)]
+    checks = [after - before for before, after in itertools.pairwise(totals)]
+    in_run = sum(checks) + (0 if is_job else next(filter(None, reversed(checks)), 0))
+    per_step = in_run / RUN_STEPS if charges else 0
+    rounds = list(zip(reports, checks, strict=True))[1 : -1 if is_job else None]
+    steps = [report["seconds"] - seconds / per_round + per_step for report, seconds in rounds]
+    last_report, _ = rounds[-1]
+    return {"steps": steps, "check_share": per_step / statistics.fmean(steps), "peak_bytes": last_report["peak_bytes"]}
+
+
+def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, *, charges: bool) -> dict[str, Any]:
+    is_job = case in suite.JOBS
+    per_round = suite.JOBS[case].steps if is_job else CASES[case][2]
+    run_steps = RUN_STEPS if charges else 0
+    reports = run_sides(train, sources, data, rounds + 1 + is_job, per_round, case=case, run_steps=run_steps)
+    before, now = (summary_of(reports[name], per_round, is_job=is_job, charges=charges) for name in ("before", "now"))
+    return {
+        "speeds": speedups(now["steps"], over=before["steps"]),
+        "memory": now["peak_bytes"] / before["peak_bytes"],
+        "check_shares": {"before": before["check_share"], "now": now["check_share"]},
+        "rounds": reports,
+    }
+
+
+def report_start(cases: list[str], sources: dict[str, str | None], data: Path, rounds: int) -> None:
+    """Print the seconds of the first two steps. Each round has new processes."""
+    rows = []
+    for case in cases:
+        runs = [run_sides(train, sources, data, 2, 2, case=case, run_steps=0) for _ in range(rounds)]
+        before, now = ([2 * run[name][0]["seconds"] for run in runs] for name in ("before", "now"))
+        rows.append([f"`{case}`", spread(before), spread(now), spread(speedups(before, over=now))])
+    print_markdown("Seconds of the first two steps", ["Case", "Before", "Now", "Now over before"], rows)
+
+
+def share_harness(earlier: Path) -> None:
+    """Give an earlier tree the same jobs and the same harness, which import the library under its paths."""
+    from wavelet._moved import PATHS  # not at the top, since the earlier tree imports this script too
+
+    shared = ("jobs", "tools") if (earlier / "tools").exists() else ("jobs", "tools", "_utils")
+    old_paths = {new: old for old, new in PATHS.items()}
+
+    def as_imported(match: re.Match[str]) -> str:
+        """Take back the moves of a module, the latest first, until the earlier tree has it."""
+        path = match[0]
+        while not path.startswith(shared) and not has_module(earlier, path):
+            moved = max((new for new in old_paths if f"{path}.".startswith(f"{new}.")), key=len, default=None)
+            if moved is None:
+                add_new_module(path, earlier)
+                break
+            path = old_paths[moved] + path.removeprefix(moved)
+        return path
+
+    library = shutil.ignore_patterns("balanced.py")  # it lies among the jobs, but needs the engine of its own tree
+    for package in shared:
+        shutil.copytree(Path(wavelet.__file__).parent / package, earlier / package, ignore=library, dirs_exist_ok=True)
+        for file in (earlier / package).rglob("*.py"):
+            file.write_text(re.sub(r"(?<=from wavelet\.)[\w.]+", as_imported, file.read_text("utf-8")), "utf-8")
+
+
+def add_new_module(path: str, earlier: Path) -> None:
+    """Copy a module that the harness imports. If its whole package is new, the earlier workers must not need it."""
+    file = Path(*path.split(".")).with_suffix(".py")
+    source = Path(wavelet.__file__).parent / file
+    if source.is_file() and (earlier / file).parent.is_dir():
+        shutil.copy(source, earlier / file)
+
+
+def has_module(package: Path, path: str) -> bool:
+    location = package.joinpath(*path.split("."))
+    return location.is_dir() or location.with_suffix(".py").is_file()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit")
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--cases", nargs="+", choices=[*suite.JOBS, *CASES], default=[*suite.IN_MEAN, *TRAINERS])
+    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--json", type=Path, help="by default results.json beside this script")
+    parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
+    parser.add_argument("--start", action="store_true", help="time only the first two steps")
+    given = parser.parse_args()
+    path = given.json or Path(__file__).with_name("results.json")
+    with tempfile.TemporaryDirectory() as folder:
+        archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
+        subprocess.run(archive, check=True, cwd=Path(__file__).parents[3])
+        shutil.unpack_archive(f"{folder}/tree.zip", folder)
+        share_harness(Path(folder, "src", "wavelet"))
+        sources = {"before": f"{folder}/src", "now": ""}
+        if given.start:
+            report_start(given.cases, sources, given.data, given.rounds)
+            return
+        for case in given.cases:
+            found = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
+            store_case(path, case, {"before": given.commit, "between_checks": given.between_checks, **found})
+            print(f"{case}: {found['rounds']['now'][-1]['schedule']}", flush=True)
+    report(read_cases(path), given.commit, between_checks=given.between_checks)
+
+
+def report(stored: dict[str, Any], commit: str, *, between_checks: bool) -> None:
+    """Print the cases that were compared with this commit, and in this way."""
+    way = commit, between_checks
+    cases = {name: case for name, case in stored.items() if (case["before"], case["between_checks"]) == way}
+    rows = []
+    for name, case in cases.items():
+        shares = (f"{share:.1%}" for share in case["check_shares"].values())
+        rows.append([f"`{name}`", spread(case["speeds"]), f"{case['memory']:.2f}", *shares])
+    speed = statistics.geometric_mean(statistics.median(case["speeds"]) for case in cases.values())
+    memory = statistics.geometric_mean(case["memory"] for case in cases.values())
+    rows.append(["Geometric mean", f"{speed:.2f}", f"{memory:.2f}", "", ""])
+    print_markdown(f"Relative to {commit}", ["Case", "Speed", "Memory", "Checks before", "Checks"], rows)
+
+
+if __name__ == "__main__":
+    run_script(main)
