@@ -18,10 +18,11 @@ from typing import Any
 import torch
 import transformers
 
-from wavelet.tools.bench import scripts
 from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import take_turns
 from wavelet.tools.report.machine import peak_resident_bytes
+
+from . import harness
 
 BANKING = "banking77-train.csv"
 GSM8K = "gsm8k-test.jsonl"
@@ -137,7 +138,7 @@ def run_sides(
                     source is not None, data, f"{folder}/{name}{rank}", turns * per_round, per_round, name
                 )
                 launches.append(
-                    scripts.launch_of(worker, os.environ | path | variables, side=asdict(side), **arguments)
+                    harness.launch_of(worker, os.environ | path | variables, side=asdict(side), **arguments)
                 )
             sides[name] = stack.enter_context(Workers(launches, timeout=None))
         for workers in sides.values():

@@ -16,6 +16,7 @@ import itertools
 import json
 import os
 import random
+import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -36,6 +37,10 @@ from wavelet.tools.bench import scripts
 from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
 from wavelet.tools.report.machine import peak_resident_bytes
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
 
 MIB = 2**20
 LIMIT = 3072
@@ -165,7 +170,7 @@ def distance(found: list[torch.Tensor], wanted: list[torch.Tensor]) -> float:
 def texts(case: str, folder: Path, count: int, rounds: int) -> dict[str, Any]:
     budget = CASES[case][1]
     picked = {
-        name: scripts.call(pick_size, os.environ, case=case, name=name, folder=folder, count=count)
+        name: harness.call(pick_size, os.environ, case=case, name=name, folder=folder, count=count)
         for name in ("written", "tuned")
     }
     result: dict[str, Any] = {"batch": count, "budget": budget, "by_hand": picked}
@@ -181,7 +186,7 @@ def texts(case: str, folder: Path, count: int, rounds: int) -> dict[str, Any]:
         for name in ("wavelet", "written", "tuned"):
             task = {"case": case, "name": name, "folder": folder, "gradient": files / name}
             task |= {"count": count, "size": picked[name]["size"] if name in picked else 0}
-            systems[name] = stack.enter_context(Workers([scripts.launch_of(train, os.environ, **task)], timeout=None))
+            systems[name] = stack.enter_context(Workers([harness.launch_of(train, os.environ, **task)], timeout=None))
             systems[name].receive()
         result |= take_turns(systems, rounds, turn)
         result["gradient_error"] = distance(torch.load(files / "wavelet"), torch.load(files / "written"))
@@ -225,10 +230,10 @@ def resnet() -> dict[str, Any]:
 
 def measure(case: str, folder: Path, batch_size: int | None, rounds: int) -> dict[str, Any]:
     if case == "resnet50":
-        return scripts.call(resnet, os.environ)
+        return harness.call(resnet, os.environ)
     count = batch_size or CASES[case][0]
     if case == "minilm":
-        return scripts.call(ten_times, os.environ, folder=folder, count=count)
+        return harness.call(ten_times, os.environ, folder=folder, count=count)
     return texts(case, folder, count, rounds)
 
 
@@ -265,11 +270,11 @@ def main() -> None:
     given = parser.parse_args()
     os.environ.pop(allocator.VARIABLE, None)
     for case in given.cases:
-        scripts.store_case(given.json, case, measure(case, given.folder, given.batch_size, given.rounds))
-    rows = [row for case, result in scripts.read_cases(given.json).items() for row in rows_of(case, result)]
+        harness.store_case(given.json, case, measure(case, given.folder, given.batch_size, given.rounds))
+    rows = [row for case, result in harness.read_cases(given.json).items() for row in rows_of(case, result)]
     columns = "Job", "System", "Seconds", "Wavelet over it", "MiB", "Planning seconds", "Gradient error"
     scripts.print_markdown("Memory is the resident peak, except for resnet50, where it is the step's", columns, rows)
 
 
 if __name__ == "__main__":
-    scripts.run_script(main)
+    harness.run_script(main)

@@ -17,11 +17,12 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from wavelet.tools.bench.scripts import print_markdown, run_script, spread, store_case
+from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers.harness import run_script, store_case
 from helpers.trainer_cases import MINILM
 from helpers.trainer_sides import BANKING, TrainerSide, run_sides
 

@@ -21,6 +21,10 @@ from typing import Any
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.hosts import Hosts, why_not
 
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
+
 HERE = Path(__file__).resolve().parent
 CASES = {
     "kill": "kill -9 of rank 1",
@@ -51,8 +55,8 @@ def main() -> None:
     for kind in given.cases:
         with tempfile.TemporaryDirectory() as folder, Hosts(2) as hosts:
             ranks = _case(kind, given.update, Path(folder), hosts)
-        scripts.store_case(given.json, kind, {"update": given.update, "ranks": ranks})
-    _report(scripts.read_cases(given.json))
+        harness.store_case(given.json, kind, {"update": given.update, "ranks": ranks})
+    _report(harness.read_cases(given.json))
 
 
 def _case(kind: str, update: str, folder: Path, hosts: Hosts) -> dict[str, Any]:

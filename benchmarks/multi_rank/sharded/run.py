@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -35,6 +36,10 @@ from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.turns import speedups, take_turns
 from wavelet.tools.report.machine import peak_resident_bytes
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
 
 WIDTH, LENGTH, BATCH, VOCABULARY = 256, 64, 32, 256
 SIZES = (1, 4, 2, 8, 1, 4)
@@ -215,7 +220,7 @@ def timed(training: RowTraining, batches: Sequence[Any]) -> float:
 
 def measure_speed(model: str, folder: str, path: str, case: str, rows: list[str], rounds: int) -> None:
     """Let the rows take turns."""
-    trainings, results, about = {}, {}, scripts.conditions()
+    trainings, results, about = {}, {}, harness.conditions()
     for row in rows:
         settings = tune(ROWS[row]) if ROWS[row].schedule else {}
         trainings[row] = training = start(model, folder, ROWS[row], WARM_UP + rounds * STEPS, settings)
@@ -227,7 +232,7 @@ def measure_speed(model: str, folder: str, path: str, case: str, rows: list[str]
         results[row]["seconds"].append(timed(training, training.batches[WARM_UP + number * STEPS :][:STEPS]))
         results[row]["schedules"] += [str(training.engine.schedule)] if training.engine else []
 
-    take_turns(rows, rounds, turn, after_round=lambda _: scripts.store_case(path, case, {**about, "rows": results}))
+    take_turns(rows, rounds, turn, after_round=lambda _: harness.store_case(path, case, {**about, "rows": results}))
     for training in trainings.values():
         if training.engine:
             training.engine.close()
@@ -235,7 +240,7 @@ def measure_speed(model: str, folder: str, path: str, case: str, rows: list[str]
 
 def measure_memory(model: str, folder: str, path: str, case: str, row: str) -> None:
     """Add a row's peak memory from the start of its processes, and that of the imports, to its results."""
-    stored = scripts.read_cases(path)[case]
+    stored = harness.read_cases(path)[case]
     adamw(nn.Linear(1, 1))  # the first optimizer imports torch's compiler
     if model == "minilm":
         import_module("transformers.models.bert.modeling_bert")
@@ -245,7 +250,7 @@ def measure_memory(model: str, folder: str, path: str, case: str, row: str) -> N
         for batch in batches:
             step(batch)
     result.update(peak_resident_bytes=scripts.gather(peak_resident_bytes()), import_bytes=scripts.gather(imported))
-    scripts.store_case(path, case, stored)
+    harness.store_case(path, case, stored)
 
 
 def report(case: str, rows: dict[str, Any]) -> None:
@@ -291,18 +296,18 @@ def main() -> None:
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     if "minilm" in given.models:
-        scripts.download("minilm", given.folder)
+        harness.download("minilm", given.folder)
     done = []
     for model in given.models:
         case = f"{model}, {given.rate or 'unlimited link'}"
         rows = [row for row in given.rows or MODELS[model] if model == "transformer" or not ROWS[row].schedule]
         task = {"model": model, "folder": given.folder, "path": given.json, "case": case}
-        done.append(scripts.run_ranks(measure_speed, given.rate, rows=rows, rounds=given.rounds, **task))
+        done.append(harness.run_ranks(measure_speed, given.rate, rows=rows, rounds=given.rounds, **task))
         if done[-1]:
             done += [
-                scripts.run_ranks(measure_memory, given.rate, row=row, **task) for row in rows if not given.no_memory
+                harness.run_ranks(measure_memory, given.rate, row=row, **task) for row in rows if not given.no_memory
             ]
-            report(case, scripts.read_cases(given.json)[case]["rows"])
+            report(case, harness.read_cases(given.json)[case]["rows"])
     if not all(done):
         raise SystemExit(f"{done.count(False)} of {len(done)} runs failed.")
 

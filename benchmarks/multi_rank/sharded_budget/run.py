@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -31,6 +32,10 @@ import wavelet
 from wavelet.devices import allocator, bytes_of, local
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.turns import speedups, take_turns
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
 
 MODEL = "distilbert/distilgpt2"
 VANILLA = "vanilla model parallelism"
@@ -180,7 +185,7 @@ def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: i
     systems["1F1B"], about["pipeline_trials"] = fastest_pipeline(both, targets, needed // 2)
     rows = take_turns(systems, rounds, lambda name, number: step(systems[name]))
     about |= {"check_seconds": engine.runtime.check_seconds, "schedule": str(engine.schedule)}
-    scripts.store_case(path, rate or "unlimited link", {**scripts.conditions(), **about, "rows": rows})
+    harness.store_case(path, rate or "unlimited link", {**harness.conditions(), **about, "rows": rows})
     engine.close()
 
 
@@ -212,11 +217,11 @@ def main() -> None:
     )
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
-    scripts.download("distilgpt2", given.folder)
+    harness.download("distilgpt2", given.folder)
     task = {"folder": given.folder, "path": given.json, "rounds": given.rounds, "batch_size": given.batch_size}
-    if not scripts.run_ranks(measure, given.rate, rate=given.rate, **task):
+    if not harness.run_ranks(measure, given.rate, rate=given.rate, **task):
         raise SystemExit("The run has failed.")
-    report(scripts.read_cases(given.json)[given.rate or "unlimited link"])
+    report(harness.read_cases(given.json)[given.rate or "unlimited link"])
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from wavelet.tools.bench import scripts
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers import harness
 from helpers.two_ranks import elapsed
 
 INPUTS = {"ddp": "plain", "default": "computation"}
@@ -60,7 +61,7 @@ def main() -> None:
     given = parser.parse_args()
     path = given.measured
     compared, extended = [], []
-    for name, case in scripts.read_cases(path).items():
+    for name, case in harness.read_cases(path).items():
         rows, larger = case["rows"], {}
         for row, local in INPUTS.items():
             if row in rows and "workload" in rows.get(local, {}):
@@ -73,7 +74,7 @@ def main() -> None:
                     "simulated_seconds": simulated,
                     "simulated_seconds_by_ranks": dict(zip(NUM_RANKS, larger[row], strict=True)),
                 }
-                scripts.store_case(given.json, title, result)
+                harness.store_case(given.json, title, result)
                 compared.append([title, f"{measured:.2f}", f"{simulated:.2f}", f"{simulated / measured - 1:+.0%}"])
                 extended.append([title, *(f"{each:.2f}" for each in larger[row])])
         if len(larger) == len(INPUTS):

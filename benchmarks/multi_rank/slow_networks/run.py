@@ -36,6 +36,7 @@ from wavelet.tools.bench.hosts import INTERFACE, link_sent_bytes
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers import harness
 from helpers.two_ranks import BUCKETS_MB, Batch, Ddp, best_ddp, clock, fresh
 
 BATCH_SIZE, LEARNING_RATE = 16, 2e-4
@@ -87,7 +88,7 @@ def make_job(folder: str, seed: int) -> Job:
     """Return the same model on both ranks, each with its own half of the training and of the test data."""
     settings = FineTuning(folder, str(Path(folder, "banking77-test.csv")), learning_rate=LEARNING_RATE)
     job = load("minilm", seed=seed, batch_size=BATCH_SIZE, fine_tuning=settings)
-    own = list(job.validation.dataset)[::TEST_STRIDE][dist.get_rank() :: scripts.NUM_RANKS]
+    own = list(job.validation.dataset)[::TEST_STRIDE][dist.get_rank() :: harness.NUM_RANKS]
     batches = [job.validation.collate_fn(own[start : start + BATCH_SIZE]) for start in range(0, len(own), BATCH_SIZE)]
     return replace(job, validation=batches)
 
@@ -117,7 +118,7 @@ def timed_run(step: Callable[[Batch], object], flush: Callable[[], object], batc
 def train(case: SyncCase, pretrained: Job, batches: list[Batch], buckets: list[float]) -> dict[str, Any]:
     """Train one case, and evaluate the model that it leaves."""
     job = job_for(case, pretrained)
-    torch.manual_seed(job.seed * scripts.NUM_RANKS + dist.get_rank())
+    torch.manual_seed(job.seed * harness.NUM_RANKS + dist.get_rank())
     if case.exchange is None:
         trial = best_ddp(pretrained, batches[0], buckets)[1]
         ddp = Ddp(job, trial["bucket_mb"])
@@ -144,7 +145,7 @@ def train_cases(folder: str, path: str, names: list[str], buckets: list[float], 
         gc.collect()
         case = CASES.get(name, SyncCase(name))
         result = train(case, pretrained, batches, buckets)
-        scripts.store_case(path, name, {**case._asdict(), "setup": setup, **result, **scripts.conditions()})
+        harness.store_case(path, name, {**case._asdict(), "setup": setup, **result, **harness.conditions()})
 
 
 def report(cases: dict[str, Any], setup: dict[str, Any]) -> None:
@@ -155,7 +156,7 @@ def report(cases: dict[str, Any], setup: dict[str, Any]) -> None:
             (f"`{case['exchange']}`" if case["exchange"] else "DDP") + (" with SGD" if case["sgd_rate"] else ""),
             f"{case['seconds']:.1f}",
             f"{cases['ddp']['seconds'] / case['seconds']:.2f}" if "ddp" in cases else "–",
-            f"{sum(case['sent_bytes']) / scripts.NUM_RANKS / 1e6:.0f}",
+            f"{sum(case['sent_bytes']) / harness.NUM_RANKS / 1e6:.0f}",
             "not finite" if case["loss"] is None else f"{case['loss']:.3f}",
             f"{case['accuracy']:.1%}",
         ]
@@ -182,11 +183,11 @@ def main() -> None:
         parser.error(str(error))
     setup = {"rate": given.rate, "steps": given.steps, "seed": given.seed}
     if given.folder:
-        scripts.download("minilm", given.folder)
+        harness.download("minilm", given.folder)
         task = {"folder": given.folder, "path": given.json, "names": given.cases, "buckets": given.buckets}
-        if not scripts.run_ranks(train_cases, given.rate, setup=setup, **task):
+        if not harness.run_ranks(train_cases, given.rate, setup=setup, **task):
             raise SystemExit("A case has failed. The cases before it are stored.")
-    report(scripts.read_cases(given.json), setup)
+    report(harness.read_cases(given.json), setup)
 
 
 if __name__ == "__main__":

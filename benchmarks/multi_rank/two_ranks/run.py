@@ -35,6 +35,7 @@ from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers import harness
 from helpers.two_ranks import BUCKETS_MB, Batch, best_ddp, clock, elapsed, fresh, megabytes, timed
 
 
@@ -78,7 +79,7 @@ class CaseRunner:
         self.rounds = [batches[start : start + case.steps] for start in range(0, len(batches), case.steps)]
         self.largest = max(batches, key=lambda batch: sum(each.numel() for each in batch.values()))
         self.rows: dict[str, dict[str, Any]] = {}
-        self.about = {**scripts.conditions(), **case._asdict(), "batch_size": self.job.samples_per_batch}
+        self.about = {**harness.conditions(), **case._asdict(), "batch_size": self.job.samples_per_batch}
 
     def synchronous(self, rows: Sequence[str], buckets: Sequence[float], options: dict[str, Any]) -> None:
         """Measure the rows that finish each step before they return."""
@@ -110,7 +111,7 @@ class CaseRunner:
             workload = recorder.workload()
             self.rows[row]["workload"] = workload.to_json()
             if row == "computation" and "communication" in rows:
-                self.communicate(max(scripts.gather(sum(workload.gradient_bytes(scripts.NUM_RANKS)))))
+                self.communicate(max(scripts.gather(sum(workload.gradient_bytes(harness.NUM_RANKS)))))
         for row, engine in engines.items():
             self.describe(row, engine)
             engine.close()
@@ -156,7 +157,7 @@ class CaseRunner:
 
     def save(self) -> None:
         """Write what has been measured so far."""
-        scripts.store_case(self.path, self.name, {**self.about, "rows": self.rows})
+        harness.store_case(self.path, self.name, {**self.about, "rows": self.rows})
 
 
 def check_seconds(engine: Wavelet) -> float:
@@ -228,13 +229,13 @@ def main() -> None:
     counts = {name: getattr(given, name) for name in ("rounds", "side_rounds", "steps") if getattr(given, name)}
     task = {name: getattr(given, name) for name in ("folder", "rows", "buckets", "options", "batch_size")}
     for job in {CASES[name].job for name in given.cases if given.folder}:
-        scripts.download(job, given.folder)
+        harness.download(job, given.folder)
     failed = []
     for name in given.cases:
         case = CASES[name]._replace(**counts)
-        if given.folder and not scripts.run_ranks(rank_main, case.rate, name=name, case=case, path=given.json, **task):
+        if given.folder and not harness.run_ranks(rank_main, case.rate, name=name, case=case, path=given.json, **task):
             failed.append(name)
-        elif stored := scripts.read_cases(given.json).get(name):
+        elif stored := harness.read_cases(given.json).get(name):
             report(stored)
     if failed:
         raise SystemExit(f"These cases failed: {', '.join(failed)}.")

@@ -15,6 +15,7 @@ import argparse
 import itertools
 import os
 import statistics
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -24,9 +25,13 @@ import torch
 import wavelet
 from wavelet.devices.allocator import give_back
 from wavelet.jobs import FineTuning, load, suite
-from wavelet.tools.bench.scripts import call, print_markdown, read_cases, run_script, store_case
+from wavelet.tools.bench.scripts import print_markdown
 from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.waves.batch.cost import elements_of
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers.harness import call, read_cases, run_script, store_case
 
 RUNS = 300, 3000
 TRAINED_STEPS = 3

@@ -16,6 +16,7 @@ import copy
 import itertools
 import os
 import statistics
+import sys
 import time
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -28,8 +29,12 @@ from wavelet.devices.allocator import install_pool
 from wavelet.jobs import FineTuning, Job, load, suite
 from wavelet.jobs.loops import PlainLoop, WavesLoop
 from wavelet.tools.bench import host_time
-from wavelet.tools.bench.scripts import call, conditions, print_markdown, read_results, run_script, spread, store
+from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers.harness import call, conditions, read_results, run_script, store
 
 CORES = 8, 16, 64
 HOST_ROUNDS = 30

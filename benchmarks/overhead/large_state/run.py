@@ -9,6 +9,7 @@ Steps in which a check or an audit has run are left out.
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Sized
@@ -19,7 +20,11 @@ import numpy
 
 import wavelet
 from wavelet.jobs import FineTuning, load
-from wavelet.tools.bench.scripts import print_markdown, run_script, spread
+from wavelet.tools.bench.scripts import print_markdown, spread
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers.harness import run_script
 
 ROWS, SHARDS = 10**6, 1000
 WARM_UP = 3

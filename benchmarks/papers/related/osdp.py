@@ -22,6 +22,7 @@ from wavelet.tools.bench.turns import speedups, take_turns
 
 sys.path.insert(0, str(Path(__file__).parents[2]))  # The hosts load this file by its path.
 
+from helpers import harness
 from helpers.two_ranks import elapsed, megabytes, timed
 from multi_rank.sharded.run import adamw, draw, loss, whole
 
@@ -67,7 +68,7 @@ def make_plans() -> dict[str, dict[str, Any]]:
     profile = wavelet.profile(model, loss, draw(BATCH_SIZE), optimizer=adamw(model), waves=(1,))
     return {
         f"Plan for {budget} MiB": plan_sharding(
-            model, profile, ranks=scripts.NUM_RANKS, budget=f"{budget}MiB", link=link
+            model, profile, ranks=harness.NUM_RANKS, budget=f"{budget}MiB", link=link
         ).to_json()
         for budget in BUDGETS_MIB
     }
@@ -92,15 +93,15 @@ def train_in_turns(stored_plans: dict[str, dict[str, Any]], path: str) -> None:
     for name, row in rows.items():
         row["seconds"] = [elapsed(ranks) for ranks in rounds[name]]
         row["sent_megabytes"], row["last_loss"] = megabytes(rounds[name]), trainings[name].last_loss.item()
-    scripts.store(path, "rows", rows)
+    harness.store(path, "rows", rows)
 
 
 def measure() -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "rows.json")
-        if not scripts.run_ranks(train_in_turns, f"{MEGABITS}mbit", stored_plans=make_plans(), path=path):
+        if not harness.run_ranks(train_in_turns, f"{MEGABITS}mbit", stored_plans=make_plans(), path=path):
             raise SystemExit("The case osdp has failed.")
-        return {"megabits": MEGABITS, "rows": scripts.read_results(path)["rows"]}
+        return {"megabits": MEGABITS, "rows": harness.read_results(path)["rows"]}
 
 
 def report(result: dict[str, Any]) -> None:

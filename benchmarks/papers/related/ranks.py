@@ -28,7 +28,13 @@ NUM_RANKS = 4
 """This is the smallest number for which a ring differs from the mean of all ranks."""
 BATCH_SIZE, LEARNING_RATE, MOMENTUM = 16, 0.03, 0.9
 """Of the rates 0.003, 0.01, 0.03 and 0.1, this one is best for synchronous SGD over one epoch."""
-PRELOADED = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.pipelining", "wavelet.tools.bench.scripts")
+PRELOADED = (
+    "torch._dynamo",
+    "torch.distributed.fsdp",
+    "torch.distributed.pipelining",
+    "wavelet.jobs",
+    "wavelet.engine",
+)
 """The ranks are forked after these imports, on which each would otherwise spend seconds."""
 
 

@@ -13,10 +13,9 @@ import argparse
 import sys
 from pathlib import Path
 
-from wavelet.tools.bench import scripts
-
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers import harness
 from papers.related import epoch, osdp, private, ssd_sgd, stragglers
 
 SUBJECTS = {
@@ -42,8 +41,8 @@ def main() -> None:
     for case in given.cases:
         measure, report = SUBJECTS[case]
         if given.folder:
-            scripts.store_case(given.json, case, measure(given.folder))
-        if result := scripts.read_cases(given.json).get(case):
+            harness.store_case(given.json, case, measure(given.folder))
+        if result := harness.read_cases(given.json).get(case):
             report(result)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,10 @@ from wavelet.tools.bench.paper.measuring import PaperSystem, measure, warm_up
 from wavelet.tools.bench.paper.models import MODELS, Size, loss_of
 from wavelet.tools.bench.turns import speedups
 from wavelet.waves.overlap import valley
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
 
 PLAIN = "plain loop"
 CASES = {"resnet-50": Size(2, 224), "bert": Size(2, 64)}
@@ -78,7 +83,7 @@ def main() -> None:
     torch.set_flush_denormal(True)
     for name, size in CASES.items():
         case = compare(name, size, given.rounds)
-        scripts.store_case(given.json, name, {**scripts.conditions(), **case})
+        harness.store_case(given.json, name, {**harness.conditions(), **case})
         report(name, case["rows"])
 
 

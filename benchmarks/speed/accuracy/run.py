@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -27,6 +28,10 @@ from wavelet.tools.bench import scripts
 from wavelet.tools.bench.launch import Workers, pause
 from wavelet.tools.bench.turns import Spread
 from wavelet.tools.report.machine import peak_resident_bytes
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
 
 COLORS = {"plain loop": "#777777", "Wavelet": "#00795a"}
 LEARNING_RATE = 2e-4
@@ -63,7 +68,7 @@ def train_in_turns(seed: int, folder: Path, steps: int | None) -> list[dict[str,
     with ExitStack() as stack:
         workers = []
         for system in COLORS:
-            launch = scripts.launch_of(train, environment, system=system, seed=seed, folder=folder, steps=steps)
+            launch = harness.launch_of(train, environment, system=system, seed=seed, folder=folder, steps=steps)
             workers.append(stack.enter_context(Workers([launch], timeout=None)))
         events = [worker.receive()[0] for worker in workers]
         while "value" not in events[0]:  # All runs have the same number of turns.
@@ -122,12 +127,12 @@ def main() -> None:
     for seed in given.seeds:
         for run in train_in_turns(seed, given.folder, given.steps):
             system = run["system"]
-            scripts.store_case(path, f"{system}, seed {seed}", {"learning_rate": LEARNING_RATE, **run})
+            harness.store_case(path, f"{system}, seed {seed}", {"learning_rate": LEARNING_RATE, **run})
             print(f"seed {seed}, {system}: accuracy {run['accuracy']:.2%}, {run['seconds'][-1]:.0f} s", flush=True)
-    runs = [stored for stored in scripts.read_cases(path).values() if len(stored["losses"]) == len(run["losses"])]
+    runs = [stored for stored in harness.read_cases(path).values() if len(stored["losses"]) == len(run["losses"])]
     plot(runs, given.out / "accuracy.png")
     report(runs)
 
 
 if __name__ == "__main__":
-    scripts.run_script(main)
+    harness.run_script(main)

@@ -27,11 +27,12 @@ import torch
 import wavelet
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.loops import WavesLoop
-from wavelet.tools.bench.scripts import print_markdown, read_cases, run_script, spread, store_case
+from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers.harness import read_cases, run_script, store_case
 from helpers.trainer_cases import CASES
 from helpers.trainer_sides import TrainerSide, run_sides
 

@@ -18,6 +18,10 @@ from wavelet.jobs import suite
 from wavelet.tools.bench import scripts
 from wavelet.tools.bench.paired.summary import means
 
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers import harness
+
 ROWS = {"tuned": "Tuned", "one-wave": "One wave", "default": "Default"}
 GAINS = {"over_tuned": "Over tuned", "skipping": "Skipping", "second_wave": "Second wave"}
 
@@ -28,7 +32,7 @@ def measure(job: str, data: str, rounds: int) -> dict[str, Any]:
         options = ["--data", data, "--rows", ",".join(ROWS), "--rounds", str(rounds), "--json", path]
         if code := subprocess.call([sys.executable, "-m", "wavelet", "bench", job, *options]):
             raise SystemExit(code)
-        return scripts.read_results(path)["paired"][0]
+        return harness.read_results(path)["paired"][0]
 
 
 def ratios(summary: dict[str, Any]) -> list[str]:
@@ -58,8 +62,8 @@ def main() -> None:
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     for job in given.cases if given.data else ():
-        scripts.store_case(given.json, job, measure(job, given.data, given.rounds))
-    report(scripts.read_cases(given.json))
+        harness.store_case(given.json, job, measure(job, given.data, given.rounds))
+    report(harness.read_cases(given.json))
 
 
 if __name__ == "__main__":

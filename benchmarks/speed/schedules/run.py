@@ -14,6 +14,7 @@ import gc
 import itertools
 import random
 import statistics
+import sys
 import time
 import warnings
 from contextlib import ExitStack
@@ -27,8 +28,12 @@ from wavelet.devices import allocator, num_samples
 from wavelet.jobs import FineTuning, load, suite
 from wavelet.jobs.pretrained import classification_loss, load_model, load_tokenizer
 from wavelet.jobs.tokens import IGNORED
-from wavelet.tools.bench.scripts import print_markdown, read_cases, spread, store_case
+from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from helpers.harness import read_cases, store_case
 
 T5, T5_BATCH_SIZE = "google-t5/t5-small", 16
 WAYS: dict[str, dict[str, Any]] = {

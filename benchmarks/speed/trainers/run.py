@@ -21,6 +21,7 @@ from wavelet.tools.bench.turns import Spread, speedups
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers import harness
 from helpers.trainer_cases import CASES
 from helpers.trainer_sides import BANKING, FLOAT32, GSM8K, PEER, TrainerSide, run_sides
 
@@ -79,8 +80,8 @@ def main() -> None:
         if "error" in found:
             failed.append(case)
         else:
-            scripts.store_case(given.json, case, found)
-    report(scripts.read_cases(given.json))
+            harness.store_case(given.json, case, found)
+    report(harness.read_cases(given.json))
     if failed:
         raise SystemExit(f"These cases failed: {', '.join(failed)}.")
 

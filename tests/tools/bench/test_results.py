@@ -1,30 +1,15 @@
 """Every case of a result file names the commit that measured it, and no folder of the machine."""
 
-import json
 import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from wavelet.tools.bench import scripts
 from wavelet.tools.bench.provenance import command_line, has_changed_code
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 LOCAL_PATH = re.compile(r"""(?:^|[\s"'=(:])(?:~|/[\w.-]+)/[\w.-]+""")
-
-
-def test_a_case_replaces_only_itself(tmp_path, monkeypatch):
-    path = tmp_path / "results.json"
-    path.write_text(json.dumps({"versions": "old", "cases": {"first": {"speed": 1}, "second": {"speed": 2}}}))
-    monkeypatch.setattr(scripts, "provenance", lambda: {"versions": "new"})
-    scripts.store_case(path, "first", {"speed": 3})
-    assert scripts.read_cases(path) == {"first": {"speed": 3, "versions": "new"}, "second": {"speed": 2}}
-    assert scripts.read_results(path)["versions"] == "old", "the second case has no other"
-    monkeypatch.setattr(scripts, "provenance", lambda: {"versions": "newer"})
-    scripts.store_case(path, "second", {"speed": 4})
-    assert [case["versions"] for case in scripts.read_cases(path).values()] == ["new", "newer"]
-    assert "versions" not in scripts.read_results(path)
 
 
 @pytest.mark.parametrize(
