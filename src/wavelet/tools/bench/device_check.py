@@ -6,7 +6,6 @@ Only the paper's rule needs an optimizer, so it gets a copy of the model and SGD
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -18,14 +17,14 @@ import torch
 from torch import Tensor
 
 from wavelet.devices import move
-from wavelet.devices.allocator import MemoryReuse, pool_stats, reset_peak
+from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.device import autocasting
 from wavelet.engine import Wavelet
 from wavelet.engine.autotune import copies
 from wavelet.jobs import Job
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
-from wavelet.tools.report.gpu_memory import most_reserved
+from wavelet.tools.report.meters import added_bytes, most_reserved, seconds_of
 from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS, TOLERANCE_ON_GPU
 from wavelet.waves.loss import split_result
 from wavelet.waves.memory.plan import BudgetError
@@ -90,25 +89,12 @@ class _Way:
         return torch.cat([gradient.flatten().float().cpu() for gradient in found])
 
     def seconds(self, batches: Sequence[Any]) -> float:
-        self._wait()
-        started = time.perf_counter()
-        self._run(batches)
-        self._wait()
-        return (time.perf_counter() - started) / len(batches)
+        return seconds_of(partial(self._run, batches), self.device) / len(batches)
 
     def peak_bytes(self, batches: Sequence[Any]) -> int | None:
         """Return the most that tensors add to the model's own; None on a CPU without the pool, which counts them."""
         self._job.model.zero_grad()
-        if self.device.type == "cuda":
-            torch.cuda.reset_peak_memory_stats(self.device)
-            before = torch.cuda.memory_allocated(self.device)
-            self.seconds(batches)
-            return torch.cuda.max_memory_allocated(self.device) - before
-        reset_peak()
-        start = pool_stats()
-        self.seconds(batches)
-        end = pool_stats()
-        return None if start is None or end is None else end.peak - start.allocated
+        return added_bytes(partial(self.seconds, batches), self.device)
 
     def reserved_bytes(self, batches: Sequence[Any]) -> int | None:
         """Return the most that a GPU's allocator holds beyond the model's tensors; None on a CPU."""
@@ -118,10 +104,6 @@ class _Way:
     def _run(self, batches: Sequence[Any]) -> None:
         for batch in batches:
             self.backward(batch)
-
-    def _wait(self) -> None:
-        if self.device.type == "cuda":
-            torch.cuda.synchronize(self.device)
 
 
 class _Overlapping(_Way):

@@ -5,7 +5,6 @@ The models have the depths of real ones and tiny widths, so their arithmetic tak
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from wavelet._utils._torch.tensors import EagerDispatchMode
 from wavelet.engine import Wavelet
 from wavelet.testing import as_large_model
 from wavelet.tools.bench.turns import Spread, speedups, take_turns
+from wavelet.tools.report.meters import seconds_of
 
 ENCODER, DECODER, T5 = "BERT, 12 layers", "Llama with LoRA, 30 layers", "T5, 6 + 6 layers"
 MODELS = ENCODER, DECODER, T5
@@ -50,7 +50,7 @@ def measure_host_time(name: str, rounds: int) -> HostTime:
             "plain": lambda: loss_of(model, batch).backward(),
             "skipping": lambda: engine.backward(batch),
         }
-        times = take_turns(steps, _WARM_UP + rounds, lambda way, _: _milliseconds(steps[way]))
+        times = take_turns(steps, _WARM_UP + rounds, lambda way, _: 1000 * seconds_of(steps[way]))
         schedule = str(engine.schedule)
     plain, skipping = (times[way][_WARM_UP:] for way in steps)
     operators = count_operators(lambda: loss_of(model, batch))
@@ -104,12 +104,6 @@ class _Counting(EagerDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         self.operators += 1
         return func(*args, **(kwargs or {}))
-
-
-def _milliseconds(step: Callable[[], object]) -> float:
-    started = time.perf_counter()
-    step()
-    return 1000 * (time.perf_counter() - started)
 
 
 @contextmanager

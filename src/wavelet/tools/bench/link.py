@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from wavelet.planning.simulation.cluster import Cluster, Link, sent_bytes
+from wavelet.tools.report.meters import seconds_of
 
 _MIN_BYTES, _MAX_BYTES = 2**16, 2**25
 _REPEATS = 3
@@ -50,9 +51,7 @@ def _lost_seconds(message: Tensor) -> float:
     matrix = torch.ones(256, 256)
 
     def product() -> float:
-        start = time.perf_counter()
-        matrix.mm(matrix)
-        return time.perf_counter() - start
+        return seconds_of(lambda: matrix.mm(matrix))
 
     alone = median(product() for _ in range(50))
     work, lost = dist.all_reduce(message, async_op=True), 0.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,6 +14,7 @@ from wavelet.exchange import Alone
 from wavelet.jobs import Job
 from wavelet.jobs.loops import WavesLoop
 from wavelet.tools.report.frontier import Point
+from wavelet.tools.report.meters import seconds_of
 from wavelet.tools.report.progress import Bar
 from wavelet.waves.memory.plan import BudgetError, Plan
 from wavelet.waves.schedules import Schedule
@@ -57,16 +57,12 @@ def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: An
     Raises:
         BudgetError: nothing fits.
     """
-    seconds = []
     with untouched(job.model):
         model, optimizer = copies(job.model, job.optimizer, None)
         with WavesLoop(
             replace(job, model=model, optimizer=optimizer, scheduler=None), exchange=Alone(), **options
         ) as loop:
-            for _ in range(steps):
-                start = time.perf_counter()
-                loop.step(batch)()
-                seconds.append(time.perf_counter() - start)
+            seconds = [seconds_of(lambda: loop.step(batch)()) for _ in range(steps)]
     assert loop.engine.plan is not None
     return Tried(name, loop.engine.plan, loop.engine.schedule, job.samples_per_batch / median(seconds[1:] or seconds))
 

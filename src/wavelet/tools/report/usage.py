@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from wavelet.devices.allocator import MemoryReuse, pool_stats, reset_peak
+from wavelet.devices.allocator import MemoryReuse, pool_stats
 from wavelet.engine import Wavelet
 from wavelet.exchange import Alone
-from wavelet.tools.report.gpu_memory import most_reserved
+from wavelet.tools.report.meters import begin_peak, most_reserved, read_peak, wait_for
 from wavelet.tools.report.style import Colours, axis, layout, plain, rounded
 
 if TYPE_CHECKING:
@@ -63,12 +63,13 @@ def record_usage(work: Callable[[], object], device: torch.device) -> Usage:
     """Run some work while another thread takes readings. On a CPU the pool must be in use, to count the bytes."""
     usage = Usage([0.0], [0], [0.0])
     has_ended = threading.Event()
-    _take_peak(device)
-    allocated, started, busy = _take_peak(device), time.perf_counter(), time.process_time()
+    begin_peak(device)
+    allocated, started, busy = read_peak(device), time.perf_counter(), time.process_time()
 
     def read() -> None:
         usage.seconds.append(time.perf_counter() - started)
-        usage.allocated.append(_take_peak(device) - allocated)
+        usage.allocated.append(read_peak(device) - allocated)
+        begin_peak(device)
         usage.processor_seconds.append(time.process_time() - busy)
 
     def keep_reading() -> None:
@@ -79,8 +80,7 @@ def record_usage(work: Callable[[], object], device: torch.device) -> Usage:
     reader.start()
     try:
         work()
-        if device.type == "cuda":
-            torch.cuda.synchronize(device)
+        wait_for(device)
     finally:
         has_ended.set()
         reader.join()
@@ -141,15 +141,3 @@ def usage_figure(usages: dict[str, Usage], colours: Colours) -> dict[str, Any]:
         yaxis2=from_zero | {"title": {"text": "busy cores"}, "domain": [0, 0.3]},
     )
     return plain(figure)
-
-
-def _take_peak(device: torch.device) -> int:
-    """Return the most bytes since the last call."""
-    if device.type == "cuda":
-        peak = torch.cuda.max_memory_allocated(device)
-        torch.cuda.reset_peak_memory_stats(device)
-        return peak
-    stats = pool_stats()
-    assert stats is not None
-    reset_peak()
-    return stats.peak

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,17 +12,15 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from wavelet.devices import move, num_samples
 from wavelet.jobs import Job
 from wavelet.jobs.pretrained import PretrainedJob
+from wavelet.tools.report.meters import seconds_of
 
 
 def matmul_rate(device: str) -> float:
     """FLOP/s of a large float32 matrix product on all threads, the best of three."""
     size = 1024 if device == "cpu" else 8192
     left, right, out = torch.ones(3, size, size, device=device)
-    seconds = []
-    for _ in range(3):
-        start = time.perf_counter()
-        torch.mm(left, right, out=out)[0, 0].item()  # reading a value waits for the device
-        seconds.append(time.perf_counter() - start)
+    # Reading a value waits for the device.
+    seconds = [seconds_of(lambda: torch.mm(left, right, out=out)[0, 0].item()) for _ in range(3)]
     return 2 * size**3 / min(seconds)
 
 

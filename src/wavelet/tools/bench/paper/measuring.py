@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -11,10 +10,10 @@ import torch.distributed as dist
 from torch import nn
 
 from wavelet.devices import bytes_of
-from wavelet.devices.allocator import pool_stats, reset_peak
 from wavelet.engine import Wavelet
 from wavelet.tools.bench.scripts import gather
 from wavelet.tools.bench.turns import take_turns
+from wavelet.tools.report.meters import begin_peak, read_peak, seconds_of, wait_for
 
 WITHOUT_SKIPPING_OR_KERNELS: dict[str, Any] = dict.fromkeys(
     ("skip", "trim", "fast_dropout", "channels_last", "fast_attention", "fast_products", "fused"), False
@@ -66,37 +65,15 @@ def measure(systems: Mapping[str, PaperSystem], device: torch.device, rounds: in
 def _turn(system: PaperSystem, device: torch.device) -> tuple[float, int | None]:
     """Return the slowest rank's seconds, and the highest peak beyond the weights, one gradient and the optimizer."""
     threads = torch.get_num_threads()
-    before = _begin_peak(device)
+    wait_for(device)
+    before = begin_peak(device)
     if dist.is_initialized():
         dist.barrier()
-    started = time.perf_counter()
-    system.train()
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
-    seconds = time.perf_counter() - started
+    seconds = seconds_of(system.train, device)
     torch.set_num_threads(threads)  # an asynchronous rule leaves the caller with one wave's share
 
     gradient_bytes = sum(map(bytes_of, system.model.parameters()))
-    peak = None if before is None else _peak(device) - before - gradient_bytes
+    peak = None if before is None else read_peak(device, reserved=True) - before - gradient_bytes
     if not dist.is_initialized():
         return seconds, peak
     return max(gather(seconds)), None if peak is None else max(gather(peak))
-
-
-def _begin_peak(device: torch.device) -> int | None:
-    """Return what is allocated now; None on a CPU without the pool, which counts it."""
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
-        torch.cuda.reset_peak_memory_stats(device)
-        return torch.cuda.memory_allocated(device)
-    reset_peak()
-    stats = pool_stats()
-    return None if stats is None else stats.allocated
-
-
-def _peak(device: torch.device) -> int:
-    if device.type == "cuda":  # each stream has a pool of its own, which the allocated bytes do not show
-        return torch.cuda.max_memory_reserved(device)
-    stats = pool_stats()
-    assert stats is not None
-    return stats.peak

@@ -1,0 +1,66 @@
+"""Measuring the time and the peak memory of some work. On a CPU only the pool counts bytes.
+
+Torch's native allocator keeps a pool for each stream. The host frees one batch's tensors before it launches the next on
+another stream, so the most that is allocated hardly grows with a second stream, whereas the most that is reserved does.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import torch
+
+from wavelet.devices import allocator
+
+
+def wait_for(device: torch.device | None) -> None:
+    """Wait until a GPU has run all that was launched on it."""
+    if device is not None and device.type == "cuda":
+        torch.cuda.synchronize(device)
+
+
+def seconds_of(work: Callable[[], object], device: torch.device | None = None) -> float:
+    """Time some work, including what it launches on ``device``."""
+    wait_for(device)
+    started = time.perf_counter()
+    work()
+    wait_for(device)
+    return time.perf_counter() - started
+
+
+def begin_peak(device: torch.device) -> int | None:
+    """Let the peak start anew, and return the bytes that are allocated now; None if nothing counts them."""
+    if device.type == "cuda":
+        torch.cuda.reset_peak_memory_stats(device)
+        return torch.cuda.memory_allocated(device)
+    allocator.reset_peak()
+    stats = allocator.pool_stats()
+    return None if stats is None else stats.allocated
+
+
+def read_peak(device: torch.device, *, reserved: bool = False) -> int:
+    """Return the most bytes since `begin_peak`. With ``reserved``, all that a GPU's allocator has held counts."""
+    if device.type == "cuda":
+        return torch.cuda.max_memory_reserved(device) if reserved else torch.cuda.max_memory_allocated(device)
+    stats = allocator.pool_stats()
+    assert stats is not None
+    return stats.peak
+
+
+def added_bytes(work: Callable[[], object], device: torch.device, *, reserved: bool = False) -> int | None:
+    """Run some work, and return its peak beyond the tensors at its start; None if nothing counts them."""
+    before = begin_peak(device)
+    work()
+    return None if before is None else read_peak(device, reserved=reserved) - before
+
+
+def most_reserved(work: Callable[[], object], device: torch.device) -> int | None:
+    """Run some work, and return the most bytes beyond those of the tensors at its start; None on another device.
+
+    That work should not be timed, since it starts with an empty cache.
+    """
+    if device.type != "cuda":
+        return None
+    torch.cuda.empty_cache()
+    return added_bytes(work, device, reserved=True)
