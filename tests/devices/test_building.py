@@ -104,7 +104,9 @@ def test_a_home_that_cannot_be_written_is_replaced_by_a_private_folder(load, tmp
 @pytest.mark.parametrize(("user", "mode"), [(0, 0o755), (1000, 0o700)], ids=["root", "another user"])
 def test_only_the_cache_of_root_can_be_read_by_all(user, mode, home, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    library_cache.find("answer")
+    assert not library_cache.find("answer")
+    assert not home.exists()
+    next(library_cache.store("answer", b"contents"), None)
     assert stat.S_IMODE(home.stat().st_mode) == mode
 
 

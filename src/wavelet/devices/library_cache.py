@@ -45,12 +45,12 @@ def find(name: str) -> list[Path]:
     found: list[Path] = []
     for folder in folders():
         with suppress(OSError):
-            if not found:
-                _create(folder)
-            if _is_private(folder):
+            if folder.exists():
+                if not _is_private(folder):
+                    continue
                 found += filter(_is_intact, sorted(folder.glob(f"{name}-*.so")))
-                if not found and os.access(folder, os.W_OK):
-                    break
+            if not found and _is_writable(folder):
+                break
     return found
 
 
@@ -69,6 +69,12 @@ def _is_private(path: Path) -> bool:
     return status.st_uid in (os.geteuid(), _ROOT) and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
 
 
+def _is_writable(folder: Path) -> bool:
+    """Whether this user may write to the folder, or create it."""
+    nearest = next(path for path in (folder, *folder.parents) if path.exists())
+    return nearest.is_dir() and os.access(nearest, os.W_OK)
+
+
 def _is_intact(library: Path) -> bool:
     try:
         return _is_private(library) and library.stem.endswith(digest_of(library.read_bytes()))
@@ -81,14 +87,10 @@ def _mode_of(folder: Path) -> int:
     return 0o755 if os.geteuid() == _ROOT and folder.name == _NAME else 0o700
 
 
-def _create(folder: Path) -> None:
+def _make_private(folder: Path) -> None:
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700, parents=True)
         folder.chmod(_mode_of(folder))  # whatever the umask is
-
-
-def _make_private(folder: Path) -> None:
-    _create(folder)
     if not _is_private(folder) and folder.stat().st_uid == os.geteuid():
         folder.chmod(_mode_of(folder))  # earlier releases left the mode to the umask
     if not _is_private(folder):
