@@ -60,12 +60,13 @@ SECTIONS = {
     "budgets": "benchmarks/memory/budgets/run.py DATA --cases distilbert",
     "contrastive": "benchmarks/memory/contrastive/run.py DATA --cases cached",
     "two_ranks": (
-        "benchmarks/multi_rank/two_ranks/run.py DATA --cases minilm-500mbit --rows ddp trimmed default plain computation "
-        "--rounds 6 --side-rounds 3"
+        "benchmarks/multi_rank/two_ranks/run.py DATA --cases minilm-500mbit "
+        "--rows ddp trimmed default plain computation --rounds 6 --side-rounds 3"
     ),
     "two_ranks-simulated": "benchmarks/multi_rank/simulated_ranks/run.py",
     "sharded-transformer": (
-        "benchmarks/multi_rank/sharded/run.py --models transformer --rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"
+        "benchmarks/multi_rank/sharded/run.py --models transformer "
+        "--rows vanilla gpipe 1f1b fsdp fsdp-stay default neighbour"
     ),
     "sharded-minilm": "benchmarks/multi_rank/sharded/run.py DATA --models minilm",
     "sharded_budget": "benchmarks/multi_rank/sharded_budget/run.py DATA --rounds 2",
@@ -83,7 +84,9 @@ SECTIONS = {
     "related-timed": f"{_RELATED} gossip biased osdp",
     "related-counted": f"{_RELATED} private ssd-sgd",
     "related-epoch": f"{_RELATED} epoch",
-    "failures-sudden": "benchmarks/multi_rank/failures/run.py --cases kill kill-first forward backward memory disk interrupt",
+    "failures-sudden": (
+        "benchmarks/multi_rank/failures/run.py --cases kill kill-first forward backward memory disk interrupt"
+    ),
     "failures-silent": "benchmarks/multi_rank/failures/run.py --cases stop cut",
     "asynchronous": (
         "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "

@@ -1,7 +1,8 @@
 """Wavelet against DDP on pretrained models, on two hosts with links of a given rate.
 
     python benchmarks/multi_rank/two_ranks/run.py FOLDER
-    python benchmarks/multi_rank/two_ranks/run.py FOLDER --cases minilm-500mbit --rows ddp default --buckets 5 --json try.json
+    python benchmarks/multi_rank/two_ranks/run.py FOLDER --cases minilm-500mbit --rows ddp default \\
+        --buckets 5 --json try.json
 
 Rows take turns on the same batches, with fused AdamW, clipping and the pool allocator. The asynchronous rules follow,
 each in one uninterrupted run over those batches, because a pause would empty their pipeline. The first step, with its

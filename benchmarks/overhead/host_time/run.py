@@ -1,7 +1,7 @@
 """The host time of a step, and what it leaves of each job's gain on more cores.
 
 python benchmarks/overhead/host_time/run.py                    # models with real depths and tiny widths
-python benchmarks/overhead/host_time/run.py DATA [--cases ...] # also the jobs, and their computed speed on 8, 16 and 64 cores
+python benchmarks/overhead/host_time/run.py DATA [--cases ...] # also the jobs, computed for 8, 16 and 64 cores too
 python benchmarks/overhead/host_time/run.py DATA --narrow      # instead three jobs with a third of their widths
 
 A job's host time is that of the model of its family, in proportion to their operators. Its steps are measured beside

@@ -1,7 +1,7 @@
 """The default's speed and memory in this tree, relative to an earlier commit's.
 
 python benchmarks/speed/last_release/run.py COMMIT DATA [--cases minilm dpo] [--between-checks] [--json FILE]
-python benchmarks/speed/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with their checks
+python benchmarks/speed/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with checks
 
 DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
 checks and audits is taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs,

@@ -62,7 +62,11 @@ def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: An
         with WavesLoop(
             replace(job, model=model, optimizer=optimizer, scheduler=None), exchange=Alone(), **options
         ) as loop:
-            seconds = [seconds_of(lambda: loop.step(batch)()) for _ in range(steps)]
+
+            def step() -> None:
+                loop.step(batch)()  # reading the loss waits for the device
+
+            seconds = [seconds_of(step) for _ in range(steps)]
     assert loop.engine.plan is not None
     return Tried(name, loop.engine.plan, loop.engine.schedule, job.samples_per_batch / median(seconds[1:] or seconds))
 

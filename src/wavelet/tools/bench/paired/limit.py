@@ -19,9 +19,11 @@ def matmul_rate(device: str) -> float:
     """FLOP/s of a large float32 matrix product on all threads, the best of three."""
     size = 1024 if device == "cpu" else 8192
     left, right, out = torch.ones(3, size, size, device=device)
-    # Reading a value waits for the device.
-    seconds = [seconds_of(lambda: torch.mm(left, right, out=out)[0, 0].item()) for _ in range(3)]
-    return 2 * size**3 / min(seconds)
+
+    def multiply() -> None:
+        torch.mm(left, right, out=out)[0, 0].item()  # reading a value waits for the device
+
+    return 2 * size**3 / min(seconds_of(multiply) for _ in range(3))
 
 
 def useful_flops(job: Job, batches: Sequence[Any]) -> list[float] | None:
