@@ -231,9 +231,8 @@ class LocalUpdates(AmongRanks):
                 f"after a flush rank {other} has other weights than rank 0: merge and close of {self._name} must "
                 "leave all ranks with equal weights. If merge is not meant to, set unites = False."
             )
-        latest = max(
-            trajectory.period for trajectory in self._trajectories
-        )  # Unequal periods would reorder the averages.
+        # Unequal periods would reorder the averages.
+        latest = max(trajectory.period for trajectory in self._trajectories)
         for trajectory in self._trajectories:
             trajectory.period = latest
             trajectory.updates = 0
@@ -347,7 +346,7 @@ class LocalUpdates(AmongRanks):
 
     def _averaging_bytes(self, whole: int) -> int:
         """Return the peak bytes of averages and their state, where ``whole`` is the size of the weights."""
-        # Compressed changes arrive from every rank, in at most half the size of the weights.
+        # Compressed changes arrive from every rank. Each is counted at half the size of the weights, as in bf16.
         compressed = whole * self.num_ranks // 2 if self._compression_state else 0
         groups = (self._strategy.peers(self._trajectories[0], period) or () for period in range(self.num_ranks))
         num_other_peers = max(0, *(len(peers) - 1 for peers in groups))
