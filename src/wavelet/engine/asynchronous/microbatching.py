@@ -33,6 +33,7 @@ from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.microbatches.weighting import all_shares, total_of, weighted
 from wavelet.waves.refusal import Code, Refused, Scope
 from wavelet.waves.schedules import Schedule
+from wavelet.waves.stored import ByKind
 from wavelet.waves.turns import Turns
 
 
@@ -66,7 +67,7 @@ class Microbatching:
     def __init__(self, replicas: Sequence[Replica], device: Device, options: Options) -> None:
         self._device, self._options = device, options
         self._models = [Model(each.model, together(None), compile=False) for each in replicas]
-        self._verdicts: dict[str, Verdict] = {}
+        self._verdicts = ByKind(Verdict)
         self._choosers = [Chooser(model, device, options, 1, self._verdicts) for model in self._models]
         self.splitters = [chooser.splitter for chooser in self._choosers]
         self.schedules: list[Schedule] = []
@@ -125,12 +126,11 @@ class Microbatching:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what decides how later batches are split."""
-        return {kind: each.state_dict() for kind, each in self._verdicts.items()}
+        return self._verdicts.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
-        self._verdicts.clear()
-        self._verdicts.update({kind: Verdict.from_state(each) for kind, each in state.items()})
+        self._verdicts.load_state_dict(state)
 
     def _split(self, chooser: Chooser, context: BatchContext, retry: Retry) -> tuple[Split, Verdict | None]:
         if plain := chooser.shortcut(context):

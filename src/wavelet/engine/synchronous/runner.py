@@ -171,7 +171,7 @@ class Runner:
             **self.workspace.rollback.state_dict(),
             "in_place": {
                 **self.chooser.state_dict(),
-                "audits": self.auditor.state_dict(),
+                "audits": self.auditor.records.state_dict(),
                 "budget": self.planner and self.planner.state_dict(),
                 "released": self.released and self.released.state_dict(),
             },
@@ -182,7 +182,7 @@ class Runner:
         self.workspace.rollback.load_state_dict(state)
         decisions = state.get("in_place") or {"verdicts": {}, "released": ReleasedSplit.of(state).state_dict()}
         self.chooser.load_state_dict(decisions)
-        self.auditor.load_state_dict(decisions.get("audits", {}))
+        self.auditor.records.load_state_dict(decisions.get("audits", {}))
         if self.planner is not None and decisions.get("budget"):
             self.planner.load_state_dict(decisions["budget"])
         keeps_split = decisions["released"] and not self._options.tuning.is_explicit

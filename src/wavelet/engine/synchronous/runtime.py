@@ -241,7 +241,7 @@ class SynchronousRuntime(Runtime):
             self.check()
             self._model.refresh()
             decisions = self._runner.state_dict()
-            decisions["in_place"]["overlap"] = self._overlapper.state_dict()
+            decisions["in_place"]["overlap"] = self._overlapper.verdicts.state_dict()
             if self._sharding is not None:
                 decisions["in_place"] |= self._sharding.state_dict()
             return {
@@ -262,7 +262,7 @@ class SynchronousRuntime(Runtime):
             state = on_device(state, self._device)
             saving.load(state, self._model, self.optimizer, self._updater.scale)
             self._runner.load_state_dict(state)
-            self._overlapper.load_state_dict((state.get("in_place") or {}).get("overlap", {}))
+            self._overlapper.verdicts.load_state_dict((state.get("in_place") or {}).get("overlap", {}))
             if self._sharding is not None:
                 self._sharding.load_state_dict(state.get("in_place") or {})
             self._accumulated = Accumulated.from_state(state, self._model.parameters)

@@ -9,10 +9,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Set
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated
 
 from wavelet.waves.graph import Graph
 from wavelet.waves.refusal import Code, Refused, Scope
+from wavelet.waves.stored import Key, Stored
 
 FIRST_RECHECK = 8
 """By then the weights have moved, so terms and adapters that start at zero have a gradient."""
@@ -33,7 +34,7 @@ _OUTSIDE_CHECKS = {"CtcLossBackward1": "CtcLossBackward0"}
 
 
 @dataclass
-class CheckSchedule:
+class CheckSchedule(Stored):
     """The timing of one check for one kind of batch.
 
     Args:
@@ -43,10 +44,10 @@ class CheckSchedule:
         passed_at: the number of the batch at which the check last passed; None if no later one can withdraw that.
     """
 
-    num_batches: int = 0
-    due_at: int = 0
-    num_inconclusive: int = 0
-    passed_at: int | None = None
+    num_batches: Annotated[int, Key("seen")] = 0
+    due_at: Annotated[int, Key("due")] = 0
+    num_inconclusive: Annotated[int, Key("retries")] = 0
+    passed_at: Annotated[int | None, Key("passed_at")] = None
 
     @property
     def is_due(self) -> bool:
@@ -109,25 +110,6 @@ class CheckSchedule:
             self.num_inconclusive += 1
         else:
             self.due_at = regular
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the entries that each stored verdict has."""
-        return {
-            "seen": self.num_batches,
-            "due": self.due_at,
-            "retries": self.num_inconclusive,
-            "passed_at": self.passed_at,
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> CheckSchedule:
-        """Read those entries."""
-        return cls(
-            num_batches=state["seen"],
-            due_at=state["due"],
-            num_inconclusive=state["retries"],
-            passed_at=state["passed_at"],
-        )
 
     def _next_regular(self, *, is_urgent: bool) -> int:
         if is_urgent and self.num_batches < FIRST_RECHECK:

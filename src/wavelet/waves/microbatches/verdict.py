@@ -6,17 +6,17 @@ due, and the `Setbacks` of batches that have failed their verification.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Annotated
 
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.batch.padding import Side
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.microbatches.coefficients import Form
 from wavelet.waves.microbatches.merging import MergeRules
-from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Code, Feature, Refusal, Scope
+from wavelet.waves.stored import LIST, NAMES, REFUSAL, Key, Stored, arguments_of, list_of
 
 _FREE_RECHECKS = 2
 """How many times a failed batch is checked again at once. Later ones wait for 1, 2, 4, ... batches, so that a loss
@@ -28,7 +28,7 @@ _LONGEST_PAUSE = 64
 
 
 @dataclass(frozen=True)
-class Evidence:
+class Evidence(Stored):
     """What the checks have shown. A check returns new evidence, which replaces the old only if the check passes.
 
     Args:
@@ -46,60 +46,23 @@ class Evidence:
         trimmed_work: the share of a forward's products that shrink with the sides. Labels beside audio have none.
     """
 
-    cost: Cost | None = None
-    weightings: Sequence[str] = ()
-    form: Form | None = None
-    outputs: MergeRules | None = None
-    sides: Sequence[Side] = ()
-    untrimmed: Refusal | None = None
-    min_rows: int = 1
-    sizes: Sequence[int] = ()
-    first_norm: float = 0.0
-    first_loss: float = 0.0
-    freezes: bool = False
-    has_faint_term: bool = False
-    trimmed_work: float = 1.0
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            "cost": self.cost and cost_to_state(self.cost),
-            "weightings": list(self.weightings),
-            "form": self.form and _form_to_state(self.form),
-            "outputs": copy.deepcopy(self.outputs),
-            "sides": [[dict(side.fills), side.left, side.min_width, side.length_field] for side in self.sides],
-            "untrimmed": refusal_to_state(self.untrimmed),
-            "min_rows": self.min_rows,
-            "sizes": list(self.sizes),
-            "norm": self.first_norm,
-            "loss": self.first_loss,
-            "freezes": self.freezes,
-            "has_faint_term": self.has_faint_term,
-            "trimmed_work": self.trimmed_work,
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Evidence:
-        """Restore what `state_dict` returned."""
-        return cls(
-            cost=state["cost"] and Cost(*state["cost"]),
-            weightings=state["weightings"],
-            form=state["form"] and Form(*state["form"]),
-            outputs=state["outputs"],
-            sides=[Side(*side) for side in state["sides"]],
-            untrimmed=state["untrimmed"] and refusal_from_state(state["untrimmed"]),
-            min_rows=state["min_rows"],
-            sizes=state["sizes"],
-            first_norm=state["norm"],
-            first_loss=state["loss"],
-            freezes=state["freezes"],
-            has_faint_term=state["has_faint_term"],
-            trimmed_work=state.get("trimmed_work", 1.0),
-        )
+    cost: Annotated[Cost | None, Key("cost", arguments_of(Cost))] = None
+    weightings: Annotated[Sequence[str], Key("weightings", LIST)] = ()
+    form: Annotated[Form | None, Key("form", arguments_of(Form))] = None
+    outputs: Annotated[MergeRules | None, Key("outputs")] = None
+    sides: Annotated[Sequence[Side], Key("sides", list_of(arguments_of(Side)))] = ()
+    untrimmed: Annotated[Refusal | None, Key("untrimmed", REFUSAL)] = None
+    min_rows: Annotated[int, Key("min_rows")] = 1
+    sizes: Annotated[Sequence[int], Key("sizes", LIST)] = ()
+    first_norm: Annotated[float, Key("norm")] = 0.0
+    first_loss: Annotated[float, Key("loss")] = 0.0
+    freezes: Annotated[bool, Key("freezes")] = False
+    has_faint_term: Annotated[bool, Key("has_faint_term")] = False
+    trimmed_work: Annotated[float, Key("trimmed_work", is_optional=True)] = 1.0
 
 
 @dataclass
-class Setbacks:
+class Setbacks(Stored):
     """The batches that were split and have then failed their verification.
 
     Args:
@@ -110,36 +73,15 @@ class Setbacks:
         pause: why not.
     """
 
-    num_rechecks: int = 0
-    no_recheck_before: int = 0
-    num_failures: int = 0
-    paused_until: int = 0
-    pause: Refusal | None = None
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            "rechecks": self.num_rechecks,
-            "calm": self.no_recheck_before,
-            "failures": self.num_failures,
-            "pause": self.paused_until,
-            "setback": refusal_to_state(self.pause),
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Setbacks:
-        """Restore what `state_dict` returned."""
-        return cls(
-            num_rechecks=state["rechecks"],
-            no_recheck_before=state["calm"],
-            num_failures=state["failures"],
-            paused_until=state["pause"],
-            pause=state["setback"] and refusal_from_state(state["setback"]),
-        )
+    num_rechecks: Annotated[int, Key("rechecks")] = 0
+    no_recheck_before: Annotated[int, Key("calm")] = 0
+    num_failures: Annotated[int, Key("failures")] = 0
+    paused_until: Annotated[int, Key("pause")] = 0
+    pause: Annotated[Refusal | None, Key("setback", REFUSAL)] = None
 
 
 @dataclass
-class Verdict:
+class Verdict(Stored):
     """How batches of one kind may be split.
 
     Args:
@@ -155,11 +97,11 @@ class Verdict:
     evidence: Evidence = field(default_factory=Evidence)
     checks: CheckSchedule = field(default_factory=CheckSchedule)
     setbacks: Setbacks = field(default_factory=Setbacks)
-    refusal: Refusal | None = None
-    operators: set[str] = field(default_factory=set)
-    reads_padding: bool = False
-    is_rescaled: bool = False
-    obstacle: Refusal | None = None
+    refusal: Annotated[Refusal | None, Key("refusal", REFUSAL)] = None
+    operators: Annotated[set[str], Key("operators", NAMES)] = field(default_factory=set)
+    reads_padding: Annotated[bool, Key("reads_padding")] = False
+    is_rescaled: Annotated[bool, Key("is_rescaled")] = False
+    obstacle: Annotated[Refusal | None, Key("obstacle", REFUSAL)] = None
     has_side_effect: bool | None = None
     allows_side_effect: bool = False
 
@@ -271,45 +213,3 @@ class Verdict:
     def pause(self) -> Refusal | None:
         """Return why the next batch is not even tried as microbatches, if it is not."""
         return self.setbacks.pause if self.checks.num_batches < self.setbacks.paused_until else None
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            **self.evidence.state_dict(),
-            **self.checks.state_dict(),
-            **self.setbacks.state_dict(),
-            "refusal": refusal_to_state(self.refusal),
-            "operators": sorted(self.operators),
-            "reads_padding": self.reads_padding,
-            "is_rescaled": self.is_rescaled,
-            "obstacle": refusal_to_state(self.obstacle),
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Verdict:
-        """Restore what `state_dict` returned."""
-        return cls(
-            evidence=Evidence.from_state(state),
-            checks=CheckSchedule.from_state(state),
-            setbacks=Setbacks.from_state(state),
-            refusal=state["refusal"] and refusal_from_state(state["refusal"]),
-            operators=set(state["operators"]),
-            reads_padding=state["reads_padding"],
-            is_rescaled=state["is_rescaled"],
-            obstacle=state["obstacle"] and refusal_from_state(state["obstacle"]),
-        )
-
-
-def cost_to_state(cost: Cost) -> list[Any]:
-    """Return the stored form, which is the arguments of `Cost`."""
-    return [
-        *(cost.per_element, cost.operators, cost.weights, cost.largest),
-        *(cost.saved, cost.temporaries, cost.is_serial, cost.casts_weights, cost.is_convolutional),
-    ]
-
-
-def _form_to_state(form: Form) -> list[Any]:
-    return [
-        *(form.weighting, list(form.kinds), list(form.counted), list(form.scales), list(form.ones)),
-        *(form.per_sample, form.counts_samples, form.rescales, form.reweighs),
-    ]

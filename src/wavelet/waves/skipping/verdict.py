@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any
 
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.ledger import FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, TOKENS
-from wavelet.waves.refusal import Code, Feature, Refusal, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
+from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, Stored
 
 GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 """The parts that are used only after a check has seen them at work."""
 _MAX_FAILURES = 3
 """After so many failed batches in a row, skipping waits for its regular check, since each failure wastes an attempt."""
 
+_PARTS = Conversion(lambda parts: sorted(part.value for part in parts), lambda names: set(map(Feature, names)))
+_BY_PART = Conversion(
+    lambda refused: list(map(REFUSAL.save, refused.values())),
+    lambda saved: {refusal.feature: refusal for refusal in map(REFUSAL.load, saved)},
+)
+_WORKLOAD = Conversion(list, lambda saved: GpuWorkload(*saved) if saved else None)
+
 
 @dataclass
-class SkipVerdict:
+class SkipVerdict(Stored):
     """Whether batches of one kind skip tokens, and with which further parts.
 
     Args:
@@ -42,20 +50,20 @@ class SkipVerdict:
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
-    refusal: Refusal | None = None
-    num_failures: int = 0
-    refused: dict[Feature, Refusal] = field(default_factory=dict)
-    confirmed: set[Feature] = field(default_factory=set)
-    operators: set[str] = field(default_factory=set)
-    added: set[str] = field(default_factory=set)
-    early: set[str] = field(default_factory=set)
-    kept_in: set[str] = field(default_factory=set)
-    read_paddings: set[str] = field(default_factory=set)
-    casts_weights: bool = False
-    is_compared: bool = False
-    idle: int = 0
-    per_token: float = 0.0
-    workload: GpuWorkload | None = None
+    refusal: Annotated[Refusal | None, Key("refusal", REFUSAL)] = None
+    num_failures: Annotated[int, Key("failures")] = 0
+    refused: Annotated[dict[Feature, Refusal], Key("refused", _BY_PART)] = field(default_factory=dict)
+    confirmed: Annotated[set[Feature], Key("confirmed", _PARTS)] = field(default_factory=set)
+    operators: Annotated[set[str], Key("operators", NAMES)] = field(default_factory=set)
+    added: Annotated[set[str], Key("added", NAMES)] = field(default_factory=set)
+    early: Annotated[set[str], Key("early", NAMES, is_optional=True)] = field(default_factory=set)
+    kept_in: Annotated[set[str], Key("kept_in", NAMES, is_optional=True)] = field(default_factory=set)
+    read_paddings: Annotated[set[str], Key("read_paddings", NAMES, is_optional=True)] = field(default_factory=set)
+    casts_weights: Annotated[bool, Key("casts_weights", is_optional=True)] = False
+    is_compared: Annotated[bool, Key("norm", Conversion(float, bool))] = False
+    idle: Annotated[int, Key("idle")] = 0
+    per_token: Annotated[float, Key("per_token")] = 0.0
+    workload: Annotated[GpuWorkload | None, Key("workload", _WORKLOAD)] = None
     forward: Cost | None = None
 
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
@@ -136,50 +144,15 @@ class SkipVerdict:
         self.idle = elements
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            **self.checks.state_dict(),
-            "refusal": refusal_to_state(self.refusal),
-            "failures": self.num_failures,
-            "refused": [refusal_to_state(refusal) for refusal in self.refused.values()],
-            "confirmed": sorted(part.value for part in self.confirmed),
-            "operators": sorted(self.operators),
-            "added": sorted(self.added),
-            "early": sorted(self.early),
-            "casts_weights": self.casts_weights,
-            "kept_in": sorted(self.kept_in),
-            "read_paddings": sorted(self.read_paddings),
-            # The format has the norm and the loss of a comparison, or zeros before one.
-            "norm": float(self.is_compared),
-            "loss": 0.0,
-            "idle": self.idle,
-            "per_token": self.per_token,
-            "workload": [] if self.workload is None else list(self.workload),
-        }
+        """The format has the norm and the loss of a comparison, or zeros before one, and a list for no workload."""
+        return {**super().state_dict(), "loss": 0.0, "workload": list(self.workload or ())}
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> SkipVerdict:
+    def from_state(cls, state: Mapping[str, Any]) -> SkipVerdict:
         """Restore it, but look for compiled functions again, since the resumed program may no longer have them."""
-        refusals = [refusal_from_state(refusal) for refusal in state["refused"]]
-        has_called_compiled = any(refusal.code is Code.COMPILED for refusal in refusals)
-        refusal = None if has_called_compiled else state["refusal"]
-        verdict = cls(
-            checks=CheckSchedule.from_state(state),
-            refusal=refusal and refusal_from_state(refusal),
-            num_failures=state["failures"],
-            refused={refusal.feature: refusal for refusal in refusals if refusal.code is not Code.COMPILED},
-            confirmed=set(map(Feature, state["confirmed"])),
-            operators=set(state["operators"]),
-            added=set(state["added"]),
-            early=set(state.get("early", ())),
-            kept_in=set(state.get("kept_in", ())),
-            read_paddings=set(state.get("read_paddings", ())),
-            casts_weights=state.get("casts_weights", False),
-            is_compared=bool(state["norm"]),
-            idle=state["idle"],
-            per_token=state["per_token"],
-            workload=GpuWorkload(*state["workload"]) if state["workload"] else None,
-        )
-        if has_called_compiled:
-            verdict.checks.check_next_batch()
-        return verdict
+        verdict = super().from_state(state)
+        lasting = {part: refusal for part, refusal in verdict.refused.items() if refusal.code is not Code.COMPILED}
+        if lasting == verdict.refused:
+            return verdict
+        verdict.checks.check_next_batch()
+        return replace(verdict, refusal=None, refused=lasting)

@@ -21,7 +21,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
 
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import ScheduleWarning, warn
@@ -40,6 +39,7 @@ from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Code, Feature, NeedForOneCall, Refusal, Refused, Scope
 from wavelet.waves.schedules import Audit, Schedule
+from wavelet.waves.stored import ByKind
 
 logger = logging.getLogger("wavelet")
 _EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
@@ -72,30 +72,24 @@ class Auditor:
     def __init__(self, workspace: Workspace, device: Device) -> None:
         self._workspace = workspace
         self._device = device
-        self._records: dict[str, AuditRecord] = {}
+        self.records = ByKind(AuditRecord)
         self.checking = False
         self.num_checks = 0
         self.seconds = 0.0
 
     def refusals(self, context: BatchContext) -> list[Refusal]:
         """Return the features that a batch must do without from its first attempt on."""
-        if not any(record.refusals for record in self._records.values()):  # a tiny model never needs the kind
+        if not any(record.refusals for record in self.records.values()):  # a tiny model never needs the kind
             return []
         self._workspace.model.refresh()
-        record = self._records.get(context.kind)
+        record = self.records.get(context.kind)
         return [] if record is None else record.standing_refusals()
-
-    def record_for(self, kind: str) -> AuditRecord:
-        """Return the record of a kind of batch, which may be new."""
-        if kind not in self._records:
-            self._records[kind] = AuditRecord()
-        return self._records[kind]
 
     def comparison_for(
         self, context: BatchContext, request: GradientRequest, max_samples: int | None
     ) -> BatchComparison:
         """Return what compares the ways through a batch."""
-        record, is_first = self.record_for(context.kind), not self.num_checks
+        record, is_first = self.records[context.kind], not self.num_checks
         return BatchComparison(self._workspace, self._device, context, record, request, max_samples, is_first=is_first)
 
     def count_comparison(self) -> None:
@@ -117,14 +111,6 @@ class Auditor:
                 inside = candidate.choice.inside
                 is_audit = self._workspace.options.tuning.audit is not None  # or else it belongs to a check
                 self.num_checks += is_audit + (0 if inside is None else inside.num_checks)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the records as plain values."""
-        return {kind: record.state_dict() for kind, record in self._records.items()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned."""
-        self._records = {kind: AuditRecord.from_state(stored) for kind, stored in state.items()}
 
 
 class BatchAudit:
@@ -155,7 +141,7 @@ class BatchAudit:
         if not self._is_audited(choice):
             return None
         choice = self._as_compared(choice)
-        self._record = record = self._auditor.record_for(self._context.kind)
+        self._record = record = self._auditor.records[self._context.kind]
         self._tried.update(self._features_of(choice))
         if not self._is_due(record, choice):
             return None
@@ -223,7 +209,7 @@ class BatchAudit:
         """Count a batch that has run, and return its schedule with what the audits say."""
         record = self._record
         if record is None and standing:
-            record = self._auditor.record_for(self._context.kind)
+            record = self._auditor.records[self._context.kind]
         if record is None:
             return schedule
         earlier = record.last

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated, Any
 
 from wavelet.engine.synchronous.audit.parts import MeasuredSize
 from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, CheckSchedule
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.program import Program
-from wavelet.waves.refusal import Feature, Refusal, Scope, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Feature, Refusal, Scope
 from wavelet.waves.schedules import Audit
+from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, Stored, arguments_of, list_of
+
+_PROGRAM = Conversion(lambda program: sorted(program.names), Program)
 
 
 @dataclass
-class AuditRecord:
+class AuditRecord(Stored):
     """The audits of one kind of batch.
 
     Args:
@@ -30,12 +34,12 @@ class AuditRecord:
     """
 
     timing: CheckSchedule = field(default_factory=CheckSchedule)
-    refusals: list[Refusal] = field(default_factory=list)
-    last: Audit | None = None
-    program: Program = field(default_factory=Program)
-    traits: set[str] = field(default_factory=set)
-    widths: dict[str, float] = field(default_factory=dict)
-    first_weights: float | None = None
+    refusals: Annotated[list[Refusal], Key("refusals", list_of(REFUSAL))] = field(default_factory=list)
+    last: Annotated[Audit | None, Key("last", arguments_of(Audit))] = None
+    program: Annotated[Program, Key("program", _PROGRAM, is_optional=True)] = field(default_factory=Program)
+    traits: Annotated[set[str], Key("traits", NAMES, is_optional=True)] = field(default_factory=set)
+    widths: Annotated[dict[str, float], Key("widths", is_optional=True)] = field(default_factory=dict)
+    first_weights: Annotated[float | None, Key("first_weights", is_optional=True)] = None
     size: MeasuredSize = field(default_factory=MeasuredSize)
     stand_ins: StandIns = StandIns.OUTLIERS
 
@@ -101,29 +105,9 @@ class AuditRecord:
         if refusal.scope is Scope.FOREVER:
             self.timing.check_next_batch()
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            **self.timing.state_dict(),
-            "refusals": list(map(refusal_to_state, self.refusals)),
-            "last": self.last and list(self.last),
-            "program": sorted(self.program.names),
-            "traits": sorted(self.traits),
-            "widths": dict(self.widths),
-            "first_weights": self.first_weights,
-        }
-
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> AuditRecord:
+    def from_state(cls, state: Mapping[str, Any]) -> AuditRecord:
         """Restore what `state_dict` returned, and audit the next batch, since the program may have been edited."""
-        record = cls(
-            timing=CheckSchedule.from_state(state),
-            refusals=list(map(refusal_from_state, state["refusals"])),
-            last=state["last"] and Audit(*state["last"]),
-            program=Program(state.get("program", ())),
-            traits=set(state.get("traits", ())),
-            widths=dict(state.get("widths", {})),
-            first_weights=state.get("first_weights"),
-        )
+        record = super().from_state(state)
         record.timing.check_next_batch()
         return record

@@ -40,6 +40,7 @@ from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.builders import Tail
 from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.stored import ByKind
 
 _NOT_WANTED = Refusal(Code.NOT_WANTED, "the options ask for whole batches")
 _ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
@@ -69,7 +70,7 @@ class Chooser:
     """
 
     def __init__(
-        self, model: Model, device: Device, options: Options, waves: int, verdicts: dict[str, Verdict] | None = None
+        self, model: Model, device: Device, options: Options, waves: int, verdicts: ByKind[Verdict] | None = None
     ) -> None:
         self._model = model
         self._options = options
@@ -78,7 +79,7 @@ class Chooser:
         self._shortcuts = Shortcuts()
         self._has_warned_of_calls = False
         self._has_warned_of_16_bits = False
-        self.verdicts = {} if verdicts is None else verdicts
+        self.verdicts = ByKind(Verdict) if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         self.fast_paths = FastPaths(model, device, options)
 
@@ -145,7 +146,7 @@ class Chooser:
         if self._model.calls_outside_ddp():
             return Split.whole(batch, CALLS_DDP), None
         refusal = self.against_checks(context)
-        verdict = None if refusal else self._verdict_on(context)
+        verdict = None if refusal else self.verdicts[context.kind]
         if retry.must_stay_whole:
             return Split.whole(batch, retry.refusals[Feature.SPLIT]), verdict
         if request.count == 1:
@@ -261,21 +262,16 @@ class Chooser:
     def state_dict(self) -> dict[str, Any]:
         """Return what the checks have found, which decides how later batches run."""
         return {
-            "verdicts": {kind: verdict.state_dict() for kind, verdict in self.verdicts.items()},
-            "skipping": self.fast_paths.state_dict(),
+            "verdicts": self.verdicts.state_dict(),
+            "skipping": self.fast_paths.verdicts.state_dict(),
             "shortcuts": self._shortcuts.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned, of which earlier releases saved only a part."""
-        self.verdicts = {kind: Verdict.from_state(stored) for kind, stored in state["verdicts"].items()}
-        self.fast_paths.load_state_dict(state.get("skipping", {}))
+        self.verdicts.load_state_dict(state["verdicts"])
+        self.fast_paths.verdicts.load_state_dict(state.get("skipping", {}))
         self._shortcuts.load_state_dict(state.get("shortcuts", {}))
-
-    def _verdict_on(self, context: BatchContext) -> Verdict:
-        if context.kind not in self.verdicts:
-            self.verdicts[context.kind] = Verdict()
-        return self.verdicts[context.kind]
 
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""

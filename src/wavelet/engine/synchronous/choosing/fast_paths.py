@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
@@ -27,6 +25,7 @@ from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.skipping.skipper import Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
+from wavelet.waves.stored import ByKind
 
 _COMPILED = Refusal(Code.COMPILED, "a module is compiled", TOKENS)
 _AS_FAST = Refusal(Code.NOT_FASTER, "microbatches alone are predicted to be about as fast, in less memory", TOKENS)
@@ -61,7 +60,7 @@ class FastPaths:
         self._has_budget = options.request is not None
         precision = precision_of_checks(options)
         self.skipper = Skipper(model.module, options.loss, device, model.others, precision, has_one_forward=True)
-        self.verdicts: dict[str, SkipVerdict] = {}
+        self.verdicts = ByKind(SkipVerdict)
 
     def wants_skipping(self, context: BatchContext) -> bool:
         """Whether the options allow skipping, and there are tokens or features that can be skipped."""
@@ -78,7 +77,7 @@ class FastPaths:
     def note_cost(self, context: BatchContext, measured: cost.Cost) -> None:
         """Keep what the gradient check has found of that, for a model that has no check for skipping."""
         if measured.casts_weights:
-            self._verdict_on(context).note_casts()
+            self.verdicts[context.kind].note_casts()
 
     def obstacle(self, context: BatchContext, retry: Retry) -> Refusal | None:
         """Return why no check could allow this batch to skip, if none could."""
@@ -152,7 +151,7 @@ class FastPaths:
         may_hook = not sharded and not self._has_budget
         has_features = self._skips_features(context)
         before_sequences = self._model.all_modules() if has_features else self._model.above_embeddings()
-        verdict = self._verdict_on(context)
+        verdict = self.verdicts[context.kind]
         path = FastPath(
             verdict,
             parts - retry.refusals.keys(),
@@ -167,14 +166,6 @@ class FastPaths:
             has_features=has_features,
         )
         return SkipRequest(context.batch, context.rows, path, context.number)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the verdicts as plain values."""
-        return {kind: verdict.state_dict() for kind, verdict in self.verdicts.items()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned."""
-        self.verdicts = {kind: SkipVerdict.from_state(stored) for kind, stored in state.items()}
 
     def _skips_features(self, context: BatchContext) -> bool:
         """A budget has not measured that, FSDP's ranks would not agree on it, and a failed batch must be repeatable."""
@@ -194,7 +185,7 @@ class FastPaths:
         """Return how the batch skips or why it does not, after a check if one is due."""
         if not split.needs_skipping:
             return _AS_FAST
-        verdict = self._verdict_on(context)
+        verdict = self.verdicts[context.kind]
         if self._never_gains_on_gpu(context, split, verdict) is None:
             self.check_if_due(context, retry)
         outcome = self.skipper.plan(self.request(context, retry))
@@ -243,7 +234,7 @@ class FastPaths:
 
     def _without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
         """Return the fast dropout and the fast kernels alone, if the batch may gain from any."""
-        verdict = self._verdict_on(context)
+        verdict = self.verdicts[context.kind]
         if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
             return None
         if self._model.communicates and split.verdict is None:  # only a checked forward can leave out DDP or FSDP
@@ -277,8 +268,3 @@ class FastPaths:
         if reason := self_tests.obstacle(self_tests.FAST_PATH):
             return Refusal(Code.TORCH_INTERFACE, reason, TOKENS)
         return None
-
-    def _verdict_on(self, context: BatchContext) -> SkipVerdict:
-        if context.kind not in self.verdicts:
-            self.verdicts[context.kind] = SkipVerdict()
-        return self.verdicts[context.kind]

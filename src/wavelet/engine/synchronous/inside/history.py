@@ -5,21 +5,21 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Annotated, Any
 
 from wavelet.engine.synchronous.inside.independence import Finding, SampleBytes
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.memory.footprint import Footprint
-from wavelet.waves.microbatches.verdict import cost_to_state
 from wavelet.waves.refusal import Feature, Refusal, refusal_from_state, refusal_to_state
+from wavelet.waves.stored import NAMES, Key, Stored, arguments_of
 
 _WIDER = 2
 """How many times as large as in any checked call the samples must be to be checked again."""
 
 
 @dataclass
-class CallVerdict:
+class CallVerdict(Stored):
     """What is known about one kind of call of one module.
 
     Args:
@@ -32,9 +32,9 @@ class CallVerdict:
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
-    cost: Cost | None = None
-    checked_operators: set[str] = field(default_factory=set)
-    width: int = 0
+    cost: Annotated[Cost | None, Key("cost", arguments_of(Cost))] = None
+    checked_operators: Annotated[set[str], Key("operators", NAMES)] = field(default_factory=set)
+    width: Annotated[int, Key("largest")] = 0
     finding: Finding | None = None
     run_operators: set[str] | None = None
 
@@ -60,25 +60,6 @@ class CallVerdict:
         earlier = operators if self.run_operators is None else self.run_operators
         self.run_operators = earlier | operators
         return not operators <= earlier
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            **self.checks.state_dict(),
-            "cost": self.cost and cost_to_state(self.cost),
-            "operators": sorted(self.checked_operators),
-            "largest": self.width,
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> CallVerdict:
-        """Restore what `state_dict` returned."""
-        return cls(
-            checks=CheckSchedule.from_state(state),
-            cost=state["cost"] and Cost(*state["cost"]),
-            checked_operators=set(state["operators"]),
-            width=state["largest"],
-        )
 
 
 @dataclass

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -36,6 +36,7 @@ from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.program import NewProgram
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope, blames_fast_path, refusal_for
 from wavelet.waves.schedules import Schedule
+from wavelet.waves.stored import ByKind
 from wavelet.waves.turns import NoProgressError
 
 FIRST_OVERLAPPED = 2
@@ -75,7 +76,7 @@ class Overlapper:
         # On a GPU the user has asked for two streams, and with microbatches=1 for whole batches.
         self._predicts_gain = self._is_cpu and self._options.tuning.microbatches != 1
         self._streams = make_streams(device, self._options.streams)
-        self._verdicts: dict[str, OverlapVerdict] = {}
+        self.verdicts = ByKind(OverlapVerdict)
 
     def objection(self, context: BatchContext) -> Refusal | None:
         """Return why batches like this one run one after another, as far as that is known without calling the loss."""
@@ -86,15 +87,15 @@ class Overlapper:
             return _TOO_SMALL
         if refusal := self._against_model():
             return refusal
-        if context.kind not in self._verdicts and len(self._verdicts) >= MAX_KINDS:
+        if context.kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
             return _TOO_MANY_KINDS
-        verdict = self._verdicts.get(context.kind)
+        verdict = self.verdicts.get(context.kind)
         return (verdict and verdict.standing_refusal()) or self._against_size(context)
 
     def note_alone(self, context: BatchContext, objection: Refusal | None) -> None:
         """Count a batch that has just run alone, so that a refusal comes to its end, and say why it has."""
-        if self._verdicts and context.kind in self._verdicts:  # a tiny model never needs the kind
-            self._verdicts[context.kind].audits.count_batch()
+        if self.verdicts and context.kind in self.verdicts:  # a tiny model never needs the kind
+            self.verdicts[context.kind].audits.count_batch()
         if objection is not None:
             self._runner.add_to_reason(f"batches do not overlap because {objection.text}")
 
@@ -104,7 +105,7 @@ class Overlapper:
         alike = list(takewhile(lambda batch: batch.context.kind == first.kind, waiting))
         if len(alike) < 2 or self._runner.chooser.against_checks(first):
             return []
-        verdict = self._verdicts.setdefault(first.kind, OverlapVerdict())
+        verdict = self.verdicts[first.kind]
         chosen: list[ChosenBatch] = []
         described: list[Schedule] = []
         try:
@@ -128,14 +129,6 @@ class Overlapper:
         except Exception as error:
             self._note_failure(error, verdict, None)
             return []
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the verdicts as plain values."""
-        return {kind: verdict.state_dict() for kind, verdict in self._verdicts.items()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned."""
-        self._verdicts = {kind: OverlapVerdict.from_state(stored) for kind, stored in state.items()}
 
     def _against_engine(self) -> Refusal | None:
         if self._waves == 1 or (self._is_cpu and torch.get_num_threads() == 1):
@@ -182,7 +175,7 @@ class Overlapper:
         return self._runner.chooser.fast_paths.has_16_bits(context) or (measured is not None and measured.casts_weights)
 
     def _cost_of(self, context: BatchContext) -> cost.Cost | None:
-        own = self._verdicts.get(context.kind)
+        own = self.verdicts.get(context.kind)
         if own is not None and own.cost is not None:
             return own.cost
         of_splitting = self._runner.chooser.verdicts.get(context.kind)

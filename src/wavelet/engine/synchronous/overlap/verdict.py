@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated
 
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
-from wavelet.waves.microbatches.verdict import cost_to_state
-from wavelet.waves.refusal import Refusal, refusal_from_state, refusal_to_state
+from wavelet.waves.refusal import Refusal
+from wavelet.waves.stored import REFUSAL, Key, Stored, arguments_of
 
 
 @dataclass
-class OverlapVerdict:
+class OverlapVerdict(Stored):
     """The state of one kind of batch.
 
     Args:
@@ -22,8 +22,8 @@ class OverlapVerdict:
     """
 
     audits: CheckSchedule = field(default_factory=CheckSchedule)
-    refusal: Refusal | None = None
-    cost: Cost | None = None
+    refusal: Annotated[Refusal | None, Key("refusal", REFUSAL)] = None
+    cost: Annotated[Cost | None, Key("cost", arguments_of(Cost))] = None
 
     def standing_refusal(self) -> Refusal | None:
         """Return the refusal, unless it is time for another try."""
@@ -44,20 +44,3 @@ class OverlapVerdict:
         self.refusal = refusal
         self.audits.withdraw()
         self.audits.postpone(refusal.scope)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
-        return {
-            **self.audits.state_dict(),
-            "refusal": refusal_to_state(self.refusal),
-            "cost": self.cost and cost_to_state(self.cost),
-        }
-
-    @classmethod
-    def from_state(cls, state: dict[str, Any]) -> OverlapVerdict:
-        """Restore what `state_dict` returned."""
-        return cls(
-            CheckSchedule.from_state(state),
-            state["refusal"] and refusal_from_state(state["refusal"]),
-            state["cost"] and Cost(*state["cost"]),
-        )

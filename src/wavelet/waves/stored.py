@@ -1,0 +1,109 @@
+"""The one way in which verdicts and records are saved with the engine.
+
+A dataclass derives from `Stored`, and gives each field that is saved a `Key`. So renaming a field keeps the format:
+
+    @dataclass
+    class Visits(Stored):
+        num_batches: Annotated[int, Key("seen")] = 0
+        layers: Annotated[set[str], Key("layers", NAMES, is_optional=True)] = field(default_factory=set)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from functools import cache
+from typing import Any, NamedTuple, TypeVar, get_type_hints
+
+from wavelet.waves.refusal import refusal_from_state, refusal_to_state
+
+_Record = TypeVar("_Record", bound="Stored")
+
+
+class Conversion(NamedTuple):
+    """The functions from a value to plain values, and back. Neither is called for None."""
+
+    save: Callable[[Any], Any]
+    load: Callable[[Any], Any]
+
+
+PLAIN = Conversion(deepcopy, deepcopy)
+LIST = Conversion(list, list)
+NAMES = Conversion(sorted, set)
+REFUSAL = Conversion(refusal_to_state, refusal_from_state)
+
+
+class Key(NamedTuple):
+    """Under which name and in which form a field is saved. One that earlier releases have lacked ``is_optional``."""
+
+    name: str
+    conversion: Conversion = PLAIN
+    is_optional: bool = False
+
+
+class Stored:
+    """Saves the fields that have a `Key`. The entries of a field that is itself `Stored` stand beside the others."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        state = {}
+        for name, key in _stored_fields(type(self)).items():
+            value = getattr(self, name)
+            if isinstance(key, Key):
+                state[key.name] = None if value is None else key.conversion.save(value)
+            else:
+                state.update(value.state_dict())
+        return state
+
+    @classmethod
+    def from_state(cls: type[_Record], state: Mapping[str, Any]) -> _Record:
+        """Restore what `state_dict` returned."""
+        values: dict[str, Any] = {}
+        for name, key in _stored_fields(cls).items():
+            if not isinstance(key, Key):
+                values[name] = key.from_state(state)
+            elif key.name in state or not key.is_optional:
+                saved = state[key.name]
+                values[name] = None if saved is None else key.conversion.load(saved)
+        return cls(**values)
+
+
+class ByKind(dict[str, _Record]):
+    """One record for each kind of batch. Indexing with a new kind makes its record."""
+
+    def __init__(self, record_type: type[_Record]) -> None:
+        self._record_type = record_type
+
+    def __missing__(self, kind: str) -> _Record:
+        return self.setdefault(kind, self._record_type())
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {kind: record.state_dict() for kind, record in self.items()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Replace the records with those that `state_dict` has described."""
+        records = {kind: self._record_type.from_state(saved) for kind, saved in state.items()}
+        self.clear()
+        self.update(records)
+
+
+def arguments_of(named_tuple: Callable[..., Any]) -> Conversion:
+    """Save a named tuple of plain values as a list. It may therefore get new fields only at its end."""
+    return Conversion(lambda value: deepcopy(list(value)), lambda saved: named_tuple(*saved))
+
+
+def list_of(item: Conversion) -> Conversion:
+    """Convert each item of a sequence."""
+    return Conversion(lambda values: list(map(item.save, values)), lambda saved: list(map(item.load, saved)))
+
+
+@cache
+def _stored_fields(record_type: type) -> dict[str, Key | type[Stored]]:
+    fields = {}
+    for name, hint in get_type_hints(record_type, include_extras=True).items():
+        if hasattr(hint, "__metadata__"):
+            fields[name] = hint.__metadata__[0]
+        elif Stored in getattr(hint, "__mro__", ()):
+            fields[name] = hint
+    return fields
