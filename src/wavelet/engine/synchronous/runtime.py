@@ -99,7 +99,9 @@ class SynchronousRuntime(Runtime):
         self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
         self._overlapper = Overlapper(self._runner, self._device, waves)
         self._sharding = Sharding(self._model) if self._model.is_sharded else None
-        self._checkers = self.chooser.splitter, self.chooser.fast_paths.skipper, self._runner.auditor
+        self._checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self._runner.auditor]
+        if self._runner.planner is not None:
+            self._checkers.append(self._runner.planner.meter)
 
     @property
     def schedule(self) -> Schedule:
@@ -112,9 +114,7 @@ class SynchronousRuntime(Runtime):
 
     @property
     def checking(self) -> bool:
-        planner = self._runner.planner
-        is_measuring = planner is not None and planner.meter.measuring
-        return is_measuring or any(checker.checking for checker in self._checkers)
+        return any(checker.checking for checker in self._checkers)
 
     @property
     def num_accumulated(self) -> int:
@@ -130,15 +130,11 @@ class SynchronousRuntime(Runtime):
 
     @property
     def num_checks(self) -> int:
-        planner = self._runner.planner
-        inside_modules = 0 if planner is None else planner.num_checks
-        return inside_modules + sum(checker.num_checks for checker in self._checkers)
+        return sum(checker.num_checks for checker in self._checkers)
 
     @property
     def check_seconds(self) -> float:
-        planner = self._runner.planner
-        of_budget = 0.0 if planner is None else planner.seconds
-        return of_budget + sum(checker.seconds for checker in self._checkers)
+        return sum(checker.seconds for checker in self._checkers)
 
     @property
     def plan(self) -> Plan | None:

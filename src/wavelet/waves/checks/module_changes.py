@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from wavelet._utils._torch.autograd import clear_cached_weights, next_hook_number, remove_users_hooks
+from wavelet._utils._torch.autograd import next_hook_number, remove_users_hooks
 from wavelet._utils._torch.modules import watching_modules
 from wavelet._utils._torch.tensors import storage_id
-from wavelet._utils.text.warnings import without_recurring_warnings
-from wavelet.devices.device import Device, RandomState
-from wavelet.devices.gradients import give_gradients, take_gradients
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.checks.outside_ddp import CallsDDP, is_outside_ddp
 from wavelet.waves.module_contents import Change, ModuleContents
@@ -188,25 +185,3 @@ class ModuleChanges:
             return
         self._snapshots.append(Snapshot(contents))
         self.called.append(outermost)
-
-
-@contextmanager
-def rehearsal(
-    model: nn.Module, device: Device, others: Iterable[nn.Module], *, watches: bool = True
-) -> Iterator[ModuleChanges]:
-    """Set the gradients aside, and afterwards restore them, the random state and the modules.
-
-    Those are the model's, the ``others`` and, if it ``watches``, any that were called.
-    """
-    parameters = list(model.parameters())
-    state = ModuleChanges(model, others)
-    random_state = RandomState(device)
-    gradients = take_gradients(parameters)
-    try:
-        with without_recurring_warnings(), state.watching() if watches else nullcontext():
-            yield state
-    finally:
-        state.restore()
-        give_gradients(parameters, gradients)
-        random_state.restore()
-        clear_cached_weights()

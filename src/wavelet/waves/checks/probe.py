@@ -2,7 +2,8 @@
 
 The checks of splitting, of skipping and of microbatches inside modules differ only in what they run:
 
-    with probing(model, device) as probe:
+    with rehearsal(model, device, loss) as saved, eager():
+        probe = Probe(model, device, saved.modules)
         reference = probe.gradient(probe.forward(run_plainly))
         candidate = probe.gradient(probe.forward(run_with_the_feature))
         passed = probe.gradient_error(reference, candidate) <= probe.tolerance
@@ -21,8 +22,7 @@ The rules:
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -32,13 +32,14 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights, next_node_number, node_number
 from wavelet._utils._torch.compiler import eager
-from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.phases import Phase
 from wavelet.devices.device import Device, RandomState, autocasting
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.kept_values import first_other_change
 from wavelet.waves.checks.loss_state import LossState
-from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
+from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.projection import Comparison, Projection, norm_of, projector
+from wavelet.waves.checks.rehearsal import CheckClock, rehearsal
 from wavelet.waves.checks.rounding import MeasuredRounding, OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.executor import without_autocast
@@ -233,20 +234,6 @@ class Probe:
         return MeasuredRounding(repeat_with)
 
 
-@contextmanager
-def probing(
-    model: nn.Module,
-    device: Device,
-    others: Iterable[nn.Module] = (),
-    *,
-    watches: bool = True,
-    is_sharded: bool = False,
-) -> Iterator[Probe]:
-    """Surround a check, and afterwards restore all that it has changed. The arguments are those of `rehearsal`."""
-    with rehearsal(model, device, others, watches=watches) as state, eager():
-        yield Probe(model, device, state, is_sharded=is_sharded)
-
-
 def reaches_back(graph: Graph, first_node: int) -> bool:
     """Whether a graph has a node that was made before the one with this number."""
     return any(node_number(node) < first_node for node in graph.nodes)
@@ -259,7 +246,7 @@ def require_gradient(norm: float, *, has_passed_before: bool) -> None:
         raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
 
 
-class Checker:
+class Checker(CheckClock):
     """The base of the classes that check the engine's loss function.
 
     Args:
@@ -267,10 +254,6 @@ class Checker:
         others: where to note the modules outside the model that the loss calls, by their ids.
         precision: as the engine's options say. An autocast around its call is found at each check.
         has_one_forward: whether a batch with the checked feature does, as `Probe.expect_one_forward` says.
-
-    Attributes:
-        checking: whether the loss function is being called for a check.
-        num_checks, seconds: how many checks have run, and how long they took together.
     """
 
     def __init__(
@@ -290,33 +273,25 @@ class Checker:
         self._precision = precision
         self._has_one_forward = has_one_forward
         self._side_effect = ""  # the name of a variable or an object of the user's that the last check has changed
-        self.checking = False
-        self.num_checks = 0
-        self.seconds = 0.0
 
     @contextmanager
     def _probing(self, *, is_sharded: bool = False) -> Iterator[Probe]:
         """Surround one check."""
         kind = self._device.device.type
         callers_autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
-        started = time.perf_counter()
-        self.checking = True
-        try:
-            with (
-                in_phase(Phase.CHECKING),
-                LossState(self._loss, self._model) as loss_state,
-                probing(self._model, self._device, list(self._others.values()), is_sharded=is_sharded) as probe,
-                without_autocast(self._device.device),
-            ):
-                probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
-                if self._has_one_forward:
-                    probe.expect_one_forward(loss_state)
-                try:
-                    yield probe
-                finally:
-                    self._side_effect = loss_state.changed()
-                    self._others.update((id(module), module) for module in probe.state.called)
-        finally:
-            self.checking = False
-            self.num_checks += 1
-            self.seconds += time.perf_counter() - started
+        self.count()
+        with (
+            self.timing(Phase.CHECKING),
+            rehearsal(self._model, self._device, self._loss, self._others.values()) as saved,
+            eager(),
+            without_autocast(self._device.device),
+        ):
+            probe = Probe(self._model, self._device, saved.modules, is_sharded=is_sharded)
+            probe.allow(self._precision._replace(autocast=self._precision.autocast or callers_autocast))
+            if self._has_one_forward:
+                probe.expect_one_forward(saved.of_loss)
+            try:
+                yield probe
+            finally:
+                self._side_effect = saved.of_loss.changed()
+                self._others.update((id(module), module) for module in saved.modules.called)

@@ -17,12 +17,9 @@ without the fast dropout, and passes without skipping. Later batches have the fa
 from __future__ import annotations
 
 import logging
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 
-from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.phases import Phase
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
@@ -34,6 +31,7 @@ from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.waves.checks.rehearsal import CheckClock
 from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.program import Program
@@ -61,21 +59,13 @@ class AuditFailed(Refused):
     """The chosen way may differ from the plain loop. Its feature is the next to do without."""
 
 
-class Auditor:
-    """Keeps what the audits of one engine have found.
-
-    Attributes:
-        checking: whether the loss function is being called for an audit.
-        num_checks, seconds: how many audits and checks of modules in them have run, and how long they took.
-    """
+class Auditor(CheckClock):
+    """Keeps what the audits of one engine have found, in its ``records``."""
 
     def __init__(self, workspace: Workspace, device: Device) -> None:
         self._workspace = workspace
         self._device = device
         self.records = ByKind(AuditRecord)
-        self.checking = False
-        self.num_checks = 0
-        self.seconds = 0.0
 
     def refusals(self, context: BatchContext) -> list[Refusal]:
         """Return the features that a batch must do without from its first attempt on."""
@@ -91,26 +81,6 @@ class Auditor:
         """Return what compares the ways through a batch."""
         record, is_first = self.records[context.kind], not self.num_checks
         return BatchComparison(self._workspace, self._device, context, record, request, max_samples, is_first=is_first)
-
-    def count_comparison(self) -> None:
-        """Count an audit of several batches together."""
-        self.num_checks += 1
-
-    @contextmanager
-    def timing(self, candidate: Attempt | None = None) -> Iterator[None]:
-        """Surround all calls of the loss function for an audit, which are the plain loop's without a ``candidate``."""
-        started = time.perf_counter()
-        self.checking = True
-        try:
-            with in_phase(Phase.AUDITING):
-                yield
-        finally:
-            self.checking = False
-            self.seconds += time.perf_counter() - started
-            if candidate is not None:
-                inside = candidate.choice.inside
-                is_audit = self._workspace.options.tuning.audit is not None  # or else it belongs to a check
-                self.num_checks += is_audit + (0 if inside is None else inside.num_checks)
 
 
 class BatchAudit:
@@ -150,7 +120,7 @@ class BatchAudit:
                 max_samples = self._max_samples(record, choice)
                 self._comparison = self._auditor.comparison_for(self._context, self._request, max_samples)
             try:
-                with self._auditor.timing():
+                with self._auditor.timing(Phase.AUDITING):
                     return self._comparison.candidate(choice._replace(program=self._audited_program(record)))
             except Inconclusive as error:
                 self._obstacle = str(error)
@@ -172,7 +142,7 @@ class BatchAudit:
         assert self._comparison is not None
         choice = self._as_compared(choice)
         try:
-            with self._auditor.timing(candidate):
+            with self._auditor.timing(Phase.AUDITING):
                 difference = self._comparison.compare(candidate)
                 if difference.is_rounding and not self._is_routine:  # the first audit has compared the same program
                     difference = self._comparison.fault_with_more_padding(candidate) or difference
@@ -183,6 +153,10 @@ class BatchAudit:
                 raise AuditAgain from None
             self._do_without_audit(choice)
             return
+        finally:
+            num_audits = 0 if self._is_off else 1  # without audits, the comparison belongs to a check
+            inside = candidate.choice.inside
+            self._auditor.count(num_audits + (0 if inside is None else inside.num_checks))
         assert self._record is not None
         self._has_new_program |= self._suspect is None and self._record.program.has_grown
         error, name, is_rounding, where = difference

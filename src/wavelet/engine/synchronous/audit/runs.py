@@ -29,9 +29,10 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.checks.loss_state import LossState
-from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
+from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.checks.projection import Projection, projected, projector
+from wavelet.waves.checks.rehearsal import rehearsal
 from wavelet.waves.checks.rounding import OtherRounding
 from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.checks.stand_ins import StandIns
@@ -168,21 +169,20 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
 def traceless(
     workspace: Workspace, device: Device, others: Iterable[nn.Module], *, watches: bool = True
 ) -> Iterator[tuple[Sandbox, ModuleChanges, LossState]]:
-    """Surround calls of the loss function that must leave no trace. ``watches`` is as for `rehearsal`."""
+    """Surround a run of an audit, which is a `rehearsal` in a sandbox and without the other ranks."""
     model = workspace.model
     is_gathering = bool(model.sharded_modules())
     may_widen = precision_of_checks(workspace.options).may_widen
     sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True, may_widen=may_widen)
     with ExitStack() as stack:
         stack.enter_context(eager())
-        loss_state = stack.enter_context(LossState(workspace.options.loss, model.module))
-        state = stack.enter_context(rehearsal(model.module, device, list(others), watches=watches))
+        saved = stack.enter_context(rehearsal(model.module, device, workspace.options.loss, others, watches=watches))
         if is_gathering:
             stack.callback(abandon_forward, model.module)
         stack.enter_context(sandbox)
         if has_other_ranks():
             stack.enter_context(LocalCollectives())
-        yield sandbox, state, loss_state
+        yield sandbox, saved.modules, saved.of_loss
 
 
 def _without_masks(model: Model) -> AbstractContextManager[Any]:

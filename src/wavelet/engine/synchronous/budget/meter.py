@@ -8,7 +8,6 @@ temporaries count.
 from __future__ import annotations
 
 import gc
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
@@ -24,7 +23,7 @@ from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.interception import current_mode
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.attributes import replaced_attributes
-from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.phases import Phase
 from wavelet.devices import Device, bytes_of, move, tensors_in
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.budget.recompute import recomputing
@@ -36,8 +35,7 @@ from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.batch.padding import with_padding
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.device_asserts import asserting_on_host
-from wavelet.waves.checks.loss_state import LossState
-from wavelet.waves.checks.module_changes import rehearsal
+from wavelet.waves.checks.rehearsal import CheckClock, rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.executor import use_threads, without_autocast
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
@@ -70,7 +68,7 @@ class _Step(NamedTuple):
     fast: FastPath | None
 
 
-class Meter:
+class Meter(CheckClock):
     """Fills a `Footprint`. The gradient buffer is not counted, since it is resting memory.
 
     Args:
@@ -78,8 +76,6 @@ class Meter:
         blocks: the names of the modules that start the blocks, if the user has given them.
 
     Attributes:
-        measuring: whether the loss function is being called for a measurement.
-        seconds: how long all measurements took.
         keeps_caches: whether recomputed blocks keep what they add to key-value caches, since something reads it.
         communicates: whether a measured forward or backward has called a collective.
     """
@@ -90,8 +86,6 @@ class Meter:
         self._options = options
         self._blocks = blocks
         self._last_error: int | None = None  # its id, since the error itself would hold activations
-        self.measuring = False
-        self.seconds = 0.0
         self.keeps_caches = False
         self.communicates = False
 
@@ -109,7 +103,7 @@ class Meter:
 
     def set_up(self, rows: Rows) -> bool:
         """Let the model do its one-time setup, if it has one, and return whether it had."""
-        with self._timed():
+        with self.timing(Phase.MEASURING):
             return set_up(self._model, self._device, self._options, rows)
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
@@ -238,24 +232,13 @@ class Meter:
             Backward(loss, graph, accumulation, ordered=False, direct=direct, on_complete=on_complete).run()
 
     @contextmanager
-    def _timed(self) -> Iterator[None]:
-        started = time.perf_counter()
-        self.measuring = True
-        try:
-            with in_phase(Phase.MEASURING):
-                yield
-        finally:
-            self.measuring = False
-            self.seconds += time.perf_counter() - started
-
-    @contextmanager
     def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[tuple[ExitStack, OperatorObserver]]:
         """Surround a measurement, and give it a stack for what else it must undo, and the observer of its forward."""
         if self._last_error is not None:  # a forward that has raised may have left its activations in a reference cycle
             self._last_error = None
             gc.collect()
         try:
-            with self._timed(), ExitStack() as stack:
+            with self.timing(Phase.MEASURING), ExitStack() as stack:
                 yield stack, self._isolate(stack, has_gradients=has_gradients)
         except Exception as error:
             self._last_error = id(error)
@@ -265,9 +248,10 @@ class Meter:
         """Keep a measurement from the modules' state, from the other ranks and from the gradients."""
         model = self._model
         is_compiled = model.is_compiled()
-        others = list(model.others.values())
-        loss_state = stack.enter_context(LossState(self._options.loss, model.module))
-        state = stack.enter_context(rehearsal(model.module, self._device, others, watches=not is_compiled))
+        isolation = rehearsal(
+            model.module, self._device, self._options.loss, model.others.values(), watches=not is_compiled
+        )
+        state, loss_state = stack.enter_context(isolation)
         state.add_all(loss_state.modules)
         observer = OperatorObserver(state, loss_state)
         stack.callback(observer.undo)

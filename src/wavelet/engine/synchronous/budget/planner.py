@@ -110,7 +110,6 @@ class BudgetPlanner:
         meter: measures microbatches.
         gating: holds each forward to the plan.
         inside: plans microbatches inside modules.
-        num_checks: of those modules.
     """
 
     def __init__(
@@ -134,7 +133,6 @@ class BudgetPlanner:
         self._footprints: dict[str, Footprint] = {}
         self._kinds_set_up: set[str] = set()
         self._baseline: int | None = None  # the process's other memory
-        self._inside_seconds = 0.0
         self._last_bytes = 0  # for activations, in the last plan
         self._last_count = 1  # of its microbatches
         self._cap = math.inf  # on those bytes, after an allocation has failed
@@ -143,7 +141,6 @@ class BudgetPlanner:
         self.meter = Meter(model, device, options, options.request.blocks)
         self.gating = Gating(model, device, waves)
         self.inside = InsidePlanner(model, device, self.meter, options.timeout)
-        self.num_checks = 0
 
         if model.device.type not in ("cpu", "cuda"):
             raise ValueError(
@@ -153,11 +150,6 @@ class BudgetPlanner:
             raise ValueError("a sharded model needs its budget in bytes, such as '2GiB', or 'auto'.")
         if self._given_plan is not None:
             self._given_plan.check_exchange(exchange.resting_bytes())
-
-    @property
-    def seconds(self) -> float:
-        """How long the measurements and the checks of modules have taken."""
-        return self.meter.seconds + self._inside_seconds
 
     def choose(self, context: BatchContext, retry: Retry, *, given: BatchChoice | None = None) -> BatchChoice:
         """Plan a batch; ``given`` has microbatches and a fast path that must stay as they are.
@@ -228,8 +220,7 @@ class BudgetPlanner:
         """Note that a batch has run, perhaps with microbatches ``inside`` modules."""
         self.inside.end_batch()
         if inside is not None:
-            self.num_checks += inside.num_checks
-            self._inside_seconds += inside.seconds
+            self.meter.count(inside.num_checks, inside.seconds)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what later plans depend on."""

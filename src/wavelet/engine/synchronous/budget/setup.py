@@ -20,8 +20,8 @@ from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.buffers_and_attributes import Slot
-from wavelet.waves.checks.loss_state import LossState
-from wavelet.waves.checks.module_changes import ModuleChanges, rehearsal
+from wavelet.waves.checks.module_changes import ModuleChanges
+from wavelet.waves.checks.rehearsal import rehearsal
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.snapshot import Snapshot
@@ -43,11 +43,11 @@ def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
 
     def setup_by(samples: list[int], then: list[int]) -> dict[Slot, Any] | None:
         """Return what a forward puts into the model; None if it changes nothing, or if the next one does too."""
-        with LossState(options.loss, module), rehearsal(module, device, others) as state:
+        with rehearsal(module, device, options.loss, others) as saved:
             before = _contents(model)
             forward(samples)
             new = {slot: value for slot, value in _contents(model).items() if value is not before.get(slot)}
-            has_changed = bool(state.changed())
+            has_changed = bool(saved.modules.changed())
             after_first = ModuleChanges(module)
             forward(then)
             return new if has_changed and not after_first.changed() else None

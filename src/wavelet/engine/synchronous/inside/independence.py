@@ -23,6 +23,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.modules import BatchNorm, hook_tables
 from wavelet.devices import Device, bytes_of, tensors_in
 from wavelet.engine.synchronous.inside.assembly import Assembly, Placement, learn_placements
@@ -33,8 +34,9 @@ from wavelet.waves.batch.padding import Side
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.history import operators_of
 from wavelet.waves.checks.more_padding import fully_trimmed, with_more_padding
-from wavelet.waves.checks.probe import GRADIENT, OUTPUTS, Probe, probing
+from wavelet.waves.checks.probe import GRADIENT, OUTPUTS, Probe
 from wavelet.waves.checks.projection import Projection
+from wavelet.waves.checks.rehearsal import rehearsal
 from wavelet.waves.checks.rounding import largest_difference, within
 from wavelet.waves.checks.sampling import at_quantiles
 from wavelet.waves.checks.sandbox import DroppedActivations, Sandbox
@@ -113,7 +115,7 @@ def sample_bytes(call: ModuleCall, device: Device) -> SampleBytes:
     """Return the memory of the longest sample, without keeping its activations."""
     longest = call.subset([int(call.lengths.sum(1).argmax())])
     dropped = DroppedActivations(call.module)
-    with probing(call.module, device, watches=False), Sandbox(call.module), dropped:
+    with rehearsal(call.module, device, watches=False), eager(), Sandbox(call.module), dropped:
         made = longest.run(longest.piece([0]), {}).made()
     outputs = {id(output): output for output in made.values()}
     return SampleBytes(dropped.bytes, sum(map(bytes_of, outputs.values())))
@@ -138,7 +140,8 @@ def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, 
             candidate = replace(call, with_rows=with_rows)
             sample = sample_bytes(candidate, device)
             few = _checked_samples(candidate, sides, sample, room)
-            with probing(call.module, device, watches=False) as probe:
+            with rehearsal(call.module, device, watches=False) as saved, eager():
+                probe = Probe(call.module, device, saved.modules)
                 finding = _compare(probe, few, few.trimming(trimmed), sample)
                 if _is_padding_unread(few, few.trimming(trimmed), finding, fast):
                     return finding

@@ -13,7 +13,7 @@ from wavelet.engine.synchronous.inside.independence import sample_bytes
 from wavelet.engine.synchronous.inside.passes import Forwards, weighted_sum
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.batch import cost
-from wavelet.waves.checks.module_changes import rehearsal
+from wavelet.waves.checks.rehearsal import rehearsal
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
 from wavelet.waves.memory.footprint import Footprint, single_block
@@ -102,7 +102,7 @@ class Sizes:
         shapes = call.shapes(microbatch)
         if self.footprint.knows(shapes, exactly=exactly):
             return False
-        with rehearsal(call.module, device, (), watches=False), ExitStack() as cleanup:
+        with rehearsal(call.module, device, watches=False), ExitStack() as cleanup:
             for parameter in call.module.parameters():  # their gradients count as resting memory, so they exist before
                 parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
             with record_heap(device.device) as heap:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 
 from wavelet._utils._torch import self_tests
+from wavelet._utils.phases import Phase
 from wavelet._utils.text.warnings import ScheduleWarning, WaveletWarning, warn
 from wavelet.devices import Cpu, Device, make_streams
 from wavelet.engine.synchronous.attempts.shares import Shares
@@ -111,7 +112,7 @@ class Overlapper:
         try:
             if self._needs_cost() and self._cost_of(first) is None:
                 self._runner.point_at(first)
-                with self._runner.auditor.timing():
+                with self._runner.auditor.timing(Phase.AUDITING):
                     verdict.note_cost(measure_cost(self._runner.workspace, self._device, first))
             for context, request, peers in alike:
                 prepared = None if self._against_size(context) else self._runner.prepare_whole(context, request)
@@ -190,10 +191,10 @@ class Overlapper:
     def _audit(self, verdict: OverlapVerdict, pair: Sequence[ChosenBatch], first: BatchContext) -> None:
         setting = self._options.tuning.audit
         if setting is not None:
-            self._runner.auditor.count_comparison()
+            self._runner.auditor.count()
             schedule = self._schedule(len(pair))
             tolerance = tolerance_on(self._device, has_16_bits=self._has_16_bits(first))
-            with self._runner.auditor.timing():
+            with self._runner.auditor.timing(Phase.AUDITING):
                 audit_pair(self._runner.workspace, self._device, self._streams, pair, schedule, tolerance)
         verdict.accept(first.number, setting if isinstance(setting, int) else None)
 

@@ -1,0 +1,78 @@
+"""Calls of the loss that do not count: those of checks, audits and measurements. They leave no trace but their time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.text.warnings import without_recurring_warnings
+from wavelet.devices.device import Device, RandomState
+from wavelet.devices.gradients import give_gradients, take_gradients
+from wavelet.waves.checks.loss_state import LossState
+from wavelet.waves.checks.module_changes import ModuleChanges
+
+
+class SavedState(NamedTuple):
+    """What a `rehearsal` restores, which also tells what has changed so far."""
+
+    modules: ModuleChanges
+    of_loss: LossState
+
+
+@contextmanager
+def rehearsal(
+    model: nn.Module, device: Device, loss: Any = None, others: Iterable[nn.Module] = (), *, watches: bool = True
+) -> Iterator[SavedState]:
+    """Set the gradients aside. Afterwards restore them, the random state, the modules and all that ``loss`` reaches.
+
+    The modules are the model's, the ``others`` and, if it ``watches``, any that were called.
+    """
+    parameters = list(model.parameters())
+    with LossState(loss, model) as loss_state:
+        modules = ModuleChanges(model, list(others))
+        random_state = RandomState(device)
+        gradients = take_gradients(parameters)
+        try:
+            with without_recurring_warnings(), modules.watching() if watches else nullcontext():
+                yield SavedState(modules, loss_state)
+        finally:
+            modules.restore()
+            give_gradients(parameters, gradients)
+            random_state.restore()
+            clear_cached_weights()
+
+
+class CheckClock:
+    """The base of all that make such calls.
+
+    Attributes:
+        checking: whether it is making one.
+        num_checks, seconds: how many checks or audits it has run, and how long they and its measurements took.
+    """
+
+    checking = False
+    num_checks = 0
+    seconds = 0.0
+
+    @contextmanager
+    def timing(self, phase: Phase) -> Iterator[None]:
+        """Surround the calls."""
+        started = time.perf_counter()
+        self.checking = True
+        try:
+            with in_phase(phase):
+                yield
+        finally:
+            self.checking = False
+            self.seconds += time.perf_counter() - started
+
+    def count(self, num_checks: int = 1, seconds: float = 0.0) -> None:
+        """Add checks, and any time that was taken outside of `timing`."""
+        self.num_checks += num_checks
+        self.seconds += seconds
