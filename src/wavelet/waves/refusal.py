@@ -10,7 +10,7 @@ The values of the three enums are stored with the engine, so they must never cha
 from __future__ import annotations
 
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from wavelet.waves.faults import is_own_fault, who_raised
 
@@ -21,7 +21,7 @@ class _Named(str, Enum):
 
 
 class Feature(_Named):
-    """What a batch can do without, at the price of time or memory."""
+    """What a batch can do without, at the price of time or memory. ``Feature("its name")`` makes a further one."""
 
     SPLIT = "microbatches"
     TRIM = "trimming"
@@ -50,7 +50,13 @@ class Feature(_Named):
     @property
     def is_part_of_fast_path(self) -> bool:
         """Whether the feature rewrites operators inside the forward."""
-        return self not in _AROUND_THE_FORWARD
+        return self.name in Feature.__members__ and self not in _AROUND_THE_FORWARD
+
+    @classmethod
+    def _missing_(cls, value: object) -> Any:
+        further = str.__new__(cls, value)
+        vars(further).update(_name_=repr(value), _value_=value)
+        return cls._value2member_map_.setdefault(value, further)
 
 
 _AROUND_THE_FORWARD = frozenset(
@@ -181,6 +187,12 @@ class Refused(Exception):
 
 class Mismatch(Refused):
     """A candidate differs from its reference. A plainer candidate, such as one that trims less, may still match."""
+
+
+class Unsuitable(Refused):
+    """The data of one batch rule out some ``features``. That says nothing against them in later batches."""
+
+    features: ClassVar[tuple[Feature, ...]]
 
 
 def refusal_for(error: Exception, suspect: str, where: str = "", scope: Scope = Scope.UNTIL_NEXT_CHECK) -> Refusal:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from functools import cache
 from typing import Any, NamedTuple, TypeVar, get_type_hints
 
 from wavelet.waves.refusal import refusal_from_state, refusal_to_state
@@ -98,7 +97,6 @@ def list_of(item: Conversion) -> Conversion:
     return Conversion(lambda values: list(map(item.save, values)), lambda saved: list(map(item.load, saved)))
 
 
-@cache
 def _stored_fields(record_type: type) -> dict[str, Key | type[Stored]]:
     fields = {}
     for name, hint in get_type_hints(record_type, include_extras=True).items():

@@ -27,7 +27,7 @@ MUTANTS = [
     Mutant(
         "audit-left-out",
         "engine/synchronous/audit/auditor.py",
-        "self._tried.update(self._features_of(choice))",
+        "self._tried.update(choice.parts())",
         "pass",
         f"{TIMING}::test_a_kernel_that_an_audited_batch_had_given_up_is_audited_when_it_comes_back",
     ),
@@ -174,14 +174,14 @@ MUTANTS = [
     Mutant(
         "audit-difference",
         "engine/synchronous/audit/auditor.py",
-        "if not is_rounding:",
+        "if not difference.is_rounding:",
         "if False:",
         f"{FAULTS}::test_outputs_are_compared_at_real_tokens",
     ),
     Mutant(
         "audit-inconclusive-after-a-mismatch",
         "engine/synchronous/audit/auditor.py",
-        "self._fail(self._suspect.of(features[0]))",
+        "self._fail(self._suspect.of(choice.parts()[0]))",
         "pass",
         f"{FAULTS}::test_after_a_mismatch_only_a_pass_lets_a_feature_stay",
     ),

@@ -44,8 +44,8 @@ MUTANTS = [
     ),
     Mutant(
         "kept-verified",
-        "engine/synchronous/attempts/attempt_verifier.py",
-        "self._choice.fast.require_compared_values()",
+        "engine/synchronous/features/rewritten.py",
+        "self.path.require_compared_values()",
         "pass",
         f"{TESTS}::test_a_value_that_is_kept_only_outside_of_audits_is_the_plain_loops",
     ),

@@ -61,8 +61,8 @@ MUTANTS = [
     Mutant("lineage-union-of-heads", OPERATORS, "if is_mixed and", "if False and", f"{FIRST_MEETING}[heads]"),
     Mutant(
         "uses-compared",
-        "engine/synchronous/attempts/attempt_verifier.py",
-        "used.update(*fast.ledger.padding_uses.values())",
+        "engine/synchronous/features/rewritten.py",
+        "used.update(*self.ledger.padding_uses.values())",
         "pass",
         OTHER_IDS,
     ),

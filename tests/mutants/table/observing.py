@@ -75,9 +75,9 @@ MUTANTS = [
     ),
     Mutant(
         "observer-write-while-skipping",
-        "engine/synchronous/attempts/attempt_verifier.py",
-        "verifying():\n                    self._verification.require_same_parameters()",
-        "verifying():",
+        "engine/synchronous/features/rewritten.py",
+        "changes.require_same_parameters()",
+        "pass",
         f"{OBSERVER_TESTS}::test_a_momentum_update_that_begins_later_is_applied_once[skipping-through_data]",
     ),
     Mutant(
@@ -278,8 +278,8 @@ MUTANTS = [
     ),
     Mutant(
         "channels-custom-backward",
-        "engine/synchronous/attempts/gradient.py",
-        "protect_custom_backwards(loss, fast.ledger)",
+        "engine/synchronous/features/rewritten.py",
+        "protect_custom_backwards(forward.loss, self.ledger)",
         "pass",
         f"{CHANNELS_TESTS}::test_a_backward_gets_its_usual_layout[a custom backward that views its gradient]",
     ),

@@ -53,8 +53,8 @@ MUTANTS = [
     ),
     Mutant(
         "overlap-parameter",
-        VERIFIER,
-        "if choice.is_overlapped:\n            self._verification.require_same_parameters()",
+        BATCHES,
+        "changes.require_same_parameters()",
         "pass",
         f"{DISTURBS}[moves_a_teacher]",
     ),
@@ -68,7 +68,7 @@ MUTANTS = [
     ),
     Mutant(
         "overlap-new-line",
-        "engine/synchronous/runner.py",
+        "engine/synchronous/overlap/overlapper.py",
         "refuses_new_program=choice.program is not None",
         "refuses_new_program=False",
         f"{GUARDS}::test_a_new_line_is_audited_before_it_counts",

@@ -19,8 +19,8 @@ MUTANTS = [
     Mutant(
         "state-after-check",
         "waves/checks/probe.py",
-        "LossState(self._loss, self._model)",
-        "LossState(None, self._model)",
+        "self._device, self._loss,",
+        "self._device, None,",
         f"{ONCE}[closure_variable]",
     ),
     Mutant(
@@ -33,15 +33,15 @@ MUTANTS = [
     Mutant(
         "state-after-audit",
         "engine/synchronous/audit/runs.py",
-        "LossState(workspace.options.loss,",
-        "LossState(None,",
+        "device, workspace.options.loss,",
+        "device, None,",
         f"{ONCE}[closure_variable]",
     ),
     Mutant(
         "state-after-measurement",
         "engine/synchronous/budget/meter.py",
-        "LossState(self._options.loss,",
-        "LossState(None,",
+        "self._device, self._options.loss,",
+        "self._device, None,",
         f"{LOSS_STATE}::test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told",
     ),
     Mutant(

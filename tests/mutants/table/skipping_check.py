@@ -23,8 +23,8 @@ MUTANTS = [
     Mutant(
         "audit-outliers",
         RUNS,
-        "is_trial=is_trial, stand_ins=stand_ins",
-        "is_trial=is_trial, stand_ins=StandIns.USUAL",
+        "Rerun(stand_ins=stand_ins",
+        "Rerun(stand_ins=StandIns.USUAL",
         f"{SKIPPING_TESTS}::test_a_maximum_that_the_padding_has_not_won_yet_keeps_all_tokens",
     ),
     Mutant(
@@ -78,8 +78,8 @@ MUTANTS = [
     ),
     Mutant(
         "audit-of-four-samples",
-        AUDITOR,
-        "not choice.fast.verdict.is_compared",
+        "engine/synchronous/features/rewritten.py",
+        "not self.path.verdict.is_compared",
         "False",
         f"{AUDITED}::test_without_audits_skipping_is_compared_on_four_samples[whole]",
     ),

@@ -10,23 +10,19 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.wrappers import broadcast_buffers_early
-from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.attempts.attempt import Workspace
+from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.recovery import Recovery
 from wavelet.engine.synchronous.attempts.rollback import Rollback
 from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.audit.auditor import Auditor, BatchAudit
-from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.choosing.released import ReleasedSplit
@@ -35,11 +31,13 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.exchange import Exchange
-from wavelet.waves import schedules
 from wavelet.waves.executor import Executor
 from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.refusal import Code, Refusal
+from wavelet.waves.refusal import Code
 from wavelet.waves.schedules import Schedule
+
+if TYPE_CHECKING:
+    from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 
 logger = logging.getLogger("wavelet")
 
@@ -54,7 +52,7 @@ class Runner:
         released: how batches are split, if a state of an earlier release says so.
         workspace: of all attempts.
         batch_number: that of the batch for which the loss is being called.
-        is_skipping: whether the last attempt of `run` skips tokens.
+        is_skipping: whether the last attempt skips tokens.
     """
 
     def __init__(
@@ -65,8 +63,12 @@ class Runner:
         self._options = options
         self.chooser = Chooser(model, device, options, waves)
         self.planner: BudgetPlanner | None = None
+        self._recovery_for: Callable[..., Recovery] = Recovery
         if options.request is not None:
-            self.planner = BudgetPlanner(model, optimizer, device, exchange, options, self.chooser, waves)
+            from wavelet.engine.synchronous.budget import planner, recovery  # the default path does not load them
+
+            self.planner = planner.BudgetPlanner(model, optimizer, device, exchange, options, self.chooser, waves)
+            self._recovery_for = partial(recovery.BudgetRecovery, self.planner)
         self.released: ReleasedSplit | None = None
         executor = Executor(model.device, options.timeout, bounded=self.planner is not None)
         self.workspace = Workspace(model, options, executor, Rollback(model, device))
@@ -82,59 +84,39 @@ class Runner:
         self.point_at(context)
         self._prepare()
         audit = BatchAudit(self.auditor, context, request)
-        standing = self.auditor.refusals(context)
-        recovery = Recovery(self._model, self._device, self.planner, request, peers, standing)
+        recovery = self._recovery_for(self._model, self._device, request, peers, audit.standing)
         retry = recovery.retry
         with peers.batch(retry):
-            while True:
-                attempt = None
-                recovery.clean_up()
-                try:
-                    choice = self._choose(context, recovery.peers, retry)
-                    if (attempt := audit.candidate(choice)) is not None:
-                        audit.compare(choice, attempt)
-                        attempt = None
-                    choice = recovery.peers.agree_on(choice)
-                    self.is_skipping = choice.skips
-                    attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
-                    with attempt:  # which is undone unless it is committed
-                        attempt.run()
-                        attempt.verify()
-                        attempt.commit()
-                    break
-                except Exception as error:
-                    if not recovery.give_up(error, attempt):
-                        raise
+            choice, attempt = self._try(
+                lambda: self._choose(context, recovery.peers, retry), audit, recovery, trains=True
+            )
             awaits_audit = any(refusal.code is Code.NOT_AUDITED for refusal in retry.refusals.values())
-            self._conclude(choice, attempt.obstacle, awaits_audit=awaits_audit)
-            self.schedule = audit.end(choice, self.schedule, standing)
-            self._log_if_new()
-            if retry.fault_report:
-                warn(retry.fault_report, ScheduleWarning)
+            schedule = choice.conclude(attempt.obstacle, awaits_audit=awaits_audit)
+            if self.planner is not None:
+                self.planner.end_batch(choice)
+            self.report(audit.end(choice, schedule))
+            retry.warn_of_fault()
             peers.finish(recovery.take_correction())
         return attempt.gradient.shares
 
-    def prepare_whole(self, context: BatchContext, request: GradientRequest) -> tuple[BatchChoice, Schedule] | None:
-        """Choose and audit a batch that the caller will run beside others. Return None if it is to be split."""
+    def audit_only(
+        self, context: BatchContext, request: GradientRequest, choose: Callable[[Retry], BatchChoice]
+    ) -> tuple[BatchChoice, Schedule]:
+        """Choose and audit a batch, and count it for the audits. It has not run, but its schedule says what they do."""
+        self.point_at(context)
+        audit = BatchAudit(self.auditor, context, request)
+        recovery = self._recovery_for(self._model, self._device, request, Peers(), audit.standing)
+        choice, attempt = self._try(partial(choose, recovery.retry), audit, recovery, trains=False)
+        recovery.retry.warn_of_fault()
+        return attempt.choice, audit.end(choice, replace(choice.schedule, reason=choice.split.reason))
 
-        def choose(retry: Retry) -> BatchChoice | None:
-            choice = self.chooser.choose(context, retry)
-            return choice if choice.split.is_whole and choice.verdict is not None else None
-
-        self.keep_freed_memory()
-        prepared = self._audited_choice(context, request, choose)
-        if prepared is None:
-            return None
-        choice, schedule = prepared
-        # Even an audit of this very batch has not seen what the forwards before it will change.
-        return choice._replace(refuses_new_program=choice.program is not None), schedule
-
-    def conclude_whole(self, choice: BatchChoice, prepared: Schedule, together: Schedule) -> Schedule:
-        """Note that such a batch has run in a schedule ``together`` with others, and return how."""
-        self._conclude(choice._replace(schedule=together), None, awaits_audit=prepared.audit is None)
-        self.schedule = replace(self.schedule, reason=prepared.reason, audit=prepared.audit)
-        self._log_if_new()
-        return self.schedule
+    def report(self, schedule: Schedule) -> None:
+        """Keep how the last batch ran, and log it if that is new."""
+        self.schedule = schedule
+        key = schedule.name, schedule.trimmed, schedule.reason
+        if key not in self._logged:
+            self._logged.add(key)
+            logger.info("%s", schedule)
 
     def add_to_reason(self, note: str) -> None:
         """Add a clause to the schedule of the last batch."""
@@ -146,9 +128,9 @@ class Runner:
 
     def check_without_training(self, context: BatchContext) -> None:
         """For benchmarks: run the checks and the audits that a batch would cause, and count it as if it had run."""
-        prepared = self._audited_choice(context, GradientRequest.constant(1.0), partial(self._choose, context, Peers()))
-        assert prepared is not None
-        choice, schedule = prepared
+        choice, schedule = self.audit_only(
+            context, GradientRequest.constant(1.0), partial(self._choose, context, Peers())
+        )
         if choice.verdict is not None:
             choice.verdict.count_batch(was_split=choice.is_checked_split)
         self.schedule = replace(self.schedule, audit=schedule.audit)
@@ -197,30 +179,30 @@ class Runner:
         if self.planner is not None:
             self.planner.inside.begin_batch()
 
-    def _audited_choice(
-        self, context: BatchContext, request: GradientRequest, choose: Callable[[Retry], BatchChoice | None]
-    ) -> tuple[BatchChoice, Schedule] | None:
-        """Choose and audit a batch, and count it for the audits. It has not run, but its schedule says what they do."""
-        self.point_at(context)
-        audit = BatchAudit(self.auditor, context, request)
-        standing = self.auditor.refusals(context)
-        recovery = Recovery(self._model, self._device, self.planner, request, Peers(), standing)
+    def _try(
+        self, choose: Callable[[], BatchChoice], audit: BatchAudit, recovery: Recovery, *, trains: bool
+    ) -> tuple[BatchChoice, Attempt]:
+        """Give features up until a choice passes. Return it and its attempt, which has run if the batch ``trains``."""
         while True:
             attempt = None
             recovery.clean_up()
             try:
-                if (choice := choose(recovery.retry)) is None:
-                    return None
+                choice = choose()
                 if (attempt := audit.candidate(choice)) is not None:
                     audit.compare(choice, attempt)
-                break
+                    attempt = None
+                choice = recovery.peers.agree_on(choice)
+                self.is_skipping = choice.skips
+                attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
+                if trains:
+                    with attempt:  # which is undone unless it is committed
+                        attempt.run()
+                        attempt.verify()
+                        attempt.commit()
+                return choice, attempt
             except Exception as error:
                 if not recovery.give_up(error, attempt):
                     raise
-        if recovery.retry.fault_report:
-            warn(recovery.retry.fault_report, ScheduleWarning)
-        schedule = audit.end(choice, replace(choice.schedule, reason=choice.split.reason), standing)
-        return audit.watching(choice), schedule
 
     def _choose(self, context: BatchContext, peers: Peers, retry: Retry) -> BatchChoice:
         """Choose the next attempt, which may run checks and measure memory."""
@@ -239,54 +221,3 @@ class Runner:
             return released or self.chooser.choose(context, retry)
         choice = self.planner.choose(context, retry, given=imposed or released)
         return choice._replace(prepare=released.prepare) if released else choice
-
-    def _conclude(self, choice: BatchChoice, obstacle: Refusal | None, *, awaits_audit: bool) -> None:
-        """Tell the verdicts and the planner that a batch has run, and say how it did."""
-        if choice.verdict is not None:
-            choice.verdict.count_batch(was_split=choice.is_checked_split)
-            if obstacle is not None and choice.schedule.microbatches == 1:
-                choice.verdict.note_obstacle(obstacle)
-        if choice.fast is not None:
-            choice.fast.succeeded(0 if awaits_audit else choice.split.elements())  # or it would count as idle
-        if self.planner is not None:
-            self.planner.end_batch(choice.inside)
-
-        self.schedule = _as_it_ran(choice, obstacle, is_sharded=self._model.is_sharded)
-
-    def _log_if_new(self) -> None:
-        key = self.schedule.name, self.schedule.trimmed, self.schedule.reason
-        if key not in self._logged:
-            self._logged.add(key)
-            logger.info("%s", self.schedule)
-
-
-def _as_it_ran(choice: BatchChoice, obstacle: Refusal | None, *, is_sharded: bool) -> Schedule:
-    """Return the chosen schedule, with what has shown only while it ran."""
-    schedule, split, fast, inside = choice.schedule, choice.split, choice.fast, choice.inside
-    if choice.is_shortcut:
-        return schedule
-    is_trimmed = split.is_trimmed
-    kept = split.kept()
-    if obstacle is not None:
-        if schedule.microbatches > 1:
-            split = split.with_note(f"there is one wave because {obstacle.text}")
-        if schedule.name == "layer by layer":  # its backwards stay joined
-            schedule = replace(schedule, waves=1)
-        else:
-            schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
-    if inside is not None:
-        is_trimmed |= inside.is_trimmed
-        kept *= fmean(inside.kept_shares or [1.0])
-        if inside.ran:
-            schedule = schedules.inside_modules(inside.ran, torch.get_num_threads(), sharded=is_sharded)
-            split = split.with_note(f"the budget needs microbatches inside {inside.describe()}")
-    if fast is None:
-        return replace(schedule, trimmed=is_trimmed, reason=split.reason, kept=kept)
-    return replace(
-        schedule,
-        trimmed=is_trimmed or fast.ledger.has_padding,
-        reason=split.reason,
-        computed=fast.computed,
-        kept=kept,
-        rewritten=tuple(sorted(part.value for part in fast.ledger.used)),
-    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterable
 
+from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.exchange import ExchangeError
 from wavelet.waves.faults import fault_report, is_due_to_the_loss, raises_faults
 from wavelet.waves.microbatches.verdict import Verdict
@@ -88,6 +89,11 @@ class Retry:
     def keep_report(self, report: str) -> None:
         """Keep the warning for a fault that other code has handled."""
         self.fault_report = report
+
+    def warn_of_fault(self) -> None:
+        """Give that warning, if there is one."""
+        if self.fault_report:
+            warn(self.fault_report, ScheduleWarning)
 
 
 def may_be_due_to_splitting(error: Exception) -> bool:

@@ -20,7 +20,7 @@ from torch.nn import functional as F
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.graph import Graph
 from wavelet.waves.module_tree import ModuleTree
-from wavelet.waves.refusal import Code, Refused, Scope
+from wavelet.waves.refusal import Code, Feature, Scope, Unsuitable
 from wavelet.waves.skipping.arguments import index_of_tokens, is_full_slice
 from wavelet.waves.skipping.rows import ComputedRows, TokenRows
 
@@ -30,8 +30,10 @@ _COMBINE_RESULTS = "IndexAdd", "IndexPut", "IndexCopy", "Scatter"
 """The beginnings of the names of the nodes that put the experts' results back among the tokens."""
 
 
-class ExpertUnreached(Refused):
+class ExpertUnreached(Unsuitable):
     """The plain loop may route padding to an expert that no real token reaches, and then gives it zeros for None."""
+
+    features = Feature.TOKENS, Feature.TRIM
 
 
 class RoutedLayout(Layout):

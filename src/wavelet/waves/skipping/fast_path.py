@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import is_last_held_elsewhere
 from wavelet._utils._torch.wrappers import begin_backward
-from wavelet.devices import map_tensors
 from wavelet.waves.batch.layouts import Layout, Padding
 from wavelet.waves.checks.history import operators_of, require_checked_operators
 from wavelet.waves.checks.stand_ins import StandIns
@@ -116,15 +115,14 @@ class FastPath:
         return str(sorted(part.value for part in self.parts))
 
     @contextmanager
-    def forward(self, batch: Any, *, measuring: bool = False, original: Any = None) -> Iterator[None]:
+    def forward(self, batch: Any, *, measuring: bool = False) -> Iterator[None]:
         """Surround a call of the loss function.
 
-        A forward that is ``measuring`` packs and computes every token, which takes the most memory. If the batch is a
-        copy, the loss may compute on the ``original``, as those of the trainers do.
+        A forward that is ``measuring`` packs and computes every token, which takes the most memory.
         """
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
-        if self.skips and self.has_features and not measuring:
-            self._adopt_features(mode, batch, original)
+        if isinstance(mode, Skipping) and self.has_features:
+            mode.adopt_features()
         reading_masks: AbstractContextManager[None] = nullcontext()
         if isinstance(mode, Skipping):
             reading_masks = mode.reading_masks(self.masked, has_features=self.has_features)
@@ -153,13 +151,6 @@ class FastPath:
             mode.adopt(activation, layout)
         with mode.forward((), ()):
             yield
-
-    def plain_outputs(self, outputs: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the loss function's outputs as torch's own kernels would have made them."""
-        for kernel in KERNELS:
-            if kernel.feature in self.ledger.used:
-                outputs = map_tensors(outputs, kernel.as_plain)
-        return outputs
 
     @contextmanager
     def verifying(self) -> Iterator[None]:
@@ -194,13 +185,6 @@ class FastPath:
         """Make sure that FSDP notices the backward of a graph."""
         if self.ledger.lazy_root is not None and graph.nodes:
             graph.nodes[0].register_prehook(partial(begin_backward, self.ledger.lazy_root))
-
-    def succeeded(self, elements: int) -> None:
-        """Note in the verdict that a batch with so many elements has run."""
-        if self.skips:
-            self.verdict.note_success()
-        elif not self.ledger.used:
-            self.verdict.note_idle(elements)
 
     def failed(self, error: Exception) -> list[Refusal]:
         """Note in the verdict that an attempt has raised, and return what its batch must now do without."""
@@ -253,12 +237,6 @@ class FastPath:
         padding = None if measuring else Padding(batch, self.padding_ids)
         uses = PaddingUses(self.weight_names, self.verdict.read_paddings)
         return Skipping(ledger, padding, uses, is_on_gpu=self.is_on_gpu, early=self.early)
-
-    def _adopt_features(self, mode: Rewriting, *batches: Any) -> None:
-        for batch in batches:
-            for number, (features, real) in enumerate(Padding(batch, self.padding_ids).features, 1):
-                if features.dim() > 2:  # samples of audio pass a convolution first, and then come with a mask
-                    mode.adopt(features, Layout(real, 0, name=f"the batch's features {number}", is_of_batch=True))
 
     def _require_unseen_inputs(self) -> None:
         """Fail if the user can still read the gradient of an input whose prefixes are shared.

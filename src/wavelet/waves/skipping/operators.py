@@ -133,6 +133,12 @@ class Skipping(Rewriting):
             return nullcontext()
         return MaskReader(self, self._padding, self._mirror, self._uses, has_features=has_features).reading(modules)
 
+    def adopt_features(self) -> None:
+        """Take the batch's padded sequences of floats for the activations of tokens."""
+        for number, (features, real) in enumerate(self._padding.features if self._padding else (), 1):
+            if features.dim() > 2:  # samples of audio pass a convolution first, and then come with a mask
+                self.adopt(features, Layout(real, 0, name=f"the batch's features {number}", is_of_batch=True))
+
     def adopt(self, tensor: Tensor, layout: Layout) -> None:
         super().adopt(tensor, self._uses.allowed(layout))
 

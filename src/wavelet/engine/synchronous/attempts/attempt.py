@@ -18,7 +18,6 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.executor import Executor
-from wavelet.waves.faults import is_own_fault
 from wavelet.waves.refusal import Refusal, Refused
 
 
@@ -111,10 +110,7 @@ class Attempt:
         """Whether it has left no trace, and has had a feature without which ``error`` might not be raised."""
         if self.gradient.is_spoiled or self.gradient.is_shared:
             return False
-        if not self.choice.split.is_whole or self.choice.fast is not None:
-            return True
-        # Microbatches inside modules turn what the user's code raises in them into refusals themselves.
-        return self.choice.inside is not None and (isinstance(error, Refused) or is_own_fault(error))
+        return any(feature.may_have_caused(error) for feature in self.choice.features)
 
     def _undo(self) -> None:
         self.gradient.undo()

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
-from torch import Tensor
-
 from wavelet._utils._torch.collectives import has_other_ranks, noticing_collectives
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.inside.modules import ADDED_OPERATORS
+from wavelet.engine.synchronous.features.interface import (
+    FinishedForward,
+)
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
@@ -36,15 +36,16 @@ class AttemptVerifier:
         self._choice = choice
         self._new_program: Refusal | None = None
         self._leaf_ids: set[int] = set()  # of all forwards so far
-        self.alarms = Alarms() if choice.fast is None else choice.fast.ledger.alarms
+        self._ledger = choice.ledger
+        self.alarms = Alarms() if self._ledger is None else self._ledger.alarms
         self._verification = ForwardVerification(
             model.tree,
             list(model.others.values()),
             choice.split.verdict,
             is_compiled=model.is_compiled(),
             loss=options.loss,
-            covers_model=choice.fast is not None or choice.inside is not None or choice.is_overlapped,
-            has_mode=choice.fast is not None,
+            covers_model=any(feature.restores_model for feature in choice.features),
+            has_mode=self._ledger is not None,
             alarms=self.alarms,
             program=choice.program if choice.refuses_new_program else None,
             before_call=choice.before_call,
@@ -56,32 +57,18 @@ class AttemptVerifier:
         with self._without_collectives(), self._verification.forward():
             yield
 
-    def after_forward(self, result: Result, loss: Tensor, graph: Graph, *, is_last: bool) -> Result:
+    def after_forward(self, forward: FinishedForward, result: Result) -> Result:
         """Verify a forward, and return its result with what that has shown."""
-        choice, fast = self._choice, self._choice.fast
-        if fast is not None and fast.skips:
-            if choice.split.is_whole:  # microbatches are held to more, below
-                with fast.verifying():
-                    self._verification.require_same_parameters()
-                    self._verification.require_same_buffers(fast.ledger.note)
-                    if not fast.sharded:  # FSDP assigns by itself
-                        fast.ledger.note_kept_values(self._verification.places_of_kept_values())
-            added = frozenset() if choice.inside is None else ADDED_OPERATORS
-            fast.before_backward(graph, is_whole=choice.split.is_whole, added=added)
-        if choice.is_overlapped:
-            self._verification.require_same_parameters()
-        if not choice.is_checked_split:
-            return result
-        rewritten = set() if fast is None else fast.added_operators
-        return self._verification.after_forward(result, loss, graph, is_last=is_last, added=rewritten)
+        for feature in self._choice.features:
+            result = feature.after_forward(forward, result, self._verification)
+        return result
 
     def after_real_forward(self, graph: Graph, *, is_last: bool) -> None:
         """Verify what an audit cannot show: that no side effect is new, and no expert gets None in place of zeros."""
         self._verification.require_known_side_effects()
-        split, fast = self._choice.split, self._choice.fast
         self._leaf_ids.update(map(id, graph.leaves.values()))
-        is_cut = any(any(cut) for microbatch in split.microbatches for cut in microbatch.cuts)
-        lacks_padding = is_cut or (fast is not None and fast.ledger.has_padding)
+        is_cut = any(any(cut) for microbatch in self._choice.split.microbatches for cut in microbatch.cuts)
+        lacks_padding = is_cut or (self._ledger is not None and self._ledger.has_padding)
         if is_last and lacks_padding and not self._model.sharded_modules():  # FSDP's forward cannot be abandoned
             require_reached_experts(self._model.tree, graph, self._leaf_ids)
 
@@ -100,23 +87,18 @@ class AttemptVerifier:
     def require_audited(self) -> None:
         """After a forward, verify that an audit has seen all that it has called and kept."""
         self._compare_program()
-        if self._choice.fast is not None:
-            self._choice.fast.require_compared_values()
+        for feature in self._choice.features:
+            feature.after_program()
 
     def _compare_program(self) -> None:
         """Raise `NewProgram` if it has called anything that no audit has seen.
 
         A batch that could not be repeated counts all the same, and the next one is audited.
         """
-        choice, fast = self._choice, self._choice.fast
+        choice = self._choice
         if choice.program is None:
             return
-        used = set() if fast is None else {part.value for part in fast.ledger.used}
-        if fast is not None and fast.ledger.has_padding:  # the loss may have made it, so that the batch shows none
-            used.add("skipped padding")
-        if fast is not None:
-            used.update(f"a value kept in {place!r}" for place in fast.ledger.kept_in)
-            used.update(*fast.ledger.padding_uses.values())
+        used = {name for feature in choice.features for name in feature.program()}
         refusal = self._verification.add_to(choice.program, used)
         if refusal is None or not choice.refuses_new_program:
             return
@@ -124,8 +106,7 @@ class AttemptVerifier:
             self._new_program = refusal
             return
         # A checked forward is stopped before any collective, and the fast path before a backward of the loss's own.
-        is_undone = fast is not None or choice.inside is not None or choice.recomputes
-        if choice.is_checked or (is_undone and not has_other_ranks()):
+        if choice.is_checked or (choice.changes_forward and not has_other_ranks()):
             raise NewProgram(*refusal)
 
     def end_backwards(self) -> None:
@@ -134,20 +115,16 @@ class AttemptVerifier:
 
     def noted_failure(self) -> Refusal | None:
         """Return a failure that was noted and not raised, because the forward had to go on or had already ended."""
-        fast, inside = self._choice.fast, self._choice.inside
-        if fast is not None and fast.ledger.failure:
-            return fast.ledger.failure
-        if inside is not None and inside.failure:
-            return inside.failure
+        for feature in self._choice.features:
+            if failure := feature.noted_failure():
+                return failure
         return self._new_program
 
     def after_backwards(self, *, can_repeat: bool) -> None:
         """Verify the whole attempt, once the alarms have been read."""
-        fast, inside = self._choice.fast, self._choice.inside
-        if fast is not None:
-            fast.ledger.verify()
-        if inside is not None:
-            inside.verify()
+        for feature in self._choice.features:
+            if failure := feature.noted_failure():
+                raise Refused(*failure)
         self._verification.after_backwards(can_repeat=can_repeat)
 
     @contextmanager

@@ -12,7 +12,7 @@ their weighted losses through DDP, and one backward then reduces the gradient wh
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -27,6 +27,9 @@ from wavelet.engine.synchronous.attempts.attempt_verifier import AttemptVerifier
 from wavelet.engine.synchronous.attempts.earlier import EarlierGradients
 from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.features.interface import (
+    FinishedForward,
+)
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
@@ -35,7 +38,6 @@ from wavelet.exchange.counts import REPORTED
 from wavelet.waves.batch import cost
 from wavelet.waves.executor import Forwarded
 from wavelet.waves.graph import Graph
-from wavelet.waves.kernels.registry import protect_custom_backwards
 from wavelet.waves.loss import num_targets
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
 from wavelet.waves.microbatches.weighting import weighted
@@ -79,21 +81,22 @@ class BatchGradient:
         self._request = request
         self._peers = peers
         self._has_budget = options.request is not None
-        is_rewritten = choice.fast is not None
+        bypasses_ddp = any(feature.bypasses_ddp for feature in choice.features)
         changes_bits = choice.schedule.waves > 1 or choice.is_checked
-        may_fail = self._has_budget or choice.is_checked or not choice.split.is_whole
-        self._may_be_repeated = may_fail or is_rewritten or peers.is_local  # an audit's attempt is local
+        self._may_be_abandoned = choice.is_checked or not choice.split.is_whole
+        may_fail = self._has_budget or self._may_be_abandoned
+        self._may_be_repeated = may_fail or bypasses_ddp or peers.is_local  # an audit's attempt is local
 
         self.direct = changes_bits and not model.communicates
         self.on_complete = peers.on_complete()
-        self._bypasses_ddp = choice.is_checked_split or is_rewritten or peers.is_local
+        self._bypasses_ddp = bypasses_ddp or peers.is_local
         self._bypassed: list[tuple[nn.Module, bool]] = []
         self._reduces_each_backward = bool(model.sharded_modules()) if self._bypasses_ddp else model.communicates
         self.is_shared = self._reduces_each_backward and not peers.is_local
         self.is_spoiled = False
 
         self.shares = Shares(choice.split, request, is_averaged_at_once=self._reduces_each_backward)
-        self._verifier = AttemptVerifier(model, options, choice) if may_fail or is_rewritten or self.direct else None
+        self._verifier = AttemptVerifier(model, options, choice) if may_fail or bypasses_ddp or self.direct else None
         self._earlier = EarlierGradients()
         self._keeps_apart = (may_fail and not choice.is_overlapped) or (is_repeated and not model.communicates)
         if self._keeps_apart or request.scales_own:
@@ -111,20 +114,9 @@ class BatchGradient:
 
         loss, weight, outputs, watcher = self._run_loss(microbatch.batch, index, turns)
         result = Result(microbatch, loss.detach(), self._reported(microbatch, loss, weight), outputs)
-        may_be_abandoned = choice.is_checked or not split.is_whole
-        graph = Graph(loss) if may_be_abandoned or self.direct or self.on_complete else None
-        if may_be_abandoned:
-            assert graph is not None
-            assert self._verifier is not None
-            if not self._peers.is_local:  # an audit's attempt is
-                self._verifier.require_repeatable_loss(hides_gradients=not split.is_whole or self._earlier.hides_any())
-            result = self._verifier.after_forward(result, loss, graph, is_last=is_last)
-            if not self._peers.is_local:
-                self._verifier.after_real_forward(graph, is_last=is_last)
-            if self._keeps_apart:
-                self._earlier.set_aside(graph.leaves.values())  # the loss may train tensors outside the model
-        if self._verifier is not None:
-            self._verifier.require_audited()
+        forward = FinishedForward(loss, choice.features, split.is_whole, is_last)
+        result = self._verified(forward, result)
+        graph = forward.graph if self._may_be_abandoned or self.direct or self.on_complete else None
         factor = self.shares.add(result, weight)
 
         # A check would have refused a backward inside the loss, but any other forward may have run one.
@@ -190,10 +182,9 @@ class BatchGradient:
         self, batch: Any, index: int, turns: Turns
     ) -> tuple[Tensor, float | None, Mapping[str, Any], Watcher]:
         """Call the loss function inside all of the attempt's features."""
-        choice, fast, inside = self._choice, self._choice.fast, self._choice.inside
+        choice = self._choice
         if choice.prepare is not None:
             choice.prepare()
-        original = batch
         if self._may_be_repeated:
             # A loss function may change its batch, as by popping the labels, and a repeat needs it as it was.
             batch = move(batch, None, copy=True)
@@ -203,14 +194,27 @@ class BatchGradient:
             choice.watch(index, turns) as watcher,
             self._model.without_ddp(bypassed) if self._bypasses_ddp else nullcontext(),
             nullcontext() if self._verifier is None else self._verifier.forward(),
-            nullcontext() if inside is None else inside.forward(fast),
-            nullcontext() if fast is None else fast.forward(batch, original=original),
+            ExitStack() as features,
         ):
+            for feature in reversed(choice.features):
+                features.enter_context(feature.forward(batch, choice.features))
             loss, weight, outputs = run_loss(self._model, self._options, batch)
-        if fast is not None:
-            protect_custom_backwards(loss, fast.ledger)
-            outputs = fast.plain_outputs(outputs)
         return loss, weight, outputs, watcher
+
+    def _verified(self, forward: FinishedForward, result: Result) -> Result:
+        """Return the result of a forward once it has passed all verifications."""
+        if self._verifier is None:
+            return result
+        is_real = self._may_be_abandoned and not self._peers.is_local  # unlike an audit's forward
+        if is_real:
+            self._verifier.require_repeatable_loss(hides_gradients=not forward.is_whole or self._earlier.hides_any())
+        result = self._verifier.after_forward(forward, result)
+        if is_real:
+            self._verifier.after_real_forward(forward.graph, is_last=forward.is_last)
+        if self._may_be_abandoned and self._keeps_apart:
+            self._earlier.set_aside(forward.graph.leaves.values())  # the loss may train tensors outside the model
+        self._verifier.require_audited()
+        return result
 
     def _reported(self, microbatch: Microbatch, loss: Tensor, weight: float | None) -> float | None:
         """Return how much a forward says that it counts: its ``"weight"``, or the targets of its cross-entropy."""

@@ -20,19 +20,17 @@ import logging
 from dataclasses import replace
 
 from wavelet._utils.phases import Phase
-from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit import novelty, parts
-from wavelet.engine.synchronous.audit.baseline import Inconclusive, Unrepeatable
+from wavelet.engine.synchronous.audit.baseline import Inconclusive, Unrepeatable, warn_of_failure
 from wavelet.engine.synchronous.audit.comparison import AuditAgain, BatchComparison
-from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS
 from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.chooser import notes_on
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves.checks.rehearsal import CheckClock
-from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Code, Feature, NeedForOneCall, Refusal, Refused, Scope
@@ -40,10 +38,6 @@ from wavelet.waves.schedules import Audit, Schedule
 from wavelet.waves.stored import ByKind
 
 logger = logging.getLogger("wavelet")
-_EXPLAINED_BY_CHOOSER = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
-"""A schedule's reason says already why one of these is off."""
-_ONLY_AUDITED = {Feature.TOKENS, Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)}
-"""The features that nothing but an audit compares with the plain loop. The other parts need skipping."""
 _UNREPEATABLE = NeedForOneCall(
     "the loss gives another result each time that it is called on the same batch, so the extra calls of checks and "
     "audits have advanced some state of its own beyond the plain loop's",
@@ -84,12 +78,13 @@ class Auditor(CheckClock):
 
 
 class BatchAudit:
-    """The audit of one batch, over all of its attempts."""
+    """The audit of one batch, over all of its attempts. ``standing`` are the refusals of earlier audits."""
 
     def __init__(self, auditor: Auditor, context: BatchContext, request: GradientRequest) -> None:
         self._auditor = auditor
         self._context = context
         self._request = request
+        self.standing = auditor.refusals(context)
         self._is_off = context.tuning.audit is None
         self._is_routine = False  # whether nothing but the first update has made the audit due
         self._record: AuditRecord | None = None  # once a choice has had a feature
@@ -112,7 +107,7 @@ class BatchAudit:
             return None
         choice = self._as_compared(choice)
         self._record = record = self._auditor.records[self._context.kind]
-        self._tried.update(self._features_of(choice))
+        self._tried.update(choice.parts())
         if not self._is_due(record, choice):
             return None
         if not self._obstacle:
@@ -155,22 +150,14 @@ class BatchAudit:
             return
         finally:
             num_audits = 0 if self._is_off else 1  # without audits, the comparison belongs to a check
-            inside = candidate.choice.inside
-            self._auditor.count(num_audits + (0 if inside is None else inside.num_checks))
+            self._auditor.count(num_audits + sum(feature.num_checks for feature in candidate.choice.features))
         assert self._record is not None
         self._has_new_program |= self._suspect is None and self._record.program.has_grown
-        error, name, is_rounding, where = difference
-        if not is_rounding:
-            text = f"an audit has found the {name} to differ from the plain loop's by {error:.2g} of its size{where}"
-            suspect = self._suspect_in(choice, candidate)
-            if suspect is Feature.TOKENS:
-                text = f"the {LOSS if name == GRADIENT else name} depends on the padding: {text}"
-            self._fail(Refusal(Code.DIFFERENT_RESULT, text, suspect, Scope.FOREVER))
-        self._passed = Audit(self._context.number, error, self._comparison.share)
-        if choice.fast is not None and choice.skips and self._suspect is None:  # or features are yet to come back
-            choice.fast.verdict.note_compared()
-        if (compared := candidate.choice.fast) is not None:
-            compared.verdict.note_kept_values(compared.ledger.kept_in)
+        if not difference.is_rounding:
+            self._fail(difference.refusal_of(_suspect_in(choice, candidate.choice)))
+        self._passed = Audit(self._context.number, difference.error, self._comparison.share)
+        for feature in candidate.choice.features:
+            feature.note_audited(has_all_features=self._suspect is None)
         self._settle(choice)
 
     def watching(self, choice: BatchChoice) -> BatchChoice:
@@ -179,10 +166,10 @@ class BatchAudit:
             return choice
         return choice._replace(program=self._record.program, refuses_new_program=not self._is_program_settled())
 
-    def end(self, choice: BatchChoice, schedule: Schedule, standing: list[Refusal]) -> Schedule:
+    def end(self, choice: BatchChoice, schedule: Schedule) -> Schedule:
         """Count a batch that has run, and return its schedule with what the audits say."""
         record = self._record
-        if record is None and standing:
+        if record is None and self.standing:
             record = self._auditor.records[self._context.kind]
         if record is None:
             return schedule
@@ -190,30 +177,26 @@ class BatchAudit:
         self._note_outcome(record, self._as_compared(choice))
         # If this is the first batch of its program, all is well, and the schedule has the reason.
         if self._suspect is not None and earlier is not None and not self._has_new_program:
-            _warn_of_failure(self._suspect, self._context.number, earlier)
+            warn_of_failure(self._suspect, self._context.number, earlier)
 
-        explained = [refusal for refusal in record.refusals if refusal.feature in _EXPLAINED_BY_CHOOSER]
-        unexplained = (refusal for refusal in record.refusals if not any(map(refusal.repeats, explained)))
-        notes = [f"{refusal.feature} is off because {refusal.text}" for refusal in unexplained]
         audit = None if self._is_off else record.last
-        return replace(schedule, reason="; ".join([schedule.reason, *notes]), audit=audit)
+        return replace(schedule, reason="; ".join([schedule.reason, *notes_on(record.refusals)]), audit=audit)
 
     def _is_audited(self, choice: BatchChoice) -> bool:
         tuning = self._context.tuning
         if choice.is_shortcut or choice.split.is_forced:  # with the latter, the user has accepted another gradient
             return False
         if self._is_off:
-            return choice.fast is not None and choice.skips and not choice.fast.verdict.is_compared
-        features = self._features_of(choice)
-        if features == [Feature.SECOND_WAVE] and tuning.microbatches == 1:  # which promises one call of the loss
-            return tuning.audit != "auto"
-        return bool(features)
+            return any(feature.awaits_comparison() for feature in choice.features)
+        is_one_call_promised = tuning.microbatches == 1 and tuning.audit == "auto"
+        return choice.changes_forward if is_one_call_promised else bool(choice.features)
 
     def _as_compared(self, choice: BatchChoice) -> BatchChoice:
         """Under ``audit=None`` only the fast path is compared, unless a budget needs the microbatches."""
         if not self._is_off or choice.room is not None:
             return choice
-        return BatchChoice.plain(self._context.batch, NOT_FASTER)._replace(fast=choice.fast)
+        skipping = tuple(feature for feature in choice.features if feature.skips)
+        return BatchChoice.plain(self._context.batch, NOT_FASTER)._replace(features=skipping)
 
     def _is_program_settled(self) -> bool:
         """Whether another audit could show no more of this batch's program."""
@@ -249,7 +232,8 @@ class BatchAudit:
         if self._is_off or not self._traits_of(choice) <= record.traits:
             return True
         is_evaluated_again = record.last is not None and record.last.batch == context.number  # as by L-BFGS
-        if choice.was_checked_at(context.number) and not is_evaluated_again:
+        was_checked = any(feature.checked_at() == context.number for feature in choice.features)
+        if was_checked and not is_evaluated_again:
             return True
         return novelty.is_wider(novelty.widths_of(context), record.widths, choice)
 
@@ -264,7 +248,7 @@ class BatchAudit:
     def _traits_of(self, choice: BatchChoice) -> set[str]:
         if self._traits is None or self._traits[0] is not choice:  # each batch asks three times
             self._traits = choice, novelty.traits_of(self._context, choice)
-        return {feature.value for feature in self._features_of(choice)} | self._traits[1]
+        return {feature.value for feature in choice.parts()} | self._traits[1]
 
     def _settle(self, choice: BatchChoice) -> None:
         """Remember a choice as audited, and free the reference's outputs before the real attempt."""
@@ -282,11 +266,9 @@ class BatchAudit:
     def _do_without_audit(self, choice: BatchChoice) -> None:
         """Go on with the features that were compared in another way or before, unless one of them has just failed."""
         assert self._record is not None
-        features = self._features_of(choice)
         if self._suspect is not None and self._passed is None:
-            self._fail(self._suspect.of(features[0]))
-        is_asked_for = {Feature.CHANNELS_LAST} if self._context.tuning.asks_for_channels_last else set()
-        waiting = sorted((_ONLY_AUDITED - is_asked_for).intersection(features))
+            self._fail(self._suspect.of(choice.parts()[0]))
+        waiting = [part for feature in choice.features for part in feature.unchecked_parts(self._context)]
         if waiting and (self._record.last is None or self._is_new(self._record, choice)):
             text = f"the batch could not be audited, as {self._obstacle}"
             self._waiting.append(Refusal(Code.NOT_AUDITED, text, waiting[0], Scope.UNTIL_RETRY))
@@ -304,7 +286,7 @@ class BatchAudit:
             logger.info("Batch %d is not audited, because %s.", self._context.number, self._obstacle)
             record.note_inconclusive(period)
         if self._passed is not None or self._obstacle:
-            record.note_left_out(self._tried.difference(self._features_of(choice)))
+            record.note_left_out(self._tried.difference(choice.parts()))
         if self._is_program_settled():
             record.program.note_audited()  # what only the real forward calls, no audit can see
         elif record.program.has_grown:
@@ -319,41 +301,8 @@ class BatchAudit:
         if has_seen_all and choice.split.verdict is not None:
             choice.split.verdict.note_audited(record.timing.due_at - record.timing.num_batches)
 
-    def _features_of(self, choice: BatchChoice) -> list[Feature]:
-        """Return the features of a choice, with those first that others do not need and that gain the least."""
-        features = []
-        if choice.schedule.waves > 1 and not self._context.model.wrappers:  # DDP needs the backwards joined
-            features.append(Feature.SECOND_WAVE)
-        if choice.fast is not None:
-            parts = {*choice.fast.parts}
-            features += sorted(parts - {Feature.TOKENS}) + sorted(parts & {Feature.TOKENS})
-        if choice.split.is_trimmed:
-            features.append(Feature.TRIM)
-        if not choice.split.is_whole:
-            features.append(Feature.SPLIT)
-        if choice.inside is not None:
-            features.append(Feature.INSIDE)
-        if choice.recomputes:
-            features.append(Feature.RECOMPUTATION)
-        return features
 
-    def _suspect_in(self, choice: BatchChoice, candidate: Attempt) -> Feature:
-        """Return the first feature of a choice, but a part of the fast path that has changed no operator last."""
-        fast = candidate.choice.fast
-        idle = set() if fast is None else {*fast.parts} - {*fast.ledger.used, Feature.SELECTION, Feature.TOKENS}
-        features = self._features_of(choice)
-        if fast is not None and Feature.CHANNELS_LAST in fast.ledger.used:  # it is by far the likeliest
-            return Feature.CHANNELS_LAST
-        return min(features, key=idle.__contains__)
-
-
-def _warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit) -> None:
-    message = (
-        f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
-        f"{refusal.feature.value!r}."
-    )
-    if batch_number > passed.batch + 1:
-        message += f" Results since the audit of batch {passed.batch} may differ from the plain loop's."
-    if refusal.feature is Feature.TOKENS:
-        message += " To compute all tokens from the start, pass skip=False."
-    warn(message, ScheduleWarning)
+def _suspect_in(choice: BatchChoice, failed: BatchChoice) -> Feature:
+    """Return the first part of a choice among those that its ``failed`` run makes the most likely to be at fault."""
+    suspicion = {part: feature.suspicion(part) for feature in failed.features for part in feature.parts()}
+    return max(choice.parts(), key=lambda part: suspicion.get(part, 0))

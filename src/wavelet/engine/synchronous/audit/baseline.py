@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.audit.outcome import GRADIENT, LOSS, STATE, BatchOutcome, differences
@@ -27,7 +28,8 @@ from wavelet.waves.checks.rounding import (
 )
 from wavelet.waves.faults import is_own_fault, who_raised
 from wavelet.waves.memory.available import is_allocation_failure
-from wavelet.waves.refusal import Feature, Refused
+from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope
+from wavelet.waves.schedules import Audit
 
 _CHANNELS_LAST_ROUNDING = 0.1
 """What ``channels_last=True`` accepts. BatchNorm's coarser sums switch ReLUs, which moves gradients by up to 5%."""
@@ -51,6 +53,26 @@ class Difference(NamedTuple):
     name: str
     is_rounding: bool
     where: str = ""
+
+    def refusal_of(self, suspect: Feature) -> Refusal:
+        """Put it into words."""
+        text = f"an audit has found the {self.name} to differ from the plain loop's by {self.error:.2g} of its size"
+        if suspect is Feature.TOKENS:
+            text = f"the {LOSS if self.name == GRADIENT else self.name} depends on the padding: {text}"
+        return Refusal(Code.DIFFERENT_RESULT, text + self.where, suspect, Scope.FOREVER)
+
+
+def warn_of_failure(refusal: Refusal, batch_number: int, passed: Audit) -> None:
+    """Say that a feature which earlier batches have used has failed, and which audit has last ``passed``."""
+    message = (
+        f"at batch {batch_number}, counting from 0, {refusal.text}. That batch and later ones do without the feature "
+        f"{refusal.feature.value!r}."
+    )
+    if batch_number > passed.batch + 1:
+        message += f" Results since the audit of batch {passed.batch} may differ from the plain loop's."
+    if refusal.feature is Feature.TOKENS:
+        message += " To compute all tokens from the start, pass skip=False."
+    warn(message, ScheduleWarning)
 
 
 class Baseline:
@@ -85,8 +107,8 @@ class Baseline:
     def difference(self, candidate: Attempt, found: BatchOutcome) -> Difference:
         """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`."""
         errors = self._errors_of(found)
-        fast = candidate.choice.fast
-        has_channels_last = fast is not None and Feature.CHANNELS_LAST in fast.ledger.used
+        ledger = candidate.choice.ledger
+        has_channels_last = ledger is not None and Feature.CHANNELS_LAST in ledger.used
         asks_for_it = self._workspace.options.tuning.asks_for_channels_last
         accepted = _CHANNELS_LAST_ROUNDING if has_channels_last and asks_for_it else 0.0
         faults = {name: error for name, error in errors.items() if error > max(accepted, self._tolerance(name))}

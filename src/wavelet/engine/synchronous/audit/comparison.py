@@ -162,8 +162,8 @@ class BatchComparison:
         try:
             return run_candidate(candidate, self._device, self._baseline.reference)
         except Exception as error:
-            fast = candidate.choice.fast
-            may_try_in_range = fast is not None and fast.ledger.has_padding and fast.stand_ins is StandIns.OUTLIERS
+            ledger = candidate.choice.ledger
+            may_try_in_range = ledger is not None and ledger.has_padding and ledger.stand_ins is StandIns.OUTLIERS
             # A NaN at one microbatch's padding passes for a gradient there, and ends the attempt before the next.
             is_read = isinstance(error, Refused) and error.refusal.code is Code.READS_PADDING
             may_be_nan = isinstance(error, NotFinite) or (is_read and not candidate.choice.split.is_whole)
@@ -183,8 +183,8 @@ class BatchComparison:
 
         def unequal_in_another_run(stand_ins: StandIns) -> set[str]:
             assert self._baseline is not None
-            assert candidate.choice.fast is not None
-            is_trial = candidate.choice.fast.is_trial
+            assert candidate.choice.ledger is not None
+            is_trial = candidate.choice.ledger.is_trial
             attempt = candidate_for(
                 self._workspace, candidate.choice, self._request, is_trial=is_trial, stand_ins=stand_ins
             )

@@ -20,6 +20,9 @@ from wavelet.engine.synchronous.audit.baseline import Baseline, Difference, Inco
 from wavelet.engine.synchronous.audit.runs import candidate_for, run_candidate
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import (
+    Rerun,
+)
 from wavelet.waves.batch.padding import Side, find_sides
 from wavelet.waves.batch.rows import Rows, fields_of, map_fields
 from wavelet.waves.checks.more_padding import LEAST_GRADIENT, fully_trimmed, with_more_padding
@@ -38,8 +41,7 @@ def fault_with_more_padding(passed: Attempt, context: BatchContext, device: Devi
         norm: of their gradient.
     """
     choice = passed.choice
-    trims = choice.split.is_trimmed or (choice.inside is not None and choice.inside.request.trim)
-    if not (trims or choice.skips):
+    if not choice.omits_padding:
         return None
     for rows in _samples_to_try(choice, context):
         try:
@@ -89,8 +91,8 @@ def _first_fault(passed: Attempt, rows: Rows, context: BatchContext, device: Dev
     plain = baseline.reference.outcome
     if not plain.is_finite or norm_of(plain.gradient) <= LEAST_GRADIENT * norm:
         raise Inconclusive("the samples have no gradient to compare")
-    fast = passed.choice.fast
-    stand_ins = (fast and fast.stand_ins) or StandIns.OUTLIERS
+    ledger = passed.choice.ledger
+    stand_ins = (ledger and ledger.stand_ins) or StandIns.OUTLIERS
     for way in _ways_for(rows, _for_made_up_samples(passed.choice), context):
         candidate = candidate_for(passed.workspace, way, passed.request, is_trial=True, stand_ins=stand_ins)
         difference = baseline.difference(candidate, run_candidate(candidate, device, baseline.reference))
@@ -105,7 +107,7 @@ def _ways_for(rows: Rows, choice: BatchChoice, context: BatchContext) -> Iterato
     if way is None:
         raise Inconclusive("it is not known how to weigh the samples")
     if way.skips and way.split.is_trimmed:
-        yield way._replace(split=way.split.untrimmed(rows))
+        yield way.with_split(way.split.untrimmed(rows))
     yield way
 
 
@@ -114,10 +116,5 @@ def _for_made_up_samples(choice: BatchChoice) -> BatchChoice:
     verdict = deepcopy(choice.split.verdict)
     if verdict is not None:
         verdict = replace(verdict, evidence=replace(verdict.evidence, sides=fully_trimmed(verdict.evidence.sides)))
-    return choice._replace(
-        split=choice.split._replace(verdict=verdict),
-        verdict=deepcopy(choice.verdict),
-        fast=choice.fast and replace(choice.fast, verdict=deepcopy(choice.fast.verdict)),
-        inside=choice.inside and replace(choice.inside, history=deepcopy(choice.inside.history)),
-        program=None,
-    )
+    choice = choice.with_split(choice.split._replace(verdict=verdict)).for_rerun(Rerun(is_made_up=True))
+    return choice._replace(verdict=deepcopy(choice.verdict), program=None)

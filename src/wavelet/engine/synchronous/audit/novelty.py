@@ -30,7 +30,7 @@ def traits_of(context: BatchContext, choice: BatchChoice) -> set[str]:
         traits.add("a microbatch of one sample")
     if isinstance(context.rows, Rows) and context.rows.size == 1:
         traits.add("a batch of one sample")
-    if choice.skips or choice.split.is_trimmed or choice.inside is not None:
+    if choice.omits_padding:
         fields = fields_of(context.batch)
         sides = find_sides(context.batch, context.padding_ids)
         for side in sides:

@@ -94,7 +94,7 @@ def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) ->
     """Return the chosen way for a part of its batch; None if it is not known how to weigh its microbatches."""
     split = choice.split
     if split.verdict is None:
-        return choice._replace(split=split._replace(microbatches=[Microbatch(part.rows.batch, [], {})]))
+        return choice.with_split(split._replace(microbatches=[Microbatch(part.rows.batch, [], {})]))
     of_part = weighted_split(part.rows, split.verdict, part.groups, context.padding_ids)
     if of_part is None:
         return None
@@ -108,7 +108,7 @@ def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) ->
         schedule = schedules.tick_tock(count, threads, choice.schedule.waves, "unchanged")
     else:
         schedule = schedules.serial(count, threads)
-    return choice._replace(split=of_part, schedule=schedule)
+    return choice.with_split(of_part)._replace(schedule=schedule)
 
 
 def _showing_skipped_tokens(context: BatchContext, rows: Rows, groups: list[list[int]]) -> list[list[int]]:

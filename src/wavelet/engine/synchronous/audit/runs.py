@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -24,6 +23,9 @@ from wavelet.engine.synchronous.audit.logits import reusing_gradients
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_attributes, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.features.interface import (
+    Rerun,
+)
 from wavelet.engine.synchronous.loss import precision_of_checks, run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
@@ -126,9 +128,8 @@ def candidate_for(
     workspace: Workspace, choice: BatchChoice, request: GradientRequest, *, is_trial: bool, stand_ins: StandIns
 ) -> Attempt:
     """Return an attempt in the chosen way, of which neither the other ranks nor the earlier gradients get anything."""
-    fast = choice.fast and replace(choice.fast, has_dropout=False, is_trial=is_trial, stand_ins=stand_ins)
-    inside = choice.inside and replace(choice.inside)
-    return Attempt(workspace, choice._replace(fast=fast, inside=inside), request, LocalPeers(), is_repeated=True)
+    compared = choice.for_rerun(Rerun(stand_ins=stand_ins, is_trial=is_trial))
+    return Attempt(workspace, compared, request, LocalPeers(), is_repeated=True)
 
 
 def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> BatchOutcome:
@@ -147,10 +148,10 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
         shares = attempt.gradient.shares
         outputs = kept_outputs(shares.outputs, None)
         buffers = kept(buffers_of(model), None)
-        fast = attempt.choice.fast
-        has_stand_ins = fast is not None and fast.ledger.has_padding
-        paddings = () if fast is None else fast.ledger.paddings
-        is_one_call = attempt.choice.split.is_whole and attempt.choice.inside is None
+        ledger = attempt.choice.ledger
+        has_stand_ins = ledger is not None and ledger.has_padding
+        paddings = () if ledger is None else ledger.paddings
+        is_one_call = not any(feature.splits for feature in attempt.choice.features)
         skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
         state = kept_outputs(loss_state.new_values(), None) if skips_in_one_call else {}
         may_keep_values = attempt.choice.split.is_whole and attempt.choice.skips and not model.sharded_modules()

@@ -28,6 +28,7 @@ from wavelet.devices import Device, bytes_of, move, tensors_in
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.budget.recompute import recomputing
 from wavelet.engine.synchronous.budget.setup import set_up
+from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
@@ -150,7 +151,7 @@ class Meter(CheckClock):
         with self._rehearsal(has_gradients=True) as (stack, observer), _ending_at_refused_module(), heap:
             with (
                 self.recomputing(step.recomputed),
-                imitation.forward(fast) if imitation else nullcontext(),
+                imitation.forward(batch, [RewrittenOperators(fast)] if fast else []) if imitation else nullcontext(),
                 fast.forward(batch, measuring=True) if fast else nullcontext(),
             ):
                 loss = self._run_loss(batch, observer)

@@ -39,6 +39,10 @@ from wavelet.engine.synchronous.budget.resting import Resting
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import (
+    RecomputedBlocks,
+)
+from wavelet.engine.synchronous.features.rewritten import fast_path_among
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model
 from wavelet.exchange import Exchange
@@ -161,7 +165,7 @@ class BudgetPlanner:
         memory = self._memory_for(context)
         request = self._split_request(context, memory.room)
         if given is not None:
-            split, verdict, fast = given.split, None, given.fast
+            split, verdict, fast = given.split, None, fast_path_among(given.features)
         else:
             split, verdict = self._split(context, request, retry, memory.room)
             fast = None
@@ -216,11 +220,12 @@ class BudgetPlanner:
             self._cap = min(self._cap, self._last_bytes) / 2
             self._min_count = 2 * self._last_count
 
-    def end_batch(self, inside: InsideModules | None) -> None:
-        """Note that a batch has run, perhaps with microbatches ``inside`` modules."""
+    def end_batch(self, choice: BatchChoice) -> None:
+        """Note that a batch has run."""
         self.inside.end_batch()
-        if inside is not None:
-            self.meter.count(inside.num_checks, inside.seconds)
+        for feature in choice.features:
+            if isinstance(feature, InsideModules):
+                self.meter.count(feature.num_checks, feature.seconds)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what later plans depend on."""
@@ -388,13 +393,15 @@ class BudgetPlanner:
         fast = fit.fitting.fast
         if fast is not None:
             fast = replace(fast, gates=fit.fitting.footprint(fit.recomputed).gates(self._model.module))
-        inside = None if fit.whole is None else fit.whole.inside
+        features = self._chooser.in_order(split, schedule, fast)
+        if fit.whole is not None and fit.whole.inside is not None:
+            features += (fit.whole.inside,)
+        if fit.recomputed:
+            features += (RecomputedBlocks(),)
         # An audit's plain loop frees each gradient at once, so the room for all of them is its own too.
         for_gradients = 0 if self._model.is_sharded else memory.resting.gradients
         room = int(min(memory.room, self._allowed(profile, memory))) + for_gradients
-        return BatchChoice(
-            split, schedule, verdict, watch, fast=fast, inside=inside, recomputes=fit.recomputed > 0, room=room
-        )
+        return BatchChoice(split, schedule, verdict, features, watch, room=room)
 
     def _schedule(self, fit: _Fit, verdict: Verdict | None, retry: Retry, *, is_tight: bool) -> tuple[Split, Schedule]:
         """Return the chooser's schedule, or one wave with the reason added to that of the split."""

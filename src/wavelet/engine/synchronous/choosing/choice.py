@@ -10,16 +10,20 @@ from typing import Any, NamedTuple
 
 import torch
 
-from wavelet.engine.synchronous.inside.modules import InsideModules
+from wavelet.engine.synchronous.features.interface import (
+    AttemptFeature,
+    Rerun,
+)
+from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.waves import schedules
+from wavelet.waves.ledger import Ledger
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.operator_observer import BeforeCall
 from wavelet.waves.program import Program
 from wavelet.waves.progress_events import Watcher
-from wavelet.waves.refusal import Refusal
+from wavelet.waves.refusal import Feature, Refusal
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.turns import Turns
 
 
@@ -34,17 +38,15 @@ def _plain_schedule(threads: int, reason: str) -> Schedule:
 
 
 class BatchChoice(NamedTuple):
-    """The features of one attempt.
+    """The work of one attempt, and its features.
 
     Args:
         split: its microbatches.
         schedule: their order.
         verdict: what is known about batches of its kind, unless nothing needs to be.
+        features: all in which it differs from the plain loop, from the innermost one on.
         watch: surrounds the forward of each microbatch, and gives the watcher of its backward.
         prepare: called before each forward.
-        fast: how its operators are rewritten, if they are.
-        inside: how modules run as microbatches under its whole loss, if any do.
-        recomputes: whether a budget has blocks recomputed.
         room: the bytes that a budget leaves to an audit's plain loop; None without a budget.
         program: to which its forwards add what they call, if it is audited.
         refuses_new_program: whether it must be abandoned, and audited first, if that is anything new.
@@ -55,11 +57,9 @@ class BatchChoice(NamedTuple):
     split: Split
     schedule: Schedule
     verdict: Verdict | None = None
+    features: tuple[AttemptFeature, ...] = ()
     watch: Callable[[int, Turns], AbstractContextManager[Watcher]] = _unwatched
     prepare: Callable[[], None] | None = None
-    fast: FastPath | None = None
-    inside: InsideModules | None = None
-    recomputes: bool = False
     room: int | None = None
     program: Program | None = None
     refuses_new_program: bool = False
@@ -90,21 +90,67 @@ class BatchChoice(NamedTuple):
     @property
     def is_checked(self) -> bool:
         """Whether each forward is verified, and may be stopped at any point to be repeated in another way."""
-        return self.is_checked_split or self.skips or self.is_overlapped
+        return any(feature.is_checked for feature in self.features)
+
+    @property
+    def changes_forward(self) -> bool:
+        """Whether it does more than to order the backward."""
+        return any(feature.changes_forward for feature in self.features)
+
+    @property
+    def omits_padding(self) -> bool:
+        """Whether it may trim or skip any."""
+        return any(feature.omits_padding for feature in self.features)
 
     @property
     def skips(self) -> bool:
         """Whether it skips tokens."""
-        return self.fast is not None and self.fast.skips
+        return any(feature.skips for feature in self.features)
+
+    @property
+    def ledger(self) -> Ledger | None:
+        """The record of its rewritten operators, if it rewrites any."""
+        return next((feature.ledger for feature in self.features if feature.ledger is not None), None)
+
+    def parts(self) -> list[Feature]:
+        """Return all that it can give up, with those first that others do not need and that gain the least."""
+        return [part for feature in self.features for part in feature.parts()]
+
+    def with_split(self, split: Split) -> BatchChoice:
+        """Return the same way for other samples, or for other microbatches of them."""
+        features = (Microbatches.of(split) if type(feature) is Microbatches else feature for feature in self.features)
+        return self._replace(split=split, features=tuple(filter(None, features)))
+
+    def for_rerun(self, rerun: Rerun) -> BatchChoice:
+        """Return the same way with features that have not run yet."""
+        return self._replace(features=tuple(feature.for_rerun(rerun) for feature in self.features))
 
     def forget_checks(self) -> None:
-        """Have its splitting and its skipping checked again, as if for the first time."""
-        if self.split.verdict is not None:
-            self.split.verdict.forget()
-        if self.fast is not None and self.fast.skips:
-            self.fast.verdict.checks.restart()
+        """Have its features checked again, as if for the first time."""
+        for feature in self.features:
+            feature.forget_checks()
 
-    def was_checked_at(self, batch_number: int) -> bool:
-        """Whether its splitting or its skipping has passed a check at this batch."""
-        verdicts = self.split.verdict, None if self.fast is None else self.fast.verdict
-        return any(verdict is not None and verdict.checks.passed_at == batch_number for verdict in verdicts)
+    def conclude(self, obstacle: Refusal | None, *, awaits_audit: bool) -> Schedule:
+        """Tell the verdicts that the batch has counted, and return how it ran. An ``obstacle`` has left it one wave."""
+        if self.is_shortcut:
+            return self.schedule
+        if self.verdict is not None:
+            self.verdict.count_batch(was_split=self.is_checked_split)
+            if obstacle is not None and self.schedule.microbatches == 1:
+                self.verdict.note_obstacle(obstacle)
+        schedule = replace(self.schedule, reason=self.split.reason)
+        if obstacle is not None:
+            schedule = _in_one_wave(schedule, obstacle)
+        elements = 0 if awaits_audit else self.split.elements()
+        for feature in self.features:
+            schedule = feature.conclude(schedule, elements)
+        return schedule
+
+
+def _in_one_wave(schedule: Schedule, obstacle: Refusal) -> Schedule:
+    reason = schedule.reason
+    if schedule.microbatches > 1:
+        reason += f"; there is one wave because {obstacle.text}"
+    if schedule.name != "layer by layer":  # whose backwards stay joined
+        schedule = schedules.serial(schedule.microbatches, torch.get_num_threads())
+    return replace(schedule, waves=1, reason=reason)

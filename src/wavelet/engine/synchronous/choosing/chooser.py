@@ -1,4 +1,4 @@
-"""Choosing the microbatches, the fast path and the schedule of each batch.
+"""Making the list of features for each batch: its microbatches, its fast path, any of `FEATURES`, and its waves.
 
 The decisions come in that order, and each may run a check. None reads a clock: they follow from the model, the batch
 and the number of threads. For example, MiniLM with two threads keeps a batch of shape (32, 48) whole, and skips its
@@ -8,6 +8,7 @@ padding. A batch of shape (8, 512) also gets four trimmed microbatches in tick-t
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +22,12 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.fast_paths import FastPaths, is_lasting
 from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS, Shortcuts
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import (
+    AttemptFeature,
+    SecondWave,
+)
+from wavelet.engine.synchronous.features.microbatches import Microbatches
+from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
 from wavelet.engine.synchronous.loss import is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
 from wavelet.exchange.counts import REPORTED
@@ -41,6 +48,11 @@ from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.builders import Tail
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.stored import ByKind
+
+FEATURES: list[type[AttemptFeature]] = []
+"""The features that choose themselves. The others depend on each other, so that the `Chooser` weighs them together."""
+_EXPLAINED = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
+"""The reason of a choice says why one of these is off."""
 
 _NOT_WANTED = Refusal(Code.NOT_WANTED, "the options ask for whole batches")
 _ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
@@ -79,6 +91,7 @@ class Chooser:
         self._shortcuts = Shortcuts()
         self._has_warned_of_calls = False
         self._has_warned_of_16_bits = False
+        self._feature_verdicts = {feature: ByKind(feature.verdict_type) for feature in FEATURES}
         self.verdicts = ByKind(Verdict) if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         self.fast_paths = FastPaths(model, device, options)
@@ -103,6 +116,7 @@ class Chooser:
         request = self.split_request(context)
         split, verdict = self.split(context, request, retry)
         split, fast, unskipped = self.fast_path(context, split, verdict, retry)
+        split, listed = self._listed_features(context, split, verdict, retry)
 
         split = split._replace(overlapped_bytes=context.overlapped_bytes)
         # After an error the batch runs in one wave, as it does without a verdict.
@@ -112,10 +126,25 @@ class Chooser:
             schedule = schedules.serial(len(split.microbatches), torch.get_num_threads())
         schedules.validate(schedule, microbatches=len(split.microbatches))
 
-        is_plain = fast is None and schedule.waves == 1 and not retry.refusals
+        features = self.in_order(split, schedule, fast, listed)
+        is_plain = not features and not retry.refusals
         if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(unskipped):
             self._shortcuts.add(context, split.refusal._replace(text=split.reason))
-        return BatchChoice(split, schedule, verdict, fast=fast)
+        return BatchChoice(split, schedule, verdict, features)
+
+    def in_order(
+        self, split: Split, schedule: Schedule, fast: FastPath | None, listed: Sequence[AttemptFeature] = ()
+    ) -> tuple[AttemptFeature, ...]:
+        """Return the features that follow from these decisions."""
+        features: list[AttemptFeature] = []
+        if schedule.waves > 1 and not self._model.wrappers:  # DDP needs the backwards joined, whatever an audit finds
+            features.append(SecondWave())
+        features += listed
+        if fast is not None:
+            features.append(RewrittenOperators(fast))
+        if not split.is_whole:
+            features.append(Microbatches(split))
+        return tuple(features)
 
     def split_request(self, context: BatchContext) -> SplitRequest:
         """Return how the options and the device want a batch to be split."""
@@ -265,6 +294,9 @@ class Chooser:
             "verdicts": self.verdicts.state_dict(),
             "skipping": self.fast_paths.verdicts.state_dict(),
             "shortcuts": self._shortcuts.state_dict(),
+            "features": {
+                feature.name.value: verdicts.state_dict() for feature, verdicts in self._feature_verdicts.items()
+            },
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -272,6 +304,24 @@ class Chooser:
         self.verdicts.load_state_dict(state["verdicts"])
         self.fast_paths.verdicts.load_state_dict(state.get("skipping", {}))
         self._shortcuts.load_state_dict(state.get("shortcuts", {}))
+        for feature, verdicts in self._feature_verdicts.items():
+            verdicts.load_state_dict(state.get("features", {}).get(feature.name.value, {}))
+
+    def _listed_features(
+        self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
+    ) -> tuple[Split, list[AttemptFeature]]:
+        """Return ``split`` with the reasons against any of `FEATURES` added to its own, and those that apply."""
+        may_be_audited = verdict is not None and not split.is_forced
+        may_fail_alone = context.can_repeat and not (self._model.communicates or self._model.is_sharded)
+        if not (context.tuning.is_on(None) and may_be_audited and may_fail_alone) or retry.cause is not None:
+            return split, []
+        chosen = []
+        for feature_type, verdicts in self._feature_verdicts.items():
+            if refusal := retry.refusals.get(feature_type.name):
+                split = split.with_note(_is_off_because(refusal))
+            elif feature := feature_type.choose(context, verdicts[context.kind]):
+                chosen.append(feature)
+        return split, chosen
 
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""
@@ -370,6 +420,17 @@ class Chooser:
         """Whether each forward keeps 16-bit copies of the weights, which microbatches that are joined would add up."""
         measured = verdict.evidence.cost
         return is_autocast(self._model, self._options) or (measured is not None and measured.casts_weights)
+
+
+def notes_on(refusals: Sequence[Refusal]) -> list[str]:
+    """Return a clause for each of an audit's refusals that the reason of a choice does not give already."""
+    names = {*_EXPLAINED, *(feature.name for feature in FEATURES)}
+    explained = [refusal for refusal in refusals if refusal.feature in names]
+    return [_is_off_because(refusal) for refusal in refusals if not any(map(refusal.repeats, explained))]
+
+
+def _is_off_because(refusal: Refusal) -> str:
+    return f"{refusal.feature} is off because {refusal.text}"
 
 
 def _against_second_wave(split: Split, schedule: Schedule, request: SplitRequest, retry: Retry) -> Refusal | None:

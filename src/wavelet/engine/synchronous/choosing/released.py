@@ -11,6 +11,7 @@ import torch
 from wavelet._utils._torch.modules import BatchNorm
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves import schedules
 from wavelet.waves.batch.rows import Rows
@@ -77,7 +78,9 @@ class ReleasedSplit:
             return BatchChoice.plain(context.batch, _AS_RELEASED)
         split = Split.unchecked(rows, shared_out(rows.size, count), _AS_RELEASED.text, counts_targets=self.by_targets)
         schedule = schedules.serial(count, torch.get_num_threads())
-        return BatchChoice(split, schedule, prepare=self._resetting_counters(context.model))
+        return BatchChoice(
+            split, schedule, features=(Microbatches(split),), prepare=self._resetting_counters(context.model)
+        )
 
     def _resetting_counters(self, model: Model) -> Callable[[], None]:
         """Return what gives the model's counters the values that they have now."""

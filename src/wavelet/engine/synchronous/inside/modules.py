@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial, wraps
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -32,6 +34,12 @@ from wavelet._utils.blame import delegate
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.caches import caches_in
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import (
+    AttemptFeature,
+    Rerun,
+)
+from wavelet.engine.synchronous.features.rewritten import fast_path_among
 from wavelet.engine.synchronous.inside import independence
 from wavelet.engine.synchronous.inside.assembly import Assembly
 from wavelet.engine.synchronous.inside.calls import ModuleCall
@@ -53,8 +61,6 @@ from wavelet.waves.refusal import Code, Feature, Refusal, Refused, refusal_for
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
 
-ADDED_OPERATORS = frozenset({f"{Recomputed.__name__}Backward"})
-"""The kinds of node that the graph of the loss has only because of this."""
 _IMITATED_ROWS = 2
 """A measurement runs so many samples and repeats their outputs. With one, all rows would be equal."""
 
@@ -68,7 +74,7 @@ class _FirstPass(NamedTuple):
 
 
 @dataclass
-class InsideModules:
+class InsideModules(AttemptFeature):
     """One attempt at a batch with microbatches inside the model. A copy made by ``dataclasses.replace`` starts anew.
 
     Args:
@@ -88,6 +94,11 @@ class InsideModules:
         kept_shares: for each call, the share of its tokens that trimming has left.
         num_checks, seconds: how many checks have run, and how long they and the measurements took.
     """
+
+    name = Feature.INSIDE
+    is_checked = False
+    splits = True
+    omits_padding = True
 
     model: Model
     device: Device
@@ -114,8 +125,8 @@ class InsideModules:
         self._is_in_call = False
 
     @contextmanager
-    def forward(self, fast: FastPath | None) -> Iterator[None]:
-        """Surround the call of the loss function."""
+    def forward(self, batch: Any, features: Sequence[AttemptFeature]) -> Iterator[None]:
+        fast = fast_path_among(features)
         self._fast = fast if fast is not None and fast.skips else None
         with ExitStack() as stack:
             for name, module in self.model.module.named_modules():
@@ -136,11 +147,39 @@ class InsideModules:
         if self.failure:
             raise Refused(*self.failure)
 
-    def describe(self) -> str:
-        """Name the modules that have run as microbatches."""
+    def added_operators(self) -> Set[str]:
+        return {f"{Recomputed.__name__}Backward"}
+
+    def noted_failure(self) -> Refusal | None:
+        return self.failure
+
+    def for_rerun(self, rerun: Rerun) -> InsideModules:
+        return replace(self, history=deepcopy(self.history) if rerun.is_made_up else self.history)
+
+    def unchecked_parts(self, context: BatchContext) -> list[Feature]:
+        return []
+
+    def may_have_caused(self, error: Exception) -> bool:
+        """What the user's code raises in a microbatch has become a refusal."""
+        return isinstance(error, Refused) or is_own_fault(error)
+
+    def conclude(self, schedule: Schedule, elements: int) -> Schedule:
+        schedule = replace(schedule, trimmed=schedule.trimmed or self.is_trimmed, kept=fmean(self.kept_shares or [1.0]))
+        if not self.ran:
+            return schedule
         first, *others = dict.fromkeys(name for name, _ in self.ran)
-        described = repr(first) if first else "the model"
-        return f"{described} and {len(others)} more" if others else described
+        modules = repr(first) if first else "the model"
+        if others:
+            modules += f" and {len(others)} more"
+        order = schedules.inside_modules(self.ran, torch.get_num_threads(), sharded=self.model.is_sharded)
+        return replace(
+            schedule,
+            name=order.name,
+            microbatches=order.microbatches,
+            waves=order.waves,
+            actions=order.actions,
+            reason=f"{schedule.reason}; the budget needs microbatches inside {modules}",
+        )
 
     def _end_forward(self) -> None:
         self._loss_context = None

@@ -18,6 +18,9 @@ from wavelet.engine.synchronous.attempts.attempt import Workspace
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences, kept
 from wavelet.engine.synchronous.audit.runs import buffers_of, projection_of, traceless
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import (
+    Rerun,
+)
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
 from wavelet.engine.synchronous.ranks.correction import LocalPeers
@@ -79,7 +82,7 @@ def _outcomes(
     model = workspace.model
     trials = [
         ChosenBatch(
-            choice._replace(fast=choice.fast and replace(choice.fast, has_dropout=False), program=None),
+            choice.for_rerun(Rerun())._replace(program=None),
             GradientRequest.constant(request.estimate or 1.0, request.multiplier),
             LocalPeers(),
         )

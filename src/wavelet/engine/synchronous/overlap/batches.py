@@ -21,11 +21,17 @@ from wavelet.devices.streams import Streams
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.earlier import EarlierGradients
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.features.interface import (
+    FinishedForward,
+    PlannedFeature,
+)
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves import schedules
 from wavelet.waves.checks.probe import reaches_back
 from wavelet.waves.executor import Forwarded
+from wavelet.waves.microbatches.forward_verification import ForwardVerification
+from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.retry import drop_frames
 from wavelet.waves.overlap.hazards import Hazards, storages_of
 from wavelet.waves.overlap.saved import saved_by_nodes
@@ -46,6 +52,18 @@ class ChosenBatch(NamedTuple):
     choice: BatchChoice
     request: GradientRequest
     peers: Peers
+
+
+class BesideBackward(PlannedFeature):
+    """The forward runs beside the backward of the batch before it."""
+
+    name = Feature.OVERLAP
+    is_checked = True
+    restores_model = True
+
+    def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
+        changes.require_same_parameters()
+        return result
 
 
 class OverlappedBatches:
@@ -140,7 +158,11 @@ class OverlappedBatches:
             gates.before_call()
 
         clear_cached_weights()  # the batches would share their nodes
-        choice = choice._replace(schedule=schedules.serial(1, torch.get_num_threads()), before_call=before_call)
+        choice = choice._replace(
+            schedule=schedules.serial(1, torch.get_num_threads()),
+            features=(*choice.features, BesideBackward()),
+            before_call=before_call,
+        )
         attempt = Attempt(self._workspace, choice, request, peers)
         self._undo.enter_context(attempt)  # not undone before all backwards have ended, which read the buffers
         forwarded = attempt.gradient.forward(0, turns)

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
@@ -32,7 +33,7 @@ from wavelet.waves import schedules
 from wavelet.waves.batch import cost
 from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.faults import fault_report, is_own_fault, raises_faults
-from wavelet.waves.microbatches.retry import drop_frames
+from wavelet.waves.microbatches.retry import Retry, drop_frames
 from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.program import NewProgram
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope, blames_fast_path, refusal_for
@@ -55,6 +56,10 @@ _SATURATED = Refusal(Code.NOT_FASTER, "one batch is predicted to keep all thread
 _CONVOLUTIONAL = Refusal(
     Code.NOT_FASTER, "a convolutional network frees its memory too late in the backward for the next forward to gain"
 )
+
+
+class _RunsAlone(BaseException):
+    """Ends the choice of a batch that cannot overlap. It is no `Exception`, for which something would be given up."""
 
 
 class WaitingBatch(NamedTuple):
@@ -115,11 +120,10 @@ class Overlapper:
                 with self._runner.auditor.timing(Phase.AUDITING):
                     verdict.note_cost(measure_cost(self._runner.workspace, self._device, first))
             for context, request, peers in alike:
-                prepared = None if self._against_size(context) else self._runner.prepare_whole(context, request)
+                prepared = None if self._against_size(context) else self._prepare(context, request)
                 if prepared is None:
                     break
                 choice, schedule = prepared
-                choice = choice._replace(prepare=partial(self._runner.point_at, context))
                 chosen.append(ChosenBatch(choice, request, peers))
                 described.append(schedule)
             if len(chosen) > 1 and verdict.audits.is_due:
@@ -130,6 +134,24 @@ class Overlapper:
         except Exception as error:
             self._note_failure(error, verdict, None)
             return []
+
+    def _prepare(self, context: BatchContext, request: GradientRequest) -> tuple[BatchChoice, Schedule] | None:
+        """Choose and audit a batch as if it ran alone. Return None if it is to be split."""
+
+        def choose(retry: Retry) -> BatchChoice:
+            choice = self._runner.chooser.choose(context, retry)
+            if not choice.split.is_whole or choice.verdict is None:
+                raise _RunsAlone
+            return choice
+
+        self._runner.keep_freed_memory()
+        try:
+            choice, schedule = self._runner.audit_only(context, request, choose)
+        except _RunsAlone:
+            return None
+        # Even an audit of this very batch has not seen what the forwards before it will change.
+        choice = choice._replace(refuses_new_program=choice.program is not None)
+        return choice._replace(prepare=partial(self._runner.point_at, context)), schedule
 
     def _against_engine(self) -> Refusal | None:
         if self._waves == 1 or (self._is_cpu and torch.get_num_threads() == 1):
@@ -213,7 +235,9 @@ class Overlapper:
         results = []
         for attempt, alone in zip(work.attempts, described, strict=False):
             verdict.audits.count_batch()
-            results.append((attempt.gradient.shares, self._runner.conclude_whole(attempt.choice, alone, together)))
+            as_it_ran = attempt.choice._replace(schedule=together).conclude(None, awaits_audit=alone.audit is None)
+            self._runner.report(replace(as_it_ran, reason=alone.reason, audit=alone.audit))
+            results.append((attempt.gradient.shares, self._runner.schedule))
         return results
 
     def _note_failure(self, error: Exception, verdict: OverlapVerdict, choice: BatchChoice | None) -> None:
@@ -227,8 +251,9 @@ class Overlapper:
         if choice is not None and isinstance(error, NewProgram):  # the runner audits it, and the overlap goes on
             choice.forget_checks()
             return
-        if choice is not None and choice.fast is not None and refusal.code is Code.LOSS_CHANGED:
-            choice.fast.failed(error)  # the next forward would no longer find the operator new
+        if choice is not None and refusal.code is Code.LOSS_CHANGED:
+            for feature in choice.features:
+                feature.give_up(error, Retry())  # the next forward would no longer find the operator new
         if blames_fast_path(error):  # which may be due to this one batch
             refusal = refusal._replace(scope=Scope.UNTIL_RETRY)
         if refusal.code is Code.DIFFERENT_RESULT and verdict.audits.passed_at is not None:

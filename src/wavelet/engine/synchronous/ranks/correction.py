@@ -8,7 +8,6 @@ averaged their gradients to (wrong + other) / 2. Adding (right - wrong) / 2 on b
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 import torch
 import torch.distributed as dist
@@ -18,6 +17,9 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.gradients import Gradients, add_, give_gradients, multiply_, take_gradients
 from wavelet.devices.host import Alarms
 from wavelet.engine.synchronous.attempts.attempt import Attempt
+from wavelet.engine.synchronous.features.interface import (
+    Rerun,
+)
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
@@ -46,8 +48,7 @@ class Correction:
             factor=lambda *_: factor, estimate=factor, scales_own=False, counts_targets=False
         )
 
-        fast = failed.choice.fast
-        same_way = failed.choice._replace(fast=fast and replace(fast, verifies=False))
+        same_way = failed.choice.for_rerun(Rerun(has_dropout=True, verifies=False))
         opposite = GradientRequest.constant(-factor, failed.request.multiplier)
         with Attempt(failed.workspace, same_way, opposite, LocalPeers()) as again:
             again.run()

@@ -26,6 +26,7 @@ from wavelet.devices.gradients import Gradients
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.gathering import Gathering
 from wavelet.engine.synchronous.ranks.peers import Peers
@@ -248,7 +249,8 @@ class ShardedPeers(Peers):
         choice = self._whole(refusal, given_up or self._unskipped)
         if given_up or self._fast is None:
             return choice
-        return choice._replace(fast=replace(self._fast, parts={*self._fast.parts} - retry.refusals.keys()))
+        fast = replace(self._fast, parts={*self._fast.parts} - retry.refusals.keys())
+        return choice._replace(features=(RewrittenOperators(fast),))
 
     def _whole(self, refusal: Refusal, unskipped: Refusal | None) -> BatchChoice:
         choice = BatchChoice.plain(self._context.batch, refusal)

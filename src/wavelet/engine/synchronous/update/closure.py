@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -29,7 +30,7 @@ class Closure:
         self._max_norm = max_norm
         self.first: tuple[Shares, Tensor | None] | None = None
 
-    def __call__(self) -> Tensor:
+    def __call__(self) -> Any:
         """Replace the gradient, and return the loss."""
         take_gradients(self._model.parameters)
         shares = self._evaluate()

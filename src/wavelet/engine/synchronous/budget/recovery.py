@@ -1,0 +1,112 @@
+"""What a batch under a budget gives up after an error, beside what any batch does.
+
+| The error | What is given up |
+|---|---|
+| A refusal of the budget's plan | The plan, which is made again with what the attempt has shown |
+| A failed allocation under a budget | Half of the memory that the plan has used |
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, NoReturn
+
+from wavelet.engine.synchronous.attempts.attempt import Attempt
+from wavelet.engine.synchronous.attempts.recovery import Recovery
+from wavelet.engine.synchronous.budget.planner import BudgetPlanner
+from wavelet.engine.synchronous.inside.modules import InsideModules
+from wavelet.waves.checks.outside_ddp import CallsDDP
+from wavelet.waves.memory.available import is_allocation_failure
+from wavelet.waves.microbatches.retry import may_be_due_to_splitting
+from wavelet.waves.refusal import Code, Feature, Refused, blames_fast_path, refused_feature
+
+logger = logging.getLogger("wavelet")
+_MAX_FAILED_ALLOCATIONS = 5
+"""Each halves the memory for activations. If a thirty-second of it cannot be had, something else is wrong."""
+
+
+class BudgetRecovery(Recovery):
+    """It takes the budget's planner before the arguments of any `Recovery`."""
+
+    _is_bounded = True
+
+    def __init__(self, planner: BudgetPlanner, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._planner = planner
+        self._num_failed_allocations = 0
+        self._has_new_path = False
+
+    def clean_up(self) -> None:
+        """Then measure what the failed attempt has found new."""
+        super().clean_up()
+        if self._has_new_path:
+            self._has_new_path = False
+            self._planner.gating.measure_new_path()
+
+    def _after_choosing(self, error: Exception) -> bool:
+        if super()._after_choosing(error):
+            return True
+        if isinstance(error, CallsDDP):
+            _raise_unmeasurable(error)
+        if refused_feature(error) is Feature.DROPPED_CACHES:
+            return self._planner.keep_caches()
+        if self._planner.meter.has_raised(error):
+            return self._after_measuring(error)
+        if isinstance(error, Refused) and error.refusal.feature not in self.retry.refusals:
+            self._has_garbage = False  # the plan has no room for a feature, and nothing has run
+            self.retry.give_up([error.refusal])
+            return True
+        return self._after_failed_allocation(error)
+
+    def _after_measuring(self, error: Exception) -> bool:
+        if isinstance(error, Refused) and blames_fast_path(error):
+            self.retry.give_up([error.refusal.of(Feature.TOKENS)])
+            return True
+        if may_be_due_to_splitting(error) and not self.retry.must_stay_whole:
+            self.retry.after_split_failed(error, None)
+            return True
+        return self._after_failed_allocation(error)
+
+    def _after_attempt(self, error: Exception, attempt: Attempt) -> bool:
+        for feature in attempt.choice.features:
+            if isinstance(feature, InsideModules) and feature.fault_report:
+                self.retry.keep_report(feature.fault_report)
+        if isinstance(error, CallsDDP):
+            _raise_unmeasurable(error)
+        if isinstance(error, Refused) and error.refusal.feature in (Feature.PLAN, Feature.DROPPED_CACHES):
+            return self._plan_again(error, attempt)
+        return super()._after_attempt(error, attempt) or self._after_failed_allocation(error)
+
+    def _plan_again(self, error: Refused, attempt: Attempt) -> bool:
+        """Raise if the ranks would then call their collectives unequally often."""
+        if error.refusal.code is Code.NEW_PATH:
+            self._has_new_path = True
+            return True
+        have_ranks_voted = self._model.is_sharded and error.refusal.feature is Feature.PLAN
+        if attempt.gradient.is_spoiled or (self._planner.meter.communicates and not have_ranks_voted):
+            raise RuntimeError(
+                f"this rank must repeat its batch ({error}), but cannot, because the loss or the model communicates "
+                "with the other ranks. Raise the budget, or pass microbatches=1."
+            ) from error
+        return error.refusal.feature is Feature.PLAN or self._planner.keep_caches()
+
+    def _after_failed_allocation(self, error: Exception) -> bool:
+        """Whether ``error`` is one, and later plans take less. DDP and FSDP cannot start over on one rank."""
+        if self._model.communicates or not is_allocation_failure(error):
+            return False
+        self._num_failed_allocations += 1
+        if self._num_failed_allocations > _MAX_FAILED_ALLOCATIONS:
+            return False
+        # The text alone, since a log record would keep the error's frames.
+        logger.warning(
+            "An allocation failed within the budget, so the batch is repeated in less memory: %s", str(error)
+        )
+        self._planner.shrink()
+        return True
+
+
+def _raise_unmeasurable(error: CallsDDP) -> NoReturn:
+    raise ValueError(
+        f"{error}, so its memory cannot be measured: leave the budget out, or give the engine an nn.ModuleList of all "
+        "DDP modules as its model."
+    ) from None

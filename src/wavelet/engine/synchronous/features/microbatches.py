@@ -1,0 +1,59 @@
+"""Microbatches and their trimming, as a feature of an attempt. `wavelet.waves.microbatches` does the work."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import AttemptFeature, FinishedForward
+from wavelet.waves.microbatches.forward_verification import ForwardVerification
+from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.split import Split
+from wavelet.waves.refusal import Feature, Refusal
+from wavelet.waves.schedules import Schedule
+
+
+class Microbatches(AttemptFeature):
+    """Each microbatch of a split has a forward of its own, which is verified unless the user has forced the split."""
+
+    name = Feature.SPLIT
+    splits = True
+
+    def __init__(self, split: Split) -> None:
+        self._split = split
+        self.is_checked = self.bypasses_ddp = self.restores_model = not split.is_forced
+        self.omits_padding = split.is_trimmed
+
+    @classmethod
+    def of(cls, split: Split) -> Microbatches | None:
+        """Return the feature unless the batch stays whole."""
+        return None if split.is_whole else cls(split)
+
+    def parts(self) -> list[Feature]:
+        return [Feature.TRIM, Feature.SPLIT] if self._split.is_trimmed else [Feature.SPLIT]
+
+    def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
+        if self._split.is_forced:
+            return result
+        added = forward.operators_added_beside(self)
+        return changes.after_forward(result, forward.loss, forward.graph, is_last=forward.is_last, added=added)
+
+    def unchecked_parts(self, context: BatchContext) -> list[Feature]:
+        return []
+
+    def checked_at(self) -> int | None:
+        return None if self._split.verdict is None else self._split.verdict.checks.passed_at
+
+    def forget_checks(self) -> None:
+        if self._split.verdict is not None:
+            self._split.verdict.forget()
+
+    def is_named_by(self, refusal: Refusal) -> bool:
+        return not refusal.feature.is_part_of_fast_path
+
+    def give_up(self, error: Exception, retry: Retry) -> None:
+        retry.after_split_failed(error, self._split.verdict)
+
+    def conclude(self, schedule: Schedule, elements: int) -> Schedule:
+        return replace(schedule, trimmed=schedule.trimmed or self._split.is_trimmed, kept=self._split.kept())

@@ -1,0 +1,136 @@
+"""Skipping and the fast kernels, as a feature of an attempt. They share one function mode, which is the `FastPath`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from contextlib import AbstractContextManager
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+from wavelet.devices import map_tensors
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import AttemptFeature, FinishedForward, Rerun
+from wavelet.waves.kernels.registry import KERNELS, protect_custom_backwards
+from wavelet.waves.ledger import Ledger
+from wavelet.waves.microbatches.forward_verification import ForwardVerification
+from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.refusal import Feature, Refusal
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.skipping.fast_path import FastPath
+
+
+class RewrittenOperators(AttemptFeature):
+    """The forward runs under a fast ``path``. Kernels alone need no verification, but skipping does."""
+
+    name = Feature.TOKENS
+    bypasses_ddp = True
+    ledger: Ledger
+
+    def __init__(self, path: FastPath) -> None:
+        self.path = path
+        self.ledger = path.ledger
+        self.is_checked = self.omits_padding = self.skips = path.skips
+
+    def parts(self) -> list[Feature]:
+        """Skipping comes last, since it gains the most and other parts need it."""
+        return sorted(self.path.parts, key=lambda part: (part is Feature.TOKENS, part))
+
+    def forward(self, batch: Any, features: Sequence[AttemptFeature]) -> AbstractContextManager[Any]:
+        return self.path.forward(batch)
+
+    def added_operators(self) -> Set[str]:
+        return self.path.added_operators
+
+    def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
+        protect_custom_backwards(forward.loss, self.ledger)
+        for kernel in KERNELS:
+            if kernel.feature in self.ledger.used:
+                result = result._replace(outputs=map_tensors(result.outputs, kernel.as_plain))
+        if not self.skips:
+            return result
+        if forward.is_whole:  # microbatches are held to more by their own feature
+            with self.path.verifying():
+                changes.require_same_parameters()
+                changes.require_same_buffers(self.ledger.note)
+                if not self.path.sharded:  # FSDP assigns by itself
+                    self.ledger.note_kept_values(changes.places_of_kept_values())
+        self.path.before_backward(forward.graph, is_whole=forward.is_whole, added=forward.operators_added_beside(self))
+        return result
+
+    def noted_failure(self) -> Refusal | None:
+        return self.ledger.failure
+
+    def for_rerun(self, rerun: Rerun) -> RewrittenOperators:
+        path = replace(
+            self.path,
+            verdict=deepcopy(self.path.verdict) if rerun.is_made_up else self.path.verdict,
+            has_dropout=rerun.has_dropout,
+            stand_ins=rerun.stand_ins,
+            is_trial=rerun.is_trial,
+            verifies=rerun.verifies,
+        )
+        return RewrittenOperators(path)
+
+    def program(self) -> Set[str]:
+        used = {part.value for part in self.ledger.used}
+        if self.ledger.has_padding:  # the loss may have made it, so that the batch shows none
+            used.add("skipped padding")
+        used.update(f"a value kept in {place!r}" for place in self.ledger.kept_in)
+        used.update(*self.ledger.padding_uses.values())
+        return used
+
+    def after_program(self) -> None:
+        self.path.require_compared_values()
+
+    def unchecked_parts(self, context: BatchContext) -> list[Feature]:
+        """The other parts need skipping, and so go with it."""
+        unchecked = {Feature.TOKENS, Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)}
+        if context.tuning.asks_for_channels_last:
+            unchecked.discard(Feature.CHANNELS_LAST)
+        return sorted(unchecked.intersection(self.path.parts))
+
+    def awaits_comparison(self) -> bool:
+        return self.skips and not self.path.verdict.is_compared
+
+    def suspicion(self, part: Feature) -> int:
+        has_changed_operator = part in (*self.ledger.used, Feature.SELECTION, Feature.TOKENS)
+        if not has_changed_operator:
+            return -1
+        return 1 if part is Feature.CHANNELS_LAST else 0  # whose rounding is coarser than the plain loop's
+
+    def note_audited(self, *, has_all_features: bool) -> None:
+        if self.skips and has_all_features:
+            self.path.verdict.note_compared()
+        self.path.verdict.note_kept_values(self.ledger.kept_in)
+
+    def checked_at(self) -> int | None:
+        return self.path.verdict.checks.passed_at
+
+    def forget_checks(self) -> None:
+        if self.skips:
+            self.path.verdict.checks.restart()
+
+    def is_named_by(self, refusal: Refusal) -> bool:
+        return refusal.feature.is_part_of_fast_path
+
+    def give_up(self, error: Exception, retry: Retry) -> None:
+        retry.give_up(self.path.failed(error))
+
+    def conclude(self, schedule: Schedule, elements: int) -> Schedule:
+        if self.skips:
+            self.path.verdict.note_success()
+        elif not self.ledger.used:
+            self.path.verdict.note_idle(elements)
+        return replace(
+            schedule,
+            trimmed=schedule.trimmed or self.ledger.has_padding,
+            computed=self.path.computed,
+            rewritten=(*schedule.rewritten, *sorted(part.value for part in self.ledger.used)),
+        )
+
+
+def fast_path_among(features: Sequence[AttemptFeature]) -> FastPath | None:
+    """Return that of an attempt, if it has one."""
+    return next((feature.path for feature in features if isinstance(feature, RewrittenOperators)), None)
