@@ -31,8 +31,16 @@ EXEMPTIONS = [
         "raise Refused(*self._refusal)\n\n",
         "The sandbox raises again as it ends. This keeps a collective from waiting for ranks that are not checking.",
     ),
-    Exemption(CHECK, "raise Refused(*RANDOM_DATA)", "The next statement refuses too. This one only names the cause."),
-    Exemption(CHECK, "if size < _ZERO:", "The next statements refuse too. This one only makes the refusal temporary."),
+    Exemption(
+        "waves/microbatches/matching.py",
+        "raise Refused(*RANDOM_DATA)",
+        "The next statement refuses too. This one only names the cause.",
+    ),
+    Exemption(
+        "waves/microbatches/matching.py",
+        "if size < ZERO:",
+        "The next statements refuse too. This one only makes the refusal temporary.",
+    ),
     Exemption(SPLITTER, "Split.whole(rows.batch, NOT_FASTER)", SAVES_TIME),
     Exemption(SPLITTER, "if objection and not request.needs_check(objection):", SAVES_TIME),
     Exemption(SPLITTER, "keep_whole(objection)\n        return Split.whole(rows.batch, objection)", SAVES_TIME),

@@ -53,7 +53,7 @@ MUTANTS = [
     ),
     Mutant(
         "lineage-union-of-deferred",
-        OPERATORS,
+        "waves/skipping/token_wise.py",
         " and not self.lineage.has_tokens_at_padding(activation, layout)",
         "",
         f"{FIRST_MEETING}[rows]",

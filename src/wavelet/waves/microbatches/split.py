@@ -12,7 +12,7 @@ from wavelet.waves.batch import cost, sharing
 from wavelet.waves.batch.cost import elements_of
 from wavelet.waves.batch.padding import Side, find_sides, sample_lengths
 from wavelet.waves.batch.rows import Rows, fields_of
-from wavelet.waves.microbatches.check import CheckLimit
+from wavelet.waves.microbatches.check_runs import CheckLimit
 from wavelet.waves.microbatches.microbatch import Microbatch
 from wavelet.waves.microbatches.selecting import kept_share
 from wavelet.waves.microbatches.verdict import Evidence, Verdict

@@ -109,7 +109,7 @@ class Splitter(Checker):
             return
 
         if gradients:
-            verdict.accept(evidence, check.operators)
+            verdict.accept(evidence, check.runs.operators)
         else:
             verdict.confirm(evidence)
         if gradients and evidence.weightings:

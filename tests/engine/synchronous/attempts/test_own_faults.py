@@ -18,7 +18,7 @@ FAULT = r"Wavelet's own code raised TypeError .* in wavelet\.\S+, line \d+\. The
 PLACES = {
     "gradient check": ("waves.microbatches.check.norm_of", next_token, {}),
     "check for skipping": ("waves.skipping.skipper.operators_of", next_token, {}),
-    "handler of an operator": ("waves.skipping.operators.Storage", contrastive, {}),
+    "handler of an operator": ("waves.skipping.token_wise.Storage", contrastive, {}),
     "verification of a microbatch": ("waves.microbatches.forward_verification.read_terms", next_token, {}),
     "verification of skipping": (
         "waves.microbatches.forward_verification.ForwardVerification.require_same_buffers",

@@ -54,7 +54,7 @@ from wavelet.waves.memory.interlock import Interlock, least_budget
 from wavelet.waves.memory.plan import BudgetError, Plan, at_least
 from wavelet.waves.memory.profile import Profile, model_print
 from wavelet.waves.memory.search import best_interlock, interlock_between
-from wavelet.waves.microbatches.check import CheckLimit
+from wavelet.waves.microbatches.check_runs import CheckLimit
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split, SplitRequest
 from wavelet.waves.microbatches.verdict import Verdict
