@@ -177,6 +177,29 @@ def test_the_library_does_not_load_the_tools():
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.strip() == b""
 
 
+DEFAULT_STEPS = """
+import sys, torch, wavelet.testing
+from tests.support.texts import Text, next_token, path_of, texts
+model = Text()
+with wavelet.testing.as_large_model():
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token) as engine:
+        engine.step(texts())
+assert path_of(engine.schedule) == "split skipping"
+print(*sys.modules)
+"""
+ON_DEMAND = (
+    *("engine.asynchronous", "engine.synchronous.budget", "engine.synchronous.inside", "waves.memory.plan"),
+    *("exchange.algorithms", "exchange.compression", "exchange.sync", "integrations", "jobs", "planning", "tools"),
+)
+
+
+def test_the_default_path_loads_no_asynchronous_rule_budget_or_strategy():
+    process = subprocess.run(
+        [sys.executable, "-c", DEFAULT_STEPS], capture_output=True, text=True, cwd=SOURCE.parent, check=True
+    )
+    assert not {f"wavelet.{name}" for name in ON_DEMAND}.intersection(process.stdout.split())
+
+
 def test_a_batch_on_one_rank_crosses_four_packages(large_models):
     crossed, model = set(), Text()
 

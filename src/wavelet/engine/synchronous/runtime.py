@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -35,8 +35,6 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.overlap.overlapper import FIRST_OVERLAPPED, Overlapper, WaitingBatch
 from wavelet.engine.synchronous.ranks.correction import DdpPeers
 from wavelet.engine.synchronous.ranks.peers import Peers
-from wavelet.engine.synchronous.ranks.rank_sync import ExchangePeers, RankSync
-from wavelet.engine.synchronous.ranks.sharded import ShardedPeers, Sharding
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.engine.synchronous.runner import Runner
 from wavelet.engine.synchronous.update import optimizer_step
@@ -45,11 +43,15 @@ from wavelet.engine.synchronous.update.batch_weight import BatchWeight
 from wavelet.engine.synchronous.update.closure import Closure
 from wavelet.engine.synchronous.update.updater import Updater
 from wavelet.exchange import ExchangeError, Share
-from wavelet.waves.memory.plan import Plan
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.turns import NoProgressError
+
+if TYPE_CHECKING:
+    from wavelet.engine.synchronous.ranks.rank_sync import RankSync
+    from wavelet.engine.synchronous.ranks.sharded import Sharding
+    from wavelet.waves.memory.plan import Plan
 
 
 class SynchronousRuntime(Runtime):
@@ -84,7 +86,9 @@ class SynchronousRuntime(Runtime):
         has_sequences = self._model.has_tokens or any(map(takes_mask, self._model.modules))
         self._may_need_corrections = has_sequences and self._model.device.type in ("cpu", "cuda")
         if options.exchange is not None:
-            self._ranks = RankSync(
+            from wavelet.engine.synchronous.ranks import rank_sync  # one rank does not load this, nor the next
+
+            self._ranks = rank_sync.RankSync(
                 self.exchange,
                 self._model,
                 optimizer,
@@ -98,7 +102,11 @@ class SynchronousRuntime(Runtime):
         self._updater = Updater(self._model, optimizer, options, self.exchange, self._ranks)
         self._runner = Runner(self._model, optimizer, self._device, self.exchange, options, waves)
         self._overlapper = Overlapper(self._runner, self._device, waves)
-        self._sharding = Sharding(self._model) if self._model.is_sharded else None
+        self._sharding: Sharding | None = None
+        if self._model.is_sharded:
+            from wavelet.engine.synchronous.ranks import sharded
+
+            self._sharding = sharded.Sharding(self._model)
         self._checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self._runner.auditor]
         if self._runner.planner is not None:
             self._checkers.append(self._runner.planner.meter)
@@ -518,9 +526,9 @@ class SynchronousRuntime(Runtime):
 
     def _peers(self, context: BatchContext, on_begin: Callable[[], None] | None, *, sends: bool) -> Peers:
         if self._sharding is not None:
-            return ShardedPeers(self._sharding, self._runner, context, on_begin)
+            return self._sharding.peers(self._runner, context, on_begin)
         if self._ranks is not None:
-            return ExchangePeers(self._ranks, context.batch, on_begin, sends=sends)
+            return self._ranks.peers(context.batch, on_begin, sends=sends)
         return DdpPeers(self._model, on_begin) if self._can_correct() else Peers(on_begin)
 
     def _begin_update(self, count: int) -> None:

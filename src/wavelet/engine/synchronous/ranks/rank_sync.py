@@ -73,6 +73,10 @@ class RankSync(ExchangeRuntime):
         exchange.attach(Setting.of(self))
         exchange.watch(self._describe, self._turns.fail)
 
+    def peers(self, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> ExchangePeers:
+        """Return the other ranks, as the attempts at one batch see them."""
+        return ExchangePeers(self, batch, on_begin, sends=sends)
+
     @property
     def on_complete(self) -> Callable[[Tensor], None] | None:
         """What to call with each complete gradient, if the exchange sends gradients during the backward."""

@@ -57,6 +57,10 @@ class Sharding:
         self._shard = next(parameter for parameter in model.parameters if hasattr(parameter, "device_mesh"))
         self.gathering = Gathering()
 
+    def peers(self, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None) -> ShardedPeers:
+        """Return the other ranks, as the attempts at one batch see them."""
+        return ShardedPeers(self, runner, context, on_begin)
+
     def on_any_rank(self, flag: bool) -> bool:
         """Vote. All ranks must call this equally often."""
         return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))

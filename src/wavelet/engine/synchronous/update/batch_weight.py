@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.ranks.rank_sync import RankSync
-from wavelet.engine.synchronous.ranks.sharded import Sharding
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.engine.synchronous.update.accumulated import Accumulated
 from wavelet.waves.batch.rows import Rows
+
+if TYPE_CHECKING:
+    from wavelet.engine.synchronous.ranks.rank_sync import RankSync
+    from wavelet.engine.synchronous.ranks.sharded import Sharding
 
 
 class BatchWeight:

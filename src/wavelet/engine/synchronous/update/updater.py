@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -15,9 +15,11 @@ from wavelet.devices.gradients import all_finite, divide_
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import LossScale
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.ranks.rank_sync import RankSync
 from wavelet.engine.synchronous.update import optimizer_step
 from wavelet.exchange import Exchange
+
+if TYPE_CHECKING:
+    from wavelet.engine.synchronous.ranks.rank_sync import RankSync
 
 
 class Updater:
