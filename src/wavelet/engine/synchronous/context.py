@@ -11,7 +11,7 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch.cost import elements_of
 from wavelet.waves.batch.features import is_readable_sequence
 from wavelet.waves.batch.layouts import Padding
-from wavelet.waves.batch.padding import padding_ids_of
+from wavelet.waves.batch.padding import Side, find_sides, padding_ids_of
 from wavelet.waves.batch.rows import Rows, fields_of, structure_of
 from wavelet.waves.refusal import Refusal
 
@@ -69,9 +69,19 @@ class BatchContext:
     def has_padded_features(self) -> bool:
         """Whether a mask or lengths show padding in a sequence of floats."""
         has_floats = any(map(is_readable_sequence, fields_of(self.batch).values()))  # which is far quicker to tell
-        return has_floats and bool(Padding(self.batch, self.padding_ids).features)
+        return has_floats and bool(self.padding.features)
 
     @cached_property
     def padding_ids(self) -> list[int]:
         """The token ids that may mean padding."""
         return padding_ids_of(self.model.modules)
+
+    @cached_property
+    def sides(self) -> list[Side]:
+        """The groups of its fields that are padded together."""
+        return find_sides(self.batch, self.padding_ids)
+
+    @cached_property
+    def padding(self) -> Padding:
+        """Its real tokens. A forward finds those of its own copy, which the loss may edit."""
+        return Padding(self.batch, self.padding_ids)

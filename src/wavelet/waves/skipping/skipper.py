@@ -10,7 +10,7 @@ linear layers compute 76 rows in the first forward, and at most 50 in the second
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -62,12 +62,14 @@ class SkipRequest(NamedTuple):
 
     Args:
         batch, rows: the batch, and its samples or why they cannot be told apart.
+        padding: returns that of the batch, for which the host may have to wait for a GPU.
         path: with the parts that the options allow.
         batch_number: at which a check would pass.
     """
 
     batch: Any
     rows: Rows | Refusal
+    padding: Callable[[], Padding]
     path: FastPath
     batch_number: int
 
@@ -98,11 +100,11 @@ class SkipRequest(NamedTuple):
 
     def real_share(self) -> float:
         """Return the share of its tokens that are not known to be padding."""
-        return Padding(self.batch, self.path.padding_ids).real_share()
+        return self.padding().real_share()
 
     def sharing_rows(self) -> list[int]:
         """Return two rows with a common prefix, if the batch has enough to share; otherwise none."""
-        return Padding(self.batch, self.path.padding_ids).sharing_rows() if PREFIXES in self.allowed else []
+        return self.padding().sharing_rows() if PREFIXES in self.allowed else []
 
 
 class _Forward(NamedTuple):

@@ -56,7 +56,7 @@ def _samples_to_try(choice: BatchChoice, context: BatchContext) -> Iterator[Rows
     """Yield samples with more padding. Each of several texts in a sample, as in multiple choice, is padded as a row."""
     batch = context.batch
     rows = context.rows if isinstance(context.rows, Rows) else Rows(batch, 1, lambda _: batch, is_aligned=False)
-    if sides := find_sides(batch, context.padding_ids) or choice.split.sides:
+    if sides := context.sides or choice.split.sides:
         yield from _few_and_then_all(rows, sides, choice)
         return
 

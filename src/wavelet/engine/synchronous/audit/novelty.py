@@ -12,7 +12,6 @@ from wavelet.devices.batches import parts_of
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.model import Model
-from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows, fields_of
 
 _WIDER = 2
@@ -32,12 +31,11 @@ def traits_of(context: BatchContext, choice: BatchChoice) -> set[str]:
         traits.add("a batch of one sample")
     if choice.omits_padding:
         fields = fields_of(context.batch)
-        sides = find_sides(context.batch, context.padding_ids)
-        for side in sides:
+        for side in context.sides:
             if side.padding(fields).any():
                 traits.update(f"{name} padded on the {'left' if side.left else 'right'}" for name in side.fills)
         # An empty text is taken for padding only beside a mask, or where earlier batches have shown the padding.
-        if any(side.has_empty_row(fields) for side in (*sides, *choice.split.sides) if side.width(fields)):
+        if any(side.has_empty_row(fields) for side in (*context.sides, *choice.split.sides) if side.width(fields)):
             traits.add("a text without tokens")
     return traits
 

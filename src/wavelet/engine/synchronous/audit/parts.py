@@ -15,8 +15,7 @@ import torch
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves import schedules
-from wavelet.waves.batch.layouts import Padding
-from wavelet.waves.batch.padding import find_sides, sample_lengths
+from wavelet.waves.batch.padding import sample_lengths
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.microbatches.microbatch import Microbatch
 from wavelet.waves.microbatches.splitter import weighted_split
@@ -113,8 +112,8 @@ def choice_for(part: AuditedPart, choice: BatchChoice, context: BatchContext) ->
 
 def _showing_skipped_tokens(context: BatchContext, rows: Rows, groups: list[list[int]]) -> list[list[int]]:
     """Order groups and their samples so that even the first two have padding, or else a common prefix."""
-    lengths = sample_lengths(rows, find_sides(rows.batch, context.padding_ids)).sum(1).tolist()
-    sharing = Padding(rows.batch, context.padding_ids).sharing_rows()
+    lengths = sample_lengths(rows, context.sides).sum(1).tolist()
+    sharing = context.padding.sharing_rows()
     ordered = []
     for group in groups:
         first = [sample for sample in sharing if sample in group] or group[:1]

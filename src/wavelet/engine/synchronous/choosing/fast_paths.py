@@ -106,7 +106,7 @@ class FastPaths:
         verdict = self.verdicts.get(context.kind)
         if verdict is None or PREFIXES not in verdict.allowed(verdict.confirmed):
             return None
-        return Padding(context.batch, context.padding_ids).prefixes()
+        return context.padding.prefixes()
 
     def check_if_due(self, context: BatchContext, retry: Retry) -> cost.Cost | None:
         """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
@@ -165,7 +165,7 @@ class FastPaths:
             is_audited=tuning.audit is not None,
             has_features=has_features,
         )
-        return SkipRequest(context.batch, context.rows, path, context.number)
+        return SkipRequest(context.batch, context.rows, lambda: context.padding, path, context.number)
 
     def _skips_features(self, context: BatchContext) -> bool:
         """A budget has not measured that, FSDP's ranks would not agree on it, and a failed batch must be repeatable."""
