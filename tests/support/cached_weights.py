@@ -7,11 +7,11 @@ from torch.nn.utils import parametrize
 
 from wavelet.engine.synchronous.features.interface import AttemptFeature
 from wavelet.waves.refusal import Feature
-from wavelet.waves.stored import Key, Stored
+from wavelet.waves.stored import Key, StoredRecord
 
 
 @dataclass
-class CacheVerdict(Stored):
+class CacheVerdict(StoredRecord):
     num_failures: Annotated[int, Key("failures")] = 0
 
 

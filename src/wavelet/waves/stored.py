@@ -1,9 +1,9 @@
 """The one way in which verdicts and records are saved with the engine.
 
-A dataclass derives from `Stored`, and gives each field that is saved a `Key`. So renaming a field keeps the format:
+A dataclass derives from `StoredRecord`, and gives each saved field a `Key`. So renaming a field keeps the format:
 
     @dataclass
-    class Visits(Stored):
+    class Visits(StoredRecord):
         num_batches: Annotated[int, Key("seen")] = 0
         layers: Annotated[set[str], Key("layers", NAMES, is_optional=True)] = field(default_factory=set)
 """
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypeVar, get_type_hints
 
 from wavelet.waves.refusal import refusal_from_state, refusal_to_state
 
-_Record = TypeVar("_Record", bound="Stored")
+_Record = TypeVar("_Record", bound="StoredRecord")
 
 
 class Conversion(NamedTuple):
@@ -40,8 +40,8 @@ class Key(NamedTuple):
     is_optional: bool = False
 
 
-class Stored:
-    """Saves the fields that have a `Key`. The entries of a field that is itself `Stored` stand beside the others."""
+class StoredRecord:
+    """Saves the fields that have a `Key`. The entries of a field that is itself a record stand beside the others."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""
@@ -97,11 +97,11 @@ def list_of(item: Conversion) -> Conversion:
     return Conversion(lambda values: list(map(item.save, values)), lambda saved: list(map(item.load, saved)))
 
 
-def _stored_fields(record_type: type) -> dict[str, Key | type[Stored]]:
+def _stored_fields(record_type: type) -> dict[str, Key | type[StoredRecord]]:
     fields = {}
     for name, hint in get_type_hints(record_type, include_extras=True).items():
         if hasattr(hint, "__metadata__"):
             fields[name] = hint.__metadata__[0]
-        elif Stored in getattr(hint, "__mro__", ()):
+        elif StoredRecord in getattr(hint, "__mro__", ()):
             fields[name] = hint
     return fields

@@ -35,7 +35,8 @@ PER_WEIGHT = 50
 """The work of reading one weight from memory and packing it for a product."""
 PER_OPERATOR = 1.3e6
 """The work that a thread of each wave could do, in a forward and its backward, while the host calls one operator.
-Cores do about 80 GFLOPS, and benchmarks/host_time finds nearly 20 microseconds, to which verifying adds a third."""
+Cores do about 80 GFLOPS, and benchmarks/overhead/host_time finds nearly 20 microseconds, to which verifying adds a
+third."""
 PER_REWRITTEN = 2.9e6
 """The same in a forward that skips tokens, for which that benchmark finds 30 microseconds more."""
 PER_BYTE = 800

@@ -13,7 +13,7 @@ from typing import Annotated
 
 from wavelet.waves.graph import Graph
 from wavelet.waves.refusal import Code, Refused, Scope
-from wavelet.waves.stored import Key, Stored
+from wavelet.waves.stored import Key, StoredRecord
 
 FIRST_RECHECK = 8
 """By then the weights have moved, so terms and adapters that start at zero have a gradient."""
@@ -34,7 +34,7 @@ _OUTSIDE_CHECKS = {"CtcLossBackward1": "CtcLossBackward0"}
 
 
 @dataclass
-class CheckSchedule(Stored):
+class CheckSchedule(StoredRecord):
     """The timing of one check for one kind of batch.
 
     Args:

@@ -16,7 +16,7 @@ from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.microbatches.coefficients import Form
 from wavelet.waves.microbatches.merging import MergeRules
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope
-from wavelet.waves.stored import LIST, NAMES, REFUSAL, Key, Stored, arguments_of, list_of
+from wavelet.waves.stored import LIST, NAMES, REFUSAL, Key, StoredRecord, arguments_of, list_of
 
 _FREE_RECHECKS = 2
 """How many times a failed batch is checked again at once. Later ones wait for 1, 2, 4, ... batches, so that a loss
@@ -28,7 +28,7 @@ _LONGEST_PAUSE = 64
 
 
 @dataclass(frozen=True)
-class Evidence(Stored):
+class Evidence(StoredRecord):
     """What the checks have shown. A check returns new evidence, which replaces the old only if the check passes.
 
     Args:
@@ -62,7 +62,7 @@ class Evidence(Stored):
 
 
 @dataclass
-class Setbacks(Stored):
+class Setbacks(StoredRecord):
     """The batches that were split and have then failed their verification.
 
     Args:
@@ -81,7 +81,7 @@ class Setbacks(Stored):
 
 
 @dataclass
-class Verdict(Stored):
+class Verdict(StoredRecord):
     """How batches of one kind may be split.
 
     Args:

@@ -18,9 +18,9 @@ LAUNCH = 10e-6
 """The host's seconds for calling an operator and launching its kernel. This is assumed: a launch alone takes some
 microseconds (https://modal.com/gpu-glossary/host-software/cuda-graph), and torch's dispatch adds as much."""
 REWRITTEN = 30e-6
-"""The host's further seconds for each operator of a forward that skips, as benchmarks/host_time measures them."""
+"""The host's further seconds for each operator of a forward that skips, from benchmarks/overhead/host_time."""
 MORE_LAUNCHES = 1.5
-"""How many times as many kernels skipping launches at most. benchmarks/gpu counts 1.1 to 1.4."""
+"""How many times as many kernels skipping launches at most. benchmarks/speed/gpu counts 1.1 to 1.4."""
 STALL = 2e-3
 """The seconds for which the GPU is assumed to idle because the host waits for it twice in a step."""
 _BACKWARD_COST = 2

@@ -11,7 +11,7 @@ from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.ledger import FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, TOKENS
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
-from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, Stored
+from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, StoredRecord
 
 GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 """The parts that are used only after a check has seen them at work."""
@@ -27,7 +27,7 @@ _WORKLOAD = Conversion(list, lambda saved: GpuWorkload(*saved) if saved else Non
 
 
 @dataclass
-class SkipVerdict(Stored):
+class SkipVerdict(StoredRecord):
     """Whether batches of one kind skip tokens, and with which further parts.
 
     Args:

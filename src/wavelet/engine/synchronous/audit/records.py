@@ -12,13 +12,13 @@ from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Feature, Refusal, Scope
 from wavelet.waves.schedules import Audit
-from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, Stored, arguments_of, list_of
+from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, StoredRecord, arguments_of, list_of
 
 _PROGRAM = Conversion(lambda program: sorted(program.names), Program)
 
 
 @dataclass
-class AuditRecord(Stored):
+class AuditRecord(StoredRecord):
     """The audits of one kind of batch.
 
     Args:

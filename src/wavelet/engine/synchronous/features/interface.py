@@ -24,7 +24,7 @@ from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.refusal import Feature, Refusal, refusal_for
 from wavelet.waves.schedules import Schedule
-from wavelet.waves.stored import Stored
+from wavelet.waves.stored import StoredRecord
 
 
 @dataclass
@@ -87,7 +87,7 @@ class AttemptFeature:
     """
 
     name: ClassVar[Feature]
-    verdict_type: ClassVar[type[Stored]] = Stored
+    verdict_type: ClassVar[type[StoredRecord]] = StoredRecord
     changes_forward = True
     is_checked = True
     bypasses_ddp = False

@@ -12,14 +12,14 @@ from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.memory.footprint import Footprint
 from wavelet.waves.refusal import Feature, Refusal, refusal_from_state, refusal_to_state
-from wavelet.waves.stored import NAMES, Key, Stored, arguments_of
+from wavelet.waves.stored import NAMES, Key, StoredRecord, arguments_of
 
 _WIDER = 2
 """How many times as large as in any checked call the samples must be to be checked again."""
 
 
 @dataclass
-class CallVerdict(Stored):
+class CallVerdict(StoredRecord):
     """What is known about one kind of call of one module.
 
     Args:

@@ -8,11 +8,11 @@ from typing import Annotated
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
 from wavelet.waves.refusal import Refusal
-from wavelet.waves.stored import REFUSAL, Key, Stored, arguments_of
+from wavelet.waves.stored import REFUSAL, Key, StoredRecord, arguments_of
 
 
 @dataclass
-class OverlapVerdict(Stored):
+class OverlapVerdict(StoredRecord):
     """The state of one kind of batch.
 
     Args:
