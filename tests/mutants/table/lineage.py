@@ -12,8 +12,23 @@ FIRST_MEETING = f"{TESTS}::test_a_real_token_that_first_meets_the_padding_of_ano
 OTHER_IDS = f"{TESTS}::test_a_layer_that_first_skips_by_other_ids_is_audited"
 RANGE = f"{TESTS}::test_a_range_that_first_includes_padding_is_audited"
 LOSES = "tests/waves/skipping/test_placement.py::test_an_operator_that_may_move_tokens_loses_their_placement"
+EQUAL_WIDTHS = "tests/waves/skipping/test_equal_widths.py"
 
 MUTANTS = [
+    Mutant(
+        "padding-second-mask",
+        "waves/batch/padding.py",
+        "fills |= _fills_of_masks(matrices, left)",
+        "pass",
+        f"{EQUAL_WIDTHS}::test_its_last_tokens_are_not_taken_for_padding[ids2+mask2-22]",
+    ),
+    Mutant(
+        "padding-last-token",
+        "waves/batch/padding.py",
+        "if fills[name] not in trusted:",
+        "if False:",
+        f"{EQUAL_WIDTHS}::test_nor_are_those_of_a_text_without_a_mask",
+    ),
     Mutant(
         "lineage-rows",
         LINEAGE,

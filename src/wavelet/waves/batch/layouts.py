@@ -24,7 +24,7 @@ from torch import Tensor
 from wavelet.devices.host import describes_samples, on_host, send
 from wavelet.waves.batch import sharing
 from wavelet.waves.batch.features import is_readable_sequence
-from wavelet.waves.batch.padding import Side, find_sides, may_be_mask
+from wavelet.waves.batch.padding import Side, find_sides, may_be_ids, may_be_mask
 from wavelet.waves.batch.rows import fields_of
 
 MASK = "attention_mask"
@@ -178,9 +178,9 @@ class Padding:
         self._unpadded_fields: list[Tensor] = []  # those of the encodings that have no padding at all
         self._given: tuple[Tensor, Tensor] | None = None  # the ids of the module that is running, and the real ones
         encodings = _encodings(batch)
-        self._has_several_encodings = sum(any(map(_may_be_ids, fields.values())) for fields in encodings) > 1
+        self._has_several_encodings = sum(any(map(may_be_ids, fields.values())) for fields in encodings) > 1
         for fields in encodings:
-            self._ids += filter(_may_be_ids, fields.values())
+            self._ids += filter(may_be_ids, fields.values())
             sides = find_sides(fields, padding_ids)
             for side in sides:
                 self._add(side, fields)
@@ -206,7 +206,7 @@ class Padding:
         if real is None:
             real = torch.ones_like(ids, dtype=torch.bool)
         is_of_batch = any(map(ids.equal, self._ids))
-        if min_shared is not None and _may_be_ids(ids):
+        if min_shared is not None and may_be_ids(ids):
             # Other ids, such as positions, may be equal in samples whose texts differ.
             is_text = has_padding or is_of_batch
             if is_text:
@@ -295,7 +295,7 @@ class Padding:
                 return real
         if masks:
             # The model may have made such ids itself, as zeros, for an encoding that has no such field.
-            may_be_made_up = not _may_be_ids(ids) and self._has_several_encodings
+            may_be_made_up = not may_be_ids(ids) and self._has_several_encodings
             return None if may_be_made_up else reduce(torch.logical_or, masks)
         # These ids are no field of the batch, but a run of a padding id at their edge still shows their padding.
         for (fill, left), is_only_padding in self._fills.items():
@@ -316,19 +316,12 @@ def without_edge_run(differs: Tensor, *, left: bool) -> Tensor:
 def _features_of(side: Side, fields: Mapping[str, Tensor]) -> list[Tensor]:
     """Return a side's sequences of floats. Beside token ids, a matrix of floats only has a weight for each token."""
     floats = {name: fields[name] for name in side.fills if is_readable_sequence(fields[name])}
-    has_ids = bool(floats) and any(_may_be_ids(fields[name]) for name in side.fills)
+    has_ids = bool(floats) and any(may_be_ids(fields[name]) for name in side.fills)
     return [field for name, field in floats.items() if field.dim() > 2 or not (has_ids or may_be_mask(name, field))]
 
 
 def _is_integer_matrix(field: Tensor) -> bool:
     return field.dim() == 2 and not field.is_floating_point() and field.dtype != torch.bool
-
-
-def _may_be_ids(field: Tensor) -> bool:
-    """Whether a tensor may hold token ids, unlike labels, which have negative entries, and masks."""
-    if field.dtype not in (torch.int32, torch.int64) or field.dim() != 2 or not field.numel():
-        return False
-    return bool(field.min() >= 0 and field.max() > 1)
 
 
 def _first_with_prefix(ids: Tensor, real: Tensor) -> Tensor:

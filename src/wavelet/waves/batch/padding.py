@@ -5,6 +5,7 @@
    tensor's value there is its *fill*.
 3. What is found here is a guess until the gradient check passes.
 4. A column is removed only if every tensor of the side holds its fill there, which is verified for each batch.
+5. Two texts may have one width by chance. Where the first is padded, the last token of the second is then no fill.
 
 For example, ``input_ids = [[5, 6, 7, 0], [8, 9, 0, 0]]`` and ``labels = [[6, 7, -100, -100], [9, 2, -100, -100]]`` form
 one side, padded on the right, with the fills 0 and -100. The rows have the lengths 3 and 2, so a microbatch of the
@@ -33,6 +34,8 @@ Fill = float | str | None
 
 _MIN_WIDTH = 2
 """A language model needs one column to predict from and one to predict. No narrower tensor has anything to trim."""
+_TELLING_POSITIONS, _TELLING_RUN = 8, 2
+"""No text has one token by chance at so many padded positions. Some must be adjacent, since all texts may end alike."""
 
 
 class Side(NamedTuple):
@@ -118,7 +121,9 @@ def find_sides(batch: Any, padding_ids: Sequence[int]) -> list[Side]:
     for name, tensor in fields.items():
         if _is_trimmable(tensor):
             groups.setdefault(tensor.shape[:2], {})[name] = tensor
-    found = (_find_side(group, padding_ids) or _side_with_lengths(group, fields) for group in groups.values())
+    found = (
+        _find_side(group, padding_ids) or _side_with_lengths(group, fields, padding_ids) for group in groups.values()
+    )
     sides = list(filter(None, found))
     return sorted(sides, key=lambda side: not any("mask" in name for name in side.fills))
 
@@ -195,8 +200,8 @@ def _find_side(group: Mapping[str, Tensor], padding_ids: Sequence[int]) -> Side 
     masks = {name: matrix for name, matrix in matrices.items() if may_be_mask(name, matrix)}
     attention_masks = {name: mask for name, mask in masks.items() if "attention_mask" in name}
 
-    # Each guess says where the real tokens are. A mask with "pad" in its name marks the padding instead.
-    guesses = [mask != (1 if "pad" in name else 0) for name, mask in (attention_masks or masks).items()]
+    # Each guess says where the real tokens are.
+    guesses = [mask != _hidden_value(name) for name, mask in (attention_masks or masks).items()]
     if not attention_masks:
         tokens = [matrix for name, matrix in matrices.items() if name not in masks and not matrix.is_floating_point()]
         guesses += [ids != fill for fill in (*padding_ids, IGNORED) for ids in tokens]
@@ -209,18 +214,27 @@ def _find_side(group: Mapping[str, Tensor], padding_ids: Sequence[int]) -> Side 
             is_padding = bool(attention_masks) or _has_no_gaps_or_empty_rows(real, lengths)
             if is_padding and int(lengths.min()) < width:
                 padded = _padding_mask(lengths, width, left)
-                return Side(_find_fills(group, list(attention_masks), padded, left), left)
+                return Side(_find_fills(group, list(attention_masks), padded, left, padding_ids), left)
     return None
 
 
-def _side_with_lengths(group: Mapping[str, Tensor], fields: Mapping[str, Tensor]) -> Side | None:
+def _side_with_lengths(
+    group: Mapping[str, Tensor], fields: Mapping[str, Tensor], padding_ids: Sequence[int]
+) -> Side | None:
     """Return how tensors of one shape (rows, width) are padded, if another of the batch's fields has their lengths."""
     name = find_lengths(group.values(), fields)
     if not name:
         return None
     width = next(iter(group.values())).size(1)
     padded = _padding_mask(on_host(fields[name]), width, left=False)
-    return Side(_find_fills(group, [], padded, left=False), left=False, length_field=name)
+    return Side(_find_fills(group, [], padded, False, padding_ids), left=False, length_field=name)
+
+
+def may_be_ids(field: Tensor) -> bool:
+    """Whether a tensor may hold token ids, unlike labels, which have negative entries, and masks."""
+    if field.dtype not in (torch.int32, torch.int64) or field.dim() != 2 or not field.numel():
+        return False
+    return bool(field.min() >= 0 and field.max() > 1)
 
 
 def may_be_mask(name: str, matrix: Tensor) -> bool:
@@ -233,7 +247,7 @@ def _has_no_gaps_or_empty_rows(real: Tensor, lengths: Tensor) -> bool:
 
 
 def _find_fills(
-    group: Mapping[str, Tensor], attention_masks: Sequence[str], padded: Tensor, left: bool
+    group: Mapping[str, Tensor], attention_masks: Sequence[str], padded: Tensor, left: bool, padding_ids: Sequence[int]
 ) -> dict[str, Fill]:
     """Return the fill of each tensor of a side, given where the side is padded and the names of its attention masks."""
     fills: dict[str, Fill] = {name: _find_fill(on_host(tensor), padded, left) for name, tensor in group.items()}
@@ -241,7 +255,48 @@ def _find_fills(
     for name in masked_ids & group.keys():
         if _is_real(group[name], fills[name], left)[padded].any():
             fills[name] = MASKED
+
+    matrices = {name: on_host(tensor) for name, tensor in group.items() if tensor.dim() == 2}
+    texts = {name: matrix for name, matrix in matrices.items() if "position" not in name and may_be_ids(matrix)}
+    num_sequences = len(texts) + len(group) - len(matrices)  # the others have features for each position
+    if num_sequences > 1:
+        fills |= _fills_of_masks(matrices, left)
+        known = [*padding_ids, *(fills[name] for name in masked_ids & group.keys())]
+        fills |= _instead_of_last_tokens(texts, fills, known, padded, left)
     return fills
+
+
+def _fills_of_masks(matrices: Mapping[str, Tensor], left: bool) -> dict[str, Fill]:
+    """Return them for the masks that may be another text's. What such a mask shows is real, wherever it is."""
+    fills: dict[str, Fill] = {}
+    for name, matrix in matrices.items():
+        if not may_be_mask(name, matrix):
+            continue
+        real = matrix != _hidden_value(name)
+        if "attention_mask" in name or _has_no_gaps_or_empty_rows(real, _row_lengths(real, left)):
+            fills[name] = _hidden_value(name)
+    return fills
+
+
+def _instead_of_last_tokens(
+    texts: Mapping[str, Tensor], fills: Mapping[str, Fill], known: Sequence[Fill], padded: Tensor, left: bool
+) -> dict[str, Fill]:
+    """Return other fills for the texts whose own is neither a ``known`` one, nor proven by holding all the padding."""
+    trusted = list(known)
+    if padded.sum() >= _TELLING_POSITIONS and padded.sum(1).max() >= _TELLING_RUN:
+        trusted += [fills[name] for name, ids in texts.items() if not _is_real(ids, fills[name], left)[padded].any()]
+    padding_ids = [fill for fill in trusted if isinstance(fill, int)]
+    others: dict[str, Fill] = {}
+    for name, ids in texts.items():
+        if fills[name] not in trusted:
+            last_tokens = ids[:, 0 if left else -1].tolist()
+            others[name] = max(padding_ids, key=last_tokens.count, default=0)
+    return others
+
+
+def _hidden_value(mask_name: str) -> int:
+    """A mask with "pad" in its name marks the padding, and any other the real tokens."""
+    return 1 if "pad" in mask_name else 0
 
 
 def _find_fill(field: Tensor, padded: Tensor, left: bool) -> float | None:
