@@ -1,7 +1,9 @@
 """What counts as the state of a loss, and what finding it may cost."""
 
+import array
 import collections
 import queue
+import threading
 import tracemalloc
 import types
 
@@ -104,6 +106,31 @@ def total_with_a_graph():
     return effect, lambda: meter.total.item()  # noqa: PLW0108
 
 
+def imported_in_the_function():
+    def effect(features):
+        from . import test_reach  # noqa: PLW0406
+
+        test_reach.num_forwards += 1
+        return 1 / test_reach.num_forwards
+
+    globals()["num_forwards"] = 0
+    return effect, lambda: num_forwards
+
+
+def rare_holders():
+    def effect(features):
+        sizes.append(len(features))
+        flags[0] += 1
+        for holder in (of_thread, meters[0], layer.weight):
+            holder.count += 1
+        return 1
+
+    sizes, flags, of_thread = array.array("d"), bytearray(1), threading.local()
+    meters, layer = numpy.array([types.SimpleNamespace()]), nn.Linear(1, 1)
+    of_thread.count = meters[0].count = layer.weight.count = 0
+    return effect, lambda: [*sizes, *flags, of_thread.count, meters[0].count, layer.weight.count]
+
+
 def long_history(kind):
     def make():
         def effect(features):
@@ -123,6 +150,7 @@ def long_history(kind):
     "make",
     [
         *(computed_name, object_of_a_library, module_outside_the_model, total_with_a_graph),
+        *(imported_in_the_function, rare_holders),
         *map(long_history, (list, collections.deque, dict)),
     ],
 )

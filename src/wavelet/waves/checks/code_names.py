@@ -54,12 +54,14 @@ class CodeNames:
 
     Args:
         globals, attributes: all of them.
+        imports: the names of the Python modules that it imports, without any leading dots.
         assigned: the attributes that it assigns or deletes.
         pairs: each attribute with the variable or attribute right before it.
     """
 
     globals: set[str] = field(default_factory=set)
     attributes: AttributeNames = field(default_factory=AttributeNames)
+    imports: set[str] = field(default_factory=set)
     assigned: AttributeNames = field(default_factory=AttributeNames)
     pairs: set[tuple[str, str]] = field(default_factory=set)
 
@@ -68,6 +70,7 @@ class CodeNames:
         self.globals |= other.globals
         self.attributes.update(other.attributes)
         self.assigned.update(other.assigned)
+        self.imports |= other.imports
         self.pairs |= other.pairs
 
 
@@ -80,7 +83,9 @@ def names_in(code: CodeType) -> CodeNames:
         if instruction.opname in _ONLY_COPY:
             continue
         name = _name_in(instruction)
-        if name and instruction.opname.endswith("_GLOBAL"):
+        if instruction.opname == "IMPORT_NAME":
+            names.imports.add(instruction.argval)
+        elif name and instruction.opname.endswith("_GLOBAL"):
             names.globals.add(name)
         elif name and instruction.opcode in dis.hasname:
             names.attributes.whole.add(name)

@@ -6,7 +6,7 @@ So all that `Reach` finds is restored together:
 
 1. Variables of closures, globals and attributes get their earlier objects back.
 2. Lists, dicts, sets and deques get their items back. One that is too large to copy loses what was appended.
-3. NumPy arrays get their values back, from the smallest on, as long as `MAX_BYTES` allows.
+3. Arrays get their values back, from the smallest on, as long as `MAX_BYTES` allows.
 4. The generators of Python, NumPy and torch get their states back.
 5. Tensors get their graphs back, but their values are not copied beforehand. Whoever watches the operators asks
    `LossState.holds` whether to log a write.
@@ -32,7 +32,7 @@ from wavelet._utils._torch.interception import without_modes
 from wavelet._utils._torch.tensors import storage_id
 from wavelet.waves.checks import places
 from wavelet.waves.checks.places import Place
-from wavelet.waves.checks.reach import UNSET, Named, Owner, Reach, own_attributes
+from wavelet.waves.checks.reach import FLAT_ARRAYS, UNSET, Named, Owner, Reach, own_attributes
 from wavelet.waves.module_contents import are_identical, is_same
 from wavelet.waves.module_tree import ModuleTree
 
@@ -122,7 +122,8 @@ def _arrays_within_bound(values: list[Named]) -> Iterator[Named]:
     """The arrays in one container count together, so that no part of a dataset is copied."""
     by_container: dict[str, list[Named]] = defaultdict(list)
     for named in values:
-        if type(named.value) is numpy.ndarray and named.value.flags.writeable:
+        kind = type(named.value)
+        if kind in FLAT_ARRAYS or (kind is numpy.ndarray and named.value.flags.writeable):
             by_container[named.name.partition("[")[0]].append(named)
     bytes_left = MAX_BYTES
     for arrays in sorted(by_container.values(), key=_bytes_of):
@@ -133,7 +134,7 @@ def _arrays_within_bound(values: list[Named]) -> Iterator[Named]:
 
 
 def _bytes_of(arrays: list[Named]) -> int:
-    return sum(array.nbytes for _, array in arrays)
+    return sum((memoryview(array) if type(array) in FLAT_ARRAYS else array).nbytes for _, array in arrays)
 
 
 def _changed_attributes(owner: Owner, saved: dict[str, Any]) -> Iterator[tuple[Place, Any]]:

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.tensors import base_of, has_storage, storage_id
 from wavelet._utils.text.warnings import ScheduleWarning, warn
-from wavelet.waves.checks.reach import CONTAINERS, UNSET, contents_of, own_attributes
+from wavelet.waves.checks.reach import CONTAINERS, FLAT_ARRAYS, UNSET, contents_of, dict_of, own_attributes
 from wavelet.waves.checks.user_code import is_installed
 from wavelet.waves.module_contents import is_same
 
@@ -70,8 +70,15 @@ def of_large_container(name: str, container: Any) -> Place:
     return Place(name, partial(_end_of, container), partial(_shorten, name, container), _are_same_ends)
 
 
-def of_array(name: str, array: numpy.ndarray[Any, Any]) -> Place:
-    """Return that of its values."""
+def of_array(name: str, array: Any) -> Place:
+    """Return that of the values in an array of NumPy or of the standard library."""
+    if type(array) in FLAT_ARRAYS:
+        return Place(
+            name,
+            lambda: array[:],
+            partial(array.__setitem__, slice(None)),
+            lambda first, second: bytes(first) == bytes(second),
+        )
     return Place(name, array.copy, partial(numpy.copyto, array), _have_same_bytes)
 
 
@@ -126,7 +133,7 @@ def _write_attribute(owner: Any, name: str, value: Any) -> None:
     is_slot = type(getattr(type(owner), name, None)) is MemberDescriptorType
     base: Any = type if is_class else object
     if not (is_class or is_slot):
-        _write_entry(object.__getattribute__(owner, "__dict__"), name, value)
+        _write_entry(dict_of(owner), name, value)
     elif value is UNSET:
         base.__delattr__(owner, name)
     else:

@@ -1,7 +1,7 @@
 """Finding the Python objects that a loss function can reach, by reading its code. Nothing is run.
 
-1. A function of the user's reaches its closure, its default arguments, its own attributes and the globals that its
-   code names. `UsersModules` says which functions and classes are the user's.
+1. A function of the user's reaches its closure, its default arguments, its own attributes, and the globals and imports
+   that its code names. `UsersModules` says which functions and classes are the user's.
 2. A module, a namespace, or an object, class or Python module of the user's, reaches the attributes that any reached
    code names. So a loss that is a method of a training script does not reach that script's data loader.
 3. A container reaches its items. One of the user's own class is such an object too.
@@ -20,9 +20,11 @@ For example, ``self.meter.add(loss)`` reaches ``self.meter``, the method ``add``
 from __future__ import annotations
 
 import argparse
+import array
 import heapq
 import random
 import sys
+import threading
 import traceback
 from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -50,6 +52,8 @@ from wavelet.waves.module_tree import ModuleTree
 
 CONTAINERS = (dict, list, set, deque)
 """The containers that can be written."""
+FLAT_ARRAYS = (array.array, bytearray)
+"""Those of the standard library, which can grow."""
 UNSET: Any = object()
 """Stands for a variable or an attribute that has no value."""
 MAX_ITEMS = 2**17
@@ -61,11 +65,11 @@ _MAX_LINKS = 4
 """How often one attribute is followed in a row of objects. A linked list has no container at which rule 7 ends it."""
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _ARRAYS_AND_GENERATORS = numpy.ndarray, numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator
-_NAMESPACES = SimpleNamespace, argparse.Namespace
+_NAMESPACES = SimpleNamespace, argparse.Namespace, threading.local
 _WRAP_CONTAINERS = UserDict, UserList, ChainMap
 _WRAPPED_CONTAINERS = AttributeNames({"data", "maps"})
 """The attributes in which those keep their items."""
-_HOLD_STATE = (*_ARRAYS_AND_GENERATORS, *_NAMESPACES, *_WRAP_CONTAINERS, *CONTAINERS, Iterator, tuple)
+_HOLD_STATE = (*_ARRAYS_AND_GENERATORS, *FLAT_ARRAYS, *_NAMESPACES, *_WRAP_CONTAINERS, *CONTAINERS, Iterator, tuple)
 """What a layer's forward may change, and a `Snapshot` does not look into."""
 _SAMPLED_ITEMS, _SAMPLED_DEPTH = 4, 3
 """How much of a library's containers is looked at to tell whether they hold only values. Their items are all alike."""
@@ -150,6 +154,11 @@ class Reach:
             self._is_users[id(kind)] = self.users.define(kind)
         return self._is_users[id(kind)]
 
+    def _is_users_object(self, value: Any) -> bool:
+        """The owner's own class may be Wavelet's, and only derive from the trainer that defines the loss."""
+        kinds = type(value).__mro__ if value is self._code.owner else (type(value),)
+        return any(map(self._is_users_class, kinds))
+
     def _visit(self, named: Named) -> None:
         name, value = named
         kind = type(value)  # ``isinstance`` would run the code of a proxy
@@ -167,13 +176,17 @@ class Reach:
         elif issubclass(kind, (ModuleType, type)):
             if self.users.define(value):
                 self._add_owner(named)
-        elif issubclass(kind, (nn.Module, *_NAMESPACES, *_WRAP_CONTAINERS)) or self._is_users_class(kind):
+        elif issubclass(kind, (nn.Module, *_NAMESPACES, *_WRAP_CONTAINERS)) or self._is_users_object(value):
             self._add_owner(named)
             if id(kind) not in self._seen:
                 self._pending.extend(_classes_of(kind))
         elif parts := _parts_of_callable(value):
             self._pending.extend(Named("self" if kind is MethodType else name, part) for part in parts)
-        elif not is_container and not issubclass(kind, Tensor):
+        elif issubclass(kind, Tensor):
+            self.owners.append(Owner(*named, self._names.assigned))
+        elif kind is numpy.ndarray and value.dtype == object and value.size * _ITEMS_PER_OBJECT <= self._items_left:
+            self._pending.append(Named(name, tuple(value.flat)))
+        elif not is_container:
             self._add_object_of_library(named)
 
     def _follow_function(self, function: FunctionType) -> None:
@@ -187,6 +200,7 @@ class Reach:
         num_known = len(self._names.attributes) + len(self._names.pairs)
         self._names.update(names)
         self._has_new_names |= len(self._names.attributes) + len(self._names.pairs) > num_known
+        self._pending.extend(_imported_modules(names.imports, function))
         for name in sorted(names.globals):
             self.global_names.append(Named(name, function.__globals__))
             self._pending.append(Named(name, function.__globals__.get(name)))
@@ -241,9 +255,9 @@ class Reach:
             if any(type(held[attribute]) not in _SCALARS for attribute in found):
                 # A layer may move state there from its parameters, as quantized ones do.
                 self._pending.extend(_attributes_of_parameters(owner))
-            children = child_table(owner.value)
-            for child in sorted(names.among(children.keys())):
-                self._pending.append(Named(f"{owner.name}.{child}", children[child]))
+            for members in (child_table(owner.value), parameter_table(owner.value)):
+                for member in sorted(names.among(members.keys())):
+                    self._pending.append(Named(f"{owner.name}.{member}", members[member]))
         elif any(owner.value is base for base in type(self._code.owner).__mro__):
             found.difference_update(self._code.postponed)
         for attribute in sorted(found):
@@ -282,12 +296,20 @@ def contents_of(cell: CellType) -> Any:
         return UNSET
 
 
+def dict_of(owner: Any) -> Any:
+    """Return its ``__dict__`` without running the user's ``__getattribute__``."""
+    kind = type(owner)
+    if issubclass(kind, type):
+        return type.__getattribute__(owner, "__dict__")
+    base = threading.local if issubclass(kind, threading.local) else object
+    return base.__getattribute__(owner, "__dict__")
+
+
 def own_attributes(owner: Any) -> Mapping[str, Any]:
     """Return what an object itself holds under names, in slots too. No property runs, and it may be no copy."""
     is_class = issubclass(type(owner), type)
-    base: Any = type if is_class else object
     try:
-        held: Mapping[str, Any] = base.__getattribute__(owner, "__dict__")
+        held: Mapping[str, Any] = dict_of(owner)
     except AttributeError:
         held = {}
     if is_class or not hasattr(type(owner), "__slots__"):
@@ -310,6 +332,15 @@ def _value_in(slot: MemberDescriptorType, owner: Any) -> Any:
 def _builtin_base(kind: type) -> Any:
     """Return the container of Python's from which a class derives. Its methods run no code of the user's."""
     return next(base for base in (*CONTAINERS, tuple) if issubclass(kind, base))
+
+
+def _imported_modules(imports: Iterable[str], function: FunctionType) -> Iterator[Named]:
+    """Yield the Python modules that a function may import. A name may be relative to any package above it."""
+    for name in sorted(imports):
+        packages = (function.__globals__.get("__package__") or "").split(".")
+        for depth in range(len(packages) + 1):
+            path = ".".join(filter(None, [*packages[:depth], name]))
+            yield Named(path, sys.modules.get(path))
 
 
 def _classes_of(kind: type) -> Iterator[Named]:
