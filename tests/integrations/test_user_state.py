@@ -11,7 +11,7 @@ from transformers import Trainer
 from tests.support.texts import WORDS, Text, assert_close, path_of, pooled, texts
 from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletStrategy
-from wavelet.integrations.transformers import WaveletMixin
+from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
 
 from .compare import assert_same_logs
 from .test_transformers import classes, classifier, trainer
@@ -107,13 +107,14 @@ def test_a_helper_object_advances_once_for_each_batch_which_still_skips(train, t
     assert "the loss changes" in schedule.reason
 
 
-def test_a_function_that_the_trainers_own_loss_calls_is_reached(tmp_path):
+@pytest.mark.parametrize("kind", [WaveletTrainer, type("InWaves", (WaveletMixin, Trainer), {})])
+def test_a_function_that_the_trainers_own_loss_calls_is_reached(kind, tmp_path):
     def loss(outputs, labels, num_items_in_batch=None):
         sizes.append(len(labels))
         return F.cross_entropy(outputs.logits, labels)
 
     sizes = []
-    made = trainer(type("InWaves", (WaveletMixin, Trainer), {}), tmp_path, classifier(), classes(20))
+    made = trainer(kind, tmp_path, classifier(), classes(20))
     made.compute_loss_func = loss
     made.train()
     assert sizes == [8, 8, 4] * 2
@@ -145,6 +146,27 @@ def test_the_reason_names_a_metric_whose_value_the_step_uses(tmp_path):
             return F.cross_entropy(scores, batch["classes"]) * (2 - self.accuracy(scores, batch["classes"]))
 
     assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, kind=UsesMetric).reason
+
+
+@pytest.mark.parametrize("first_step", [0, 3])
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda module: module.accuracy.fp.sum() / 12,
+        lambda module: module.accuracy.update_count,
+        lambda module: module.log("wrong", module.accuracy.fp) or 1,
+    ],
+    ids=["state", "count", "logged state"],
+)
+@pytest.mark.filterwarnings("ignore:You called `self.log")
+def test_a_step_that_reads_the_state_of_a_metric_finds_its_update_there(read, first_step, tmp_path):
+    class ReadsState(Module):
+        def training_step(self, batch, index):
+            scores = pooled(self.model, batch)
+            self.accuracy.update(scores, batch["classes"])
+            return F.cross_entropy(scores, batch["classes"]) / (1 + (read(self) if index >= first_step else 0))
+
+    assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, kind=ReadsState).reason
 
 
 def test_an_abandoned_attempt_leaves_no_edit_in_the_batch(tmp_path):

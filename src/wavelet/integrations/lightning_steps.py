@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
@@ -16,7 +17,7 @@ from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices.gradients import Gradients, add_, give_gradients, take_gradients
 from wavelet.engine.common.step import FinishedStep
 from wavelet.integrations.gradient import ToolGradient
-from wavelet.integrations.recording import Recording
+from wavelet.integrations.recording import Recording, StaleState
 from wavelet.waves.checks.user_code import UserCode
 
 _LOGGING = ("log", "log_dict")
@@ -86,24 +87,32 @@ class LightningSteps:
     def _compute(self, args: tuple[Any, ...], batch: Any, recording: Recording) -> Any:
         module = self._module
         with ExitStack() as stack:
-            logging = {name: recording.postponed(name, getattr(module, name)) for name in _LOGGING}
+            logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
             stack.enter_context(replaced_attributes(module, **logging))
             # A forward that skips may change no module. In any other whole batch the step may use a metric's value.
             if not recording.is_whole or self.engine.runtime.is_skipping:
                 metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
-                for metric, calls in [(each, self._stand_ins(path, each, recording)) for path, each in metrics]:
+                for metric, calls in [(each, self._stand_ins(path, each, recording, stack)) for path, each in metrics]:
                     stack.enter_context(replaced_attributes(metric, **calls))
             with module.trainer.precision_plugin.train_step_context():
                 return module.training_step(batch, *args)
 
-    def _stand_ins(self, path: str, metric: nn.Module, recording: Recording) -> dict[str, Any]:
+    def _stand_ins(self, path: str, metric: nn.Module, recording: Recording, stack: ExitStack) -> dict[str, Any]:
         names = "forward", "update", "compute", "reset"
         if self._gradient.is_measuring:
             clone = copy.deepcopy(metric)
             return {name: getattr(clone, name) for name in names}
         if self._gradient.is_forced:  # it cannot fall back to the whole batch if the step uses a metric's value
             return {}
-        return {name: recording.postponed(f"{path}.{name}", getattr(metric, name)) for name in names}
+
+        def postpone(name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            for member in metric.modules():
+                if isinstance(member, Metric):
+                    stale = dict.fromkeys([*member._defaults, "_update_count"], StaleState())
+                    stack.enter_context(replaced_attributes(member, **stale))
+            return recording.postponed(f"{path}.{name}", method)(*args, **kwargs)
+
+        return {name: partial(postpone, name, getattr(metric, name)) for name in names}
 
 
 def _norm(parameters: list[Tensor]) -> Tensor:

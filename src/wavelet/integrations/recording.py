@@ -36,6 +36,15 @@ class Pending:
         cls()._refuse()
 
 
+class StaleState(Pending):
+    """Stands in for the state of a metric whose update is postponed. Any use of it keeps the batch whole."""
+
+    __eq__ = __ne__ = __hash__ = __len__ = __int__ = __index__ = __mod__ = __floordiv__ = Pending._refuse
+
+    def __getattr__(self, name: str) -> NoReturn:
+        self._refuse()
+
+
 class _Call(NamedTuple):
     name: str
     function: Callable[..., Any]
@@ -75,13 +84,21 @@ class Recording:
 
         return record
 
+    def postponed_log(self, name: str, function: Callable[..., Any]) -> Callable[..., None]:
+        """Do the same for a function that returns nothing."""
+
+        def record(*args: Any, **kwargs: Any) -> None:
+            self.postponed(name, function)(*args, **kwargs)
+
+        return record
+
     def end_with(self, result: Any) -> None:
         """Record what the forward returns, so that `replay` returns it for the whole batch."""
         self._calls.append(_Call("result", lambda merged: merged, ([result], {}), Pending()))
 
     def _as_it_is_now(self, value: Any) -> Any:
         """The step may go on to write to it, as in ``self.log("first term", loss); loss += penalty``."""
-        if not isinstance(value, Tensor):
+        if not isinstance(value, (Tensor, StaleState)):  # the latter refuses to be copied
             return value
         copied = value.detach().clone()
         if value.requires_grad and not value.dim():

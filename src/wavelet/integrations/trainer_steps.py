@@ -221,7 +221,7 @@ class TrainerSteps:
                     kwargs = self._as_mean(whole, inputs, kwargs, recording)
                 stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, metrics))
             for name in filter(partial(hasattr, trainer), _LOGGING):
-                stack.enter_context(replaced(trainer, name, recording.postponed(name, getattr(trainer, name))))
+                stack.enter_context(replaced(trainer, name, recording.postponed_log(name, getattr(trainer, name))))
             with trl.without_switching_checkpointing(trainer), trainer.compute_loss_context_manager():
                 return compute_loss(copy.copy(inputs), **kwargs)
 
