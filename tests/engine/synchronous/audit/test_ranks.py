@@ -24,7 +24,7 @@ def on_ranks(rank, size, is_ddp):
     del model.unused
     wrapped = nn.parallel.DistributedDataParallel(model) if is_ddp else model
     with (
-        mock.patch("wavelet.engine.synchronous.audit.auditor.warn"),
+        mock.patch("wavelet.engine.synchronous.audit.baseline.warn"),
         wavelet.Wavelet(wrapped, None, late_mixup(now), audit=1) as engine,
     ):
         for step in range(2):
@@ -64,7 +64,7 @@ def on_shards(rank, size, options, has_fault):
     for module in (*model.layers, model):
         fully_shard(module)
     with (
-        mock.patch("wavelet.engine.synchronous.audit.auditor.warn") as warn,
+        mock.patch("wavelet.engine.synchronous.audit.baseline.warn") as warn,
         mock.patch.object(rows.TokenRows, "unpacked", rows.TokenRows.unpacked),
         wavelet.Wavelet(model, None, of_step(lambda: step * (not has_fault), rank), **options) as engine,
     ):
