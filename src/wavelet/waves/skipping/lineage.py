@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.utils.weak import WeakIdKeyDictionary
 
-from wavelet._utils._torch.tensors import base_of, is_custom_operator
+from wavelet._utils._torch.tensors import base_of, is_custom_operator, without_dispatch_modes
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.operator_observer import has_own_storage, written_by
 from wavelet.waves.skipping.arguments import operators_named
@@ -283,9 +283,10 @@ class Lineage:
         """Return the first layout, unless it would skip a real token of another text at the same positions."""
         if (layout, other) in self.unions:
             return self.unions[layout, other]
-        if not layout.skips_tokens_of(other):
-            return layout
-        self.unions[layout, other] = layout.joined_with(other)
+        with without_dispatch_modes():  # selective checkpointing would miss these operators when it recomputes
+            if not layout.skips_tokens_of(other):
+                return layout
+            self.unions[layout, other] = layout.joined_with(other)
         return self.unions[layout, other]
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet._utils.blame import delegate
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.program import calling_line
@@ -55,9 +56,10 @@ class PaddingUses:
 
     def name_of_text(self, call: str, ids: Tensor) -> str:
         """Return the name of the first call that has looked up these ids, since all such calls have one padding."""
-        for name, earlier in self._texts:
-            if ids.equal(earlier):
-                return name
+        with without_dispatch_modes():  # selective checkpointing must see the same operators when it recomputes
+            for name, earlier in self._texts:
+                if ids.equal(earlier):
+                    return name
         self._texts.append((call, ids))
         return call
 
