@@ -76,7 +76,7 @@ def test_rounding_in_which_a_fault_could_hide_keeps_the_batch_whole():
 def test_the_check_of_a_module_accepts_what_other_rounding_does_too():
     model = Amplifier(gain=2000)
     with attempting(model) as attempt:
-        with attempt.forward(None):
+        with attempt.forward(None, ()):
             value = contrast(model(samples()))
         value.backward()
     assert attempt.ran
@@ -88,7 +88,7 @@ def test_the_check_of_a_module_accepts_what_other_rounding_does_too():
 def test_the_check_of_a_module_refuses_a_coupling_of_the_same_size():
     model = Amplifier(coupling=2000 * LAST_BIT)
     refusal = pytest.raises(Refused, match="depend on the other samples")
-    with attempting(model) as attempt, refusal, attempt.forward(None):
+    with attempting(model) as attempt, refusal, attempt.forward(None, ()):
         model(samples())
 
 

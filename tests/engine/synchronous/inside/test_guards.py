@@ -82,7 +82,7 @@ def usual_loss(encoder):
 
 def run_inside(encoder, loss=usual_loss, known=None, **options):
     with attempting(encoder, known, **options) as attempt:
-        with attempt.forward(None):
+        with attempt.forward(None, ()):
             value = loss(encoder)
         value.backward()
         attempt.verify()

@@ -167,10 +167,6 @@ class InsideModules(AttemptFeature):
         schedule = replace(schedule, trimmed=schedule.trimmed or self.is_trimmed, kept=fmean(self.kept_shares or [1.0]))
         if not self.ran:
             return schedule
-        first, *others = dict.fromkeys(name for name, _ in self.ran)
-        modules = repr(first) if first else "the model"
-        if others:
-            modules += f" and {len(others)} more"
         order = schedules.inside_modules(self.ran, torch.get_num_threads(), sharded=self.model.is_sharded)
         return replace(
             schedule,
@@ -178,8 +174,14 @@ class InsideModules(AttemptFeature):
             microbatches=order.microbatches,
             waves=order.waves,
             actions=order.actions,
-            reason=f"{schedule.reason}; the budget needs microbatches inside {modules}",
+            reason=f"{schedule.reason}; the budget needs microbatches inside {self.describe()}",
         )
+
+    def describe(self) -> str:
+        """Name the modules that have run as microbatches."""
+        first, *others = dict.fromkeys(name for name, _ in self.ran)
+        described = repr(first) if first else "the model"
+        return f"{described} and {len(others)} more" if others else described
 
     def _end_forward(self) -> None:
         self._loss_context = None
