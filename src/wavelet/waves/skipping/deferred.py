@@ -16,12 +16,7 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from wavelet._utils._torch.tensors import (
-    tree_map_only,
-    version_of,
-    without_subclass_overrides,
-    wrapper_of,
-)
+from wavelet._utils._torch.tensors import tree_map_only, version_of, without_subclass_overrides, wrapper_of
 from wavelet._utils.blame import delegate
 from wavelet.waves.ledger import TOKENS
 from wavelet.waves.refusal import Code, Feature, Refused

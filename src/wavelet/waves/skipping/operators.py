@@ -36,24 +36,11 @@ from wavelet.devices.host import send
 from wavelet.devices.quantized import has_packed_weight
 from wavelet.waves.batch.layouts import MIN_SHARED, Layout, Padding
 from wavelet.waves.kernels.registry import multiply
-from wavelet.waves.ledger import (
-    FUSED_HEADS,
-    NEEDS_SKIPPED,
-    PACKED_ATTENTION,
-    PREFIXES,
-    QUANTIZED,
-    SELECTION,
-    Ledger,
-)
+from wavelet.waves.ledger import FUSED_HEADS, NEEDS_SKIPPED, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, Ledger
 from wavelet.waves.operator_observer import is_write
 from wavelet.waves.refusal import Code
 from wavelet.waves.skipping import arranging, counting, experts, long_sums, quantized
-from wavelet.waves.skipping.arguments import (
-    ARITHMETIC,
-    copies_when_indexing,
-    is_full_slice,
-    operators_named,
-)
+from wavelet.waves.skipping.arguments import ARITHMETIC, copies_when_indexing, is_full_slice, operators_named
 from wavelet.waves.skipping.arranged import Arranged, Memo
 from wavelet.waves.skipping.deferred import Deferred, Storage, computed
 from wavelet.waves.skipping.fused import FusedCall, PerToken

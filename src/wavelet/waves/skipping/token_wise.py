@@ -18,10 +18,7 @@ from torch.nn import functional as F
 from wavelet._utils._torch.tensors import version_of
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.kernels.dropout import Mask
-from wavelet.waves.ledger import (
-    DROPOUT,
-    Ledger,
-)
+from wavelet.waves.ledger import DROPOUT, Ledger
 from wavelet.waves.skipping.arguments import (
     ADDITIONS,
     ARITHMETIC,

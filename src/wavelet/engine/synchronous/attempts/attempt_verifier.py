@@ -10,9 +10,7 @@ from wavelet._utils._torch.collectives import has_other_ranks, noticing_collecti
 from wavelet.devices.host import Alarms
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.features.interface import (
-    FinishedForward,
-)
+from wavelet.engine.synchronous.features.interface import FinishedForward
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.graph import Graph
 from wavelet.waves.microbatches.forward_verification import ForwardVerification

@@ -27,9 +27,7 @@ from wavelet.engine.synchronous.attempts.attempt_verifier import AttemptVerifier
 from wavelet.engine.synchronous.attempts.earlier import EarlierGradients
 from wavelet.engine.synchronous.attempts.shares import Shares
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.features.interface import (
-    FinishedForward,
-)
+from wavelet.engine.synchronous.features.interface import FinishedForward
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers

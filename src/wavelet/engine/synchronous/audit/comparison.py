@@ -31,11 +31,7 @@ from wavelet.engine.synchronous.audit.baseline import (
     inconclusive_if_it_raises,
 )
 from wavelet.engine.synchronous.audit.more_padding import fault_with_more_padding
-from wavelet.engine.synchronous.audit.outcome import (
-    BatchOutcome,
-    keeps_numbers,
-    unequal_kept_values,
-)
+from wavelet.engine.synchronous.audit.outcome import BatchOutcome, keeps_numbers, unequal_kept_values
 from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.audit.runs import NotFinite, candidate_for, run_candidate
 from wavelet.engine.synchronous.choosing.choice import BatchChoice

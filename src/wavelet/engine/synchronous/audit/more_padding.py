@@ -20,9 +20,7 @@ from wavelet.engine.synchronous.audit.baseline import Baseline, Difference, Inco
 from wavelet.engine.synchronous.audit.runs import candidate_for, run_candidate
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.interface import (
-    Rerun,
-)
+from wavelet.engine.synchronous.features.interface import Rerun
 from wavelet.waves.batch.padding import Side, find_sides
 from wavelet.waves.batch.rows import Rows, fields_of, map_fields
 from wavelet.waves.checks.more_padding import LEAST_GRADIENT, fully_trimmed, with_more_padding

@@ -23,9 +23,7 @@ from wavelet.engine.synchronous.audit.logits import reusing_gradients
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_attributes, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.features.interface import (
-    Rerun,
-)
+from wavelet.engine.synchronous.features.interface import Rerun
 from wavelet.engine.synchronous.loss import precision_of_checks, run_loss
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.correction import LocalPeers

@@ -39,9 +39,7 @@ from wavelet.engine.synchronous.budget.resting import Resting
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.interface import (
-    RecomputedBlocks,
-)
+from wavelet.engine.synchronous.features.interface import RecomputedBlocks
 from wavelet.engine.synchronous.features.rewritten import fast_path_among
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model

@@ -10,10 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from wavelet.engine.synchronous.features.interface import (
-    AttemptFeature,
-    Rerun,
-)
+from wavelet.engine.synchronous.features.interface import AttemptFeature, Rerun
 from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.waves import schedules
 from wavelet.waves.ledger import Ledger

@@ -22,10 +22,7 @@ from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.fast_paths import FastPaths, is_lasting
 from wavelet.engine.synchronous.choosing.shortcuts import MAX_KINDS, Shortcuts
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.interface import (
-    AttemptFeature,
-    SecondWave,
-)
+from wavelet.engine.synchronous.features.interface import AttemptFeature, SecondWave
 from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
 from wavelet.engine.synchronous.loss import is_autocast, precision_of_checks

@@ -35,10 +35,7 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices import Device
 from wavelet.engine.synchronous.caches import caches_in
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.interface import (
-    AttemptFeature,
-    Rerun,
-)
+from wavelet.engine.synchronous.features.interface import AttemptFeature, Rerun
 from wavelet.engine.synchronous.features.rewritten import fast_path_among
 from wavelet.engine.synchronous.inside import independence
 from wavelet.engine.synchronous.inside.assembly import Assembly

@@ -18,9 +18,7 @@ from wavelet.engine.synchronous.attempts.attempt import Workspace
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, differences, kept
 from wavelet.engine.synchronous.audit.runs import buffers_of, projection_of, traceless
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.features.interface import (
-    Rerun,
-)
+from wavelet.engine.synchronous.features.interface import Rerun
 from wavelet.engine.synchronous.loss import run_loss
 from wavelet.engine.synchronous.overlap.batches import ChosenBatch, OverlappedBatches
 from wavelet.engine.synchronous.ranks.correction import LocalPeers

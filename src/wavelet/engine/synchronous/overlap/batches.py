@@ -21,10 +21,7 @@ from wavelet.devices.streams import Streams
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.earlier import EarlierGradients
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
-from wavelet.engine.synchronous.features.interface import (
-    FinishedForward,
-    PlannedFeature,
-)
+from wavelet.engine.synchronous.features.interface import FinishedForward, PlannedFeature
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
 from wavelet.waves import schedules

@@ -17,9 +17,7 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.gradients import Gradients, add_, give_gradients, multiply_, take_gradients
 from wavelet.devices.host import Alarms
 from wavelet.engine.synchronous.attempts.attempt import Attempt
-from wavelet.engine.synchronous.features.interface import (
-    Rerun,
-)
+from wavelet.engine.synchronous.features.interface import Rerun
 from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.request import GradientRequest
