@@ -13,6 +13,20 @@ def test_every_step_is_the_plain_loops_and_most_programs_take_a_fast_path(large_
     assert_most_are_fast([compare_through("own_loop", seed) for seed in every_nth(3, range(36))])
 
 
+@pytest.mark.parametrize(
+    ("front_end", "seed"),
+    [
+        pytest.param("trainer", 69, id="state in the Trainer"),
+        pytest.param("lightning", 146, id="state in Lightning"),
+        pytest.param("accelerate", 3, id="state in Accelerate"),
+        pytest.param("own_loop", 392, id="frozen queries as wide as a text"),
+        pytest.param("own_loop", 952, id="growing padding in 16 bits"),
+    ],
+)
+def test_so_it_is_in_programs_that_version_0_4_0_gets_wrong(front_end, seed, large_models):
+    assert_most_are_fast([compare_through(front_end, seed)])
+
+
 @pytest.mark.parametrize("front_end", ["trainer", "lightning", "accelerate"])
 def test_so_it_is_through_each_tool(front_end, large_models, every_nth):
     assert_most_are_fast([compare_through(front_end, seed) for seed in every_nth(3, range(1, 37))])
