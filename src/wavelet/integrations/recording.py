@@ -17,14 +17,16 @@ from torch import Tensor, nn
 from wavelet._utils._torch.tensors import version_of
 from wavelet.devices import map_tensors
 from wavelet.waves.outputs import SHAPES, is_cache
-from wavelet.waves.refusal import Code, Refused
+from wavelet.waves.refusal import Code, Refusal, Refused
+
+_USES_METRIC = Refusal(Code.OUTPUT, "the step uses the value of a metric")
 
 
 class Pending:
     """The result of a postponed call. It can be passed to a later one; any other use keeps the batch whole."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise Refused(Code.OUTPUT, "the step uses the value of a metric")
+        raise Refused(*_USES_METRIC)
 
     __bool__ = __float__ = __str__ = __format__ = __getitem__ = __iter__ = _refuse
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
@@ -98,7 +100,9 @@ class Recording:
 
     def _as_it_is_now(self, value: Any) -> Any:
         """The step may go on to write to it, as in ``self.log("first term", loss); loss += penalty``."""
-        if not isinstance(value, (Tensor, StaleState)):  # the latter refuses to be copied
+        if isinstance(value, StaleState):
+            raise Refused(*_USES_METRIC)
+        if not isinstance(value, Tensor):
             return value
         copied = value.detach().clone()
         if value.requires_grad and not value.dim():
