@@ -340,7 +340,7 @@ def install(patch):
 
     patch.setattr("wavelet.waves.turns.threading", Threading())
     patch.setattr("wavelet.engine.asynchronous.setup.make_device", Cuda)
-    patch.setattr("wavelet.engine.synchronous.runtime.make_own_device", lambda device: Cuda(device, 1, "auto"))
+    patch.setattr("wavelet.engine.synchronous.core.make_own_device", lambda device: Cuda(device, 1, "auto"))
     patch.setattr("wavelet.waves.memory.heap.torch", Torch())
     for module in ("recorders", "blocks"):
         patch.setattr(f"wavelet.waves.memory.{module}.record_heap", GpuHeapRecord)

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.support.logs import Log
 from tests.support.texts import assert_close, assert_plain, gradients, path_of
-from wavelet.engine.synchronous.runtime import SynchronousRuntime
+from wavelet.engine.synchronous.core import EngineCore
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.padding import find_sides
 
@@ -116,14 +116,14 @@ def test_labels_are_not_taken_for_lengths(features):
 
 def test_features_are_skipped_only_in_a_batch_that_can_be_repeated(monkeypatch):
     """That is so on several ranks, unless the model takes a mask, which makes them prepare for a correction."""
-    describe = SynchronousRuntime._context
+    describe = EngineCore.context
 
     def describe_as_sent(*args, **kwargs):
         context = describe(*args, **kwargs)
         context.can_repeat = False
         return context
 
-    monkeypatch.setattr(SynchronousRuntime, "_context", describe_as_sent)
+    monkeypatch.setattr(EngineCore, "context", describe_as_sent)
     model = Encoder()
     with wavelet.Wavelet(model, None, masked_loss, **WHOLE) as engine:
         assert_plain(engine, model, masked_loss, series(), path="whole")

@@ -212,7 +212,7 @@ class ReplicaRuntime(Runtime):
         steps = self._rounds.count_part(task.hyper_parameters)
         wave.submit(task, here=here)
         if steps:
-            self._step_scheduler()
+            self._scheduling.step()
 
     def _finish_alone(self, task: WaveTask, before: RandomState) -> None:
         """Wait for a batch that sets up lazy state or compiles, and check that its backward drew no random numbers."""
@@ -387,7 +387,7 @@ class ReplicaRuntime(Runtime):
         for index, hyper_parameters in self._rounds.updates_left(self._read_at_flush, self._lifecycle.wait):
             self._waves[index].close_round(hyper_parameters)
             self._lifecycle.check()
-            self._step_scheduler()
+            self._scheduling.step()
 
         def settle() -> None:
             self._rule.newest = self.exchange.settle()

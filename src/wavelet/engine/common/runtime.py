@@ -25,6 +25,28 @@ if TYPE_CHECKING:
 _Self = TypeVar("_Self", bound="Runtime")
 
 
+class Scheduling:
+    """Steps the learning rate's scheduler, if there is one, and notices a loop that steps it too."""
+
+    def __init__(self, optimizer: Optimizer, scheduler: Any) -> None:
+        self._optimizer = optimizer
+        self._scheduler = scheduler
+        self._step_count: int | None = None
+
+    def step(self) -> None:
+        """Follow an update."""
+        for optimizer in members(self._optimizer):
+            mark_stepped(optimizer)
+        if self._scheduler is not None:
+            check_scheduler(self._scheduler, self._step_count)
+            self._scheduler.step()
+            self._step_count = getattr(self._scheduler, "_step_count", None)
+
+    def note_loaded(self) -> None:
+        """Accept the count of steps that a loaded state has."""
+        self._step_count = None
+
+
 class Runtime(ABC):
     """Trains one model under one update rule. Methods that `wavelet.Wavelet` also has are documented there.
 
@@ -39,7 +61,7 @@ class Runtime(ABC):
     def __init__(self, model: nn.Module, optimizer: Optimizer, scheduler: Any, options: Options) -> None:
         self.model, self.optimizer, self.scheduler, self.options = model, optimizer, scheduler, options
         self.update, self.accumulate = options.update, options.settings.accumulate
-        self._scheduled: int | None = None
+        self._scheduling = Scheduling(optimizer, scheduler)
 
     @abstractmethod
     def step(self, batch: Any) -> Step: ...
@@ -141,11 +163,3 @@ class Runtime(ABC):
             self.close()
         else:
             self.abandon(error)
-
-    def _step_scheduler(self) -> None:
-        for optimizer in members(self.optimizer):
-            mark_stepped(optimizer)
-        if self.scheduler is not None:
-            check_scheduler(self.scheduler, self._scheduled)
-            self.scheduler.step()
-            self._scheduled = getattr(self.scheduler, "_step_count", None)

@@ -1,0 +1,210 @@
+"""What the calls of a synchronous engine share: its parts, its count of batches, and whether it is still usable."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet._utils.fabric import allowing_any_backward
+from wavelet.devices import make_own_device, tensors_in
+from wavelet.devices.host import host_copies
+from wavelet.engine.common.calls import OneCall
+from wavelet.engine.common.meeting import meet_ranks
+from wavelet.engine.common.options import Options
+from wavelet.engine.common.step import FinishedStep, Step
+from wavelet.engine.common.validation import check_inside_model
+from wavelet.engine.synchronous.attempts.shares import Shares
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.correction import DdpPeers
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.synchronous.runner import Runner
+from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.synchronous.update.updater import Updater
+from wavelet.exchange import ExchangeError
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.skipping.masks import takes_mask
+from wavelet.waves.turns import NoProgressError
+
+if TYPE_CHECKING:
+    from wavelet.engine.synchronous.ranks.rank_sync import RankSync
+    from wavelet.engine.synchronous.ranks.sharded import Sharding
+
+
+class EngineCore:
+    """Builds the parts, guards each call, and describes each batch to the `Runner`.
+
+    Attributes:
+        ranks, sharding: the other ranks, under an exchange or under FSDP2.
+        hooks: removes at the end what the engine has registered on the optimizer.
+        has_stepped, uses_backward: which of the two calls the user's loop has made.
+    """
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer, options: Options, waves: int) -> None:
+        self.optimizer = optimizer
+        self.options = options
+        self.model = Model(model, optimizer, compile=options.compile)
+        self.device = make_own_device(self.model.device)
+        self.calls = OneCall()
+        self.hooks = ExitStack()
+        if self.model.device.type == "cuda":
+            self.hooks.enter_context(optimizer_step.counters_on_host(optimizer))
+        self.num_batches = 0
+        self.is_closed = False
+        self._is_exchanging = False  # whether other ranks wait for this one, so that an error must end them too
+        self.has_stepped = False
+        self.uses_backward = False
+        self._simulated_overlap = 0
+        self._failure: BaseException | None = None
+        self.ranks: RankSync | None = None
+        if options.exchange is not None:
+            check_inside_model(optimizer, model)
+        self.exchange = meet_ranks(options, model, optimizer, self.model.device, waves)
+        # Only skipping and trimming fail after the backward. It is the same on all ranks, since it costs a collective.
+        has_sequences = self.model.has_tokens or any(map(takes_mask, self.model.modules))
+        self._may_need_corrections = has_sequences and self.model.device.type in ("cpu", "cuda")
+        if options.exchange is not None:
+            from wavelet.engine.synchronous.ranks import rank_sync  # one rank does not load this, nor the next
+
+            self.ranks = rank_sync.RankSync(
+                self.exchange,
+                self.model,
+                optimizer,
+                waves=waves,
+                accumulate=options.settings.accumulate,
+                timeout=options.timeout,
+                bounded=options.request is not None,
+                corrects=self._may_need_corrections,
+            )
+        self._forgotten = weakref.finalize(self, self.exchange.forget)
+        self.updater = Updater(self.model, optimizer, options, self.exchange, self.ranks)
+        self.runner = Runner(self.model, optimizer, self.device, self.exchange, options, waves)
+        self.sharding: Sharding | None = None
+        if self.model.is_sharded:
+            from wavelet.engine.synchronous.ranks import sharded
+
+            self.sharding = sharded.Sharding(self.model)
+
+    def abandon(self, error: BaseException | None) -> None:
+        """End the engine without an update. An ``error`` ends the other ranks too."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self._forgotten.detach()
+        self.hooks.close()
+        self.runner.close()
+        if error is None:
+            self.exchange.close()
+        else:
+            self.exchange.fail(error)
+
+    def check(self) -> None:
+        """Raise if the engine or another rank has failed."""
+        if self._failure is not None:
+            raise RuntimeError("this engine has stopped after an error: make a new one.") from self._failure
+        if self.ranks is not None and not self.is_closed:
+            self.ranks.check()
+
+    def check_open(self) -> None:
+        """Also raise if it is closed."""
+        self.check()
+        if self.is_closed:
+            raise RuntimeError("this engine is closed: make a new one, or use drain() where training goes on later.")
+
+    @contextmanager
+    def call(self) -> Iterator[None]:
+        """Surround a call. An error leaves the engine usable, unless a wave hangs or other ranks wait for this one."""
+        with self.calls, allowing_any_backward():
+            try:
+                self.check_open()
+                self.device.enter()
+                if self.ranks is not None:
+                    self.ranks.report_writes()
+                yield
+            except BaseException as error:
+                if self._is_exchanging or isinstance(error, (NoProgressError, ExchangeError)):
+                    self._failure = error
+                    self.abandon(error)
+                raise
+            finally:
+                self._is_exchanging = False
+
+    def copying(self, batch: Any) -> AbstractContextManager[None]:
+        """Surround the work on a batch, whose values the host then reads from a GPU only once."""
+        return host_copies(tensors_in(batch)) if self.model.device.type == "cuda" else nullcontext()
+
+    def context(self, batch: Any, *, is_last: bool, accumulates: bool, sends: bool, overlap: int = 1) -> BatchContext:
+        """Describe the next batch, during which the ranks reduce the gradient if it ``sends``.
+
+        ``overlap`` is the number of batches in its update that may overlap.
+        """
+        if self.ranks is None:
+            overlapped_bytes = self._simulated_overlap
+        else:
+            overlapped_bytes = self.ranks.overlapped_bytes() if sends else 0
+        has_ranks = self.ranks is not None or self.sharding is not None
+        is_alone = self.ranks is None and not self.model.wrappers
+        return BatchContext(
+            batch,
+            self.model,
+            self.options.tuning,
+            number=self.num_batches,
+            is_last=is_last,
+            accumulates=accumulates,
+            fuses_update=self.options.tuning.fused and not self.uses_backward,
+            can_repeat=is_alone or self._can_correct(),
+            overlapped_bytes=overlapped_bytes,
+            weighs_ranks=has_ranks and self.has_stepped and not (self.model.wrappers or accumulates),
+            num_overlapping=overlap,
+        )
+
+    def _can_correct(self) -> bool:
+        """DDP may enter `Join` at any time, and a rank that has joined would not match the further collective."""
+        return self._may_need_corrections and (self.ranks is not None or self.model.has_plain_ddp())
+
+    def peers(self, context: BatchContext, on_begin: Callable[[], None] | None, *, sends: bool) -> Peers:
+        """Return the other ranks, as the attempts at a batch see them."""
+        if self.sharding is not None:
+            return self.sharding.peers(self.runner, context, on_begin)
+        if self.ranks is not None:
+            return self.ranks.peers(context.batch, on_begin, sends=sends)
+        return DdpPeers(self.model, on_begin) if self._can_correct() else Peers(on_begin)
+
+    def finished(self, shares: Shares, norm: Tensor | None, schedule: Schedule) -> Step:
+        """Count a batch, and return what the caller gets for it."""
+        self.count_batches(self.num_batches + 1)
+        to_host = self.device.to_host
+        return FinishedStep(
+            self.num_batches - 1,
+            to_host(shares.loss(), 0),
+            shares.outputs,
+            None if norm is None else to_host(norm, 0),
+            schedule,
+        )
+
+    def count_batches(self, total: int) -> None:
+        """Note how many batches have run."""
+        self.num_batches = total
+        if self.ranks is not None:
+            self.ranks.count_batches(total)
+
+    def begin_exchange(self) -> None:
+        """Note that any other ranks wait for this one until the call ends."""
+        self._is_exchanging = self.ranks is not None
+
+    def note_step(self) -> None:
+        """Note that the engine makes the updates."""
+        self.has_stepped = True
+
+    def note_backward(self) -> None:
+        """Note that the user's loop makes them."""
+        self.uses_backward = True
+
+    def simulate_overlap(self, overlapped_bytes: int) -> None:
+        """Describe batches as if ranks sent so many bytes during each last backward."""
+        self._simulated_overlap = overlapped_bytes

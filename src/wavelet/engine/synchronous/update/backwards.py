@@ -1,0 +1,118 @@
+"""``engine.backward``: adding a batch's gradient to ``.grad``, for an update that the user's own loop makes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from wavelet.engine.common.step import Step
+from wavelet.engine.optimizers import members
+from wavelet.engine.synchronous.core import EngineCore
+from wavelet.engine.synchronous.overlap.many import ManyBatches
+from wavelet.engine.synchronous.request import GradientRequest
+from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.exchange import Share
+
+
+class BackwardCalls:
+    """``begin_update`` announces to the other ranks an update with so many batches."""
+
+    def __init__(self, core: EngineCore, many: ManyBatches, begin_update: Callable[[int], None]) -> None:
+        self._core = core
+        self._model = core.model
+        self._ranks = core.ranks
+        self._many = many
+        self._begin_update = begin_update
+        self._follows_optimizer = False
+
+    def backward(self, batch: Any, scale: float | Tensor, num_overlapping: int, *, sync: bool) -> Step:
+        """Run one batch, given how many of its update may overlap."""
+        with self._core.call(), self._core.copying(batch), ExitStack() as stack:
+            self._core.note_backward()
+            has_gradients = any(parameter.grad is not None for parameter in self._model.parameters)
+            context = self._core.context(
+                batch, is_last=True, accumulates=has_gradients, sends=sync, overlap=num_overlapping
+            )
+            request = self._request_for(scale)
+            if not sync:
+                for wrapper in self._model.wrappers:
+                    stack.enter_context(wrapper.no_sync())
+            reduces = sync and self._core.exchange.alike
+            peers = self._core.peers(context, partial(self._begin_backward, reduces=reduces), sends=reduces)
+            shares = self._core.runner.run(context, request, peers)
+            if self._ranks is not None and reduces:
+                self._core.updater.divide(self._ranks.finish())
+            return self._core.finished(shares, None, self._core.runner.schedule)
+
+    def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
+        """Run several, of which only the last may synchronize the ranks."""
+
+        def alone(index: int, num_overlapping: int) -> Step:
+            is_last = index == len(batches) - 1
+            return self.backward(batches[index], scales[index], num_overlapping, sync=sync and is_last)
+
+        last_sends = self._ranks is not None and sync and self._core.exchange.alike
+        together = partial(self._backward_together, batches, scales)
+        return self._many.run(batches, len(batches) - last_sends, together, alone)
+
+    def _backward_together(
+        self, batches: Sequence[Any], scales: Sequence[float | Tensor], indexes: range
+    ) -> list[Step]:
+        self._core.note_backward()
+        requests = [self._request_for(scales[index]) for index in indexes]
+        begin = partial(self._begin_backward, reduces=False)
+        results = self._many.overlap(self._many.contexts(batches, indexes), requests, begin)
+        return [self._core.finished(shares, None, schedule) for shares, schedule in results]
+
+    def _begin_backward(self, *, reduces: bool) -> None:
+        if self._ranks is None:
+            return
+        self._ranks.weigh(Share())
+        self._ranks.unscale_by(1.0)
+        if reduces:
+            self._begin_update(1)
+        elif not self._core.exchange.alike:
+            self._follow_optimizer()
+        self._core.begin_exchange()
+
+    def _request_for(self, scale: float | Tensor) -> GradientRequest:
+        """Return the request of `backward`. A scale on a GPU stays there, since reading it would be a wait."""
+        scaler = self._core.options.grad_scaler
+        if scaler is not None:  # it must have scaled something before it can step
+            scale = scale * scaler.scale(torch.ones((), device=self._model.device))
+        if isinstance(scale, Tensor) and not scale.is_cpu:
+            return GradientRequest.constant(1.0, multiplier=scale.detach().reshape(()))
+        return GradientRequest.constant(float(scale))
+
+    def _follow_optimizer(self) -> None:
+        """Let a strategy act around the optimizer steps that the user's own loop makes after `backward`."""
+        ranks = self._ranks
+        optimizers = members(self._core.optimizer)
+        if self._follows_optimizer or ranks is None:
+            return
+        if not optimizers:
+            raise ValueError(
+                f"exchange={self._core.options.exchange} acts at each optimizer step: give the engine the optimizer."
+            )
+
+        def before(*_: Any) -> None:
+            if not self._core.calls.is_entered:
+                with self._core.call():
+                    self._begin_update(1)
+                    self._core.updater.divide(ranks.finish())
+                    optimizer_step.clip(self._core.optimizer, self._core.updater.max_norm(None))
+
+        def after(*_: Any) -> None:
+            if not self._core.calls.is_entered:
+                ranks.remember_weights()
+                with self._core.call():
+                    ranks.updated()
+
+        self._follows_optimizer = True
+        self._core.hooks.enter_context(optimizers[0].register_step_pre_hook(before))
+        self._core.hooks.enter_context(optimizers[-1].register_step_post_hook(after))
