@@ -8,9 +8,15 @@ unexport PYTHONDONTWRITEBYTECODE
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
 
-.venv/ready: pyproject.toml constraints.txt
+$(BIN)/pip:
 	$(PYTHON) -m venv .venv
 	$(BIN)/pip install --quiet --upgrade pip  # an old one takes twice as long for the rest
+
+.venv/demo: pyproject.toml constraints.txt | $(BIN)/pip
+	$(BIN)/pip install --quiet --no-compile -c constraints.txt -e '.[cli,transformers]'
+	touch $@
+
+.venv/ready: pyproject.toml constraints.txt | $(BIN)/pip
 	$(BIN)/pip install --quiet --no-compile -c constraints.txt -e '.[dev]'  # most modules are never imported
 	touch $@
 
@@ -20,7 +26,7 @@ help:  ## this list
 
 setup: .venv/ready  ## install everything into .venv
 
-demo: .venv/ready  ## fine-tune pretrained MiniLM for a minute or two, with the plain loop and with Wavelet
+demo: .venv/demo  ## fine-tune pretrained MiniLM for a minute or two, with the plain loop and with Wavelet
 	$(BIN)/wavelet bench --demo
 
 # Three tests at a time, because some wait more than they compute. CI's log keeps the durations of the slowest.

@@ -9,6 +9,7 @@ nav:
   - Overview: README.md
   - Installation: installation.md
   - Training loop: guide.md
+  - Examples: examples/README.md
   - The loss function: loss.md
   - Alternatives: alternatives.md
 - Guides:

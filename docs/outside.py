@@ -11,7 +11,8 @@ from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).resolve().parent.parent
 OUTSIDE = (
-    *("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "LICENSE", "examples/*.py", "examples/*.toml"),
+    *("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "LICENSE"),
+    *(f"examples/*.{kind}" for kind in ("md", "py", "toml")),
     *(f"benchmarks/**/*.{kind}" for kind in ("md", "png", "svg", "toml")),
 )
 

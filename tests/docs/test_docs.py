@@ -17,6 +17,7 @@ from tests.tools.cli.conftest import command_line
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").glob("*.md"))]
 EXAMPLES = ROOT / "examples"
+PAGES.append(EXAMPLES / "README.md")
 JOBS_PAGE = (ROOT / "docs" / "jobs.md").read_text(encoding="utf-8")
 
 # Hidden code in a comment of its own, or a block under a comment.
@@ -92,7 +93,7 @@ def headings(path):
 
 def test_every_page_is_in_the_navigation():
     pages = set(re.findall(r"^  - [^:]+: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE))
-    assert pages == {path.name for path in PAGES}
+    assert pages == {name(path).removeprefix("docs/") for path in PAGES}
 
 
 def test_every_public_name_is_in_the_reference():
