@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import has_gradient_hooks, has_hooks, saved
 from wavelet.devices.products.function import add_sum_over_tokens, sum_over_tokens
+from wavelet.devices.zeros import zero_gradient_for
 from wavelet.waves.graph import Graph
 
 _CONTINUES = "wavelet: continues a product"
@@ -124,7 +125,7 @@ class Lookup(WeightGradient):
         if 0 <= padding < len(weight):
             used = indices != padding
             indices, rows = indices[used], rows[used]
-        weight.grad = total = torch.zeros_like(weight) if weight.grad is None else weight.grad.to_dense()
+        weight.grad = total = zero_gradient_for(weight) if weight.grad is None else weight.grad.to_dense()
         total.index_add_(0, indices, rows)
 
 

@@ -21,6 +21,18 @@ def step_hook_tables(optimizer: Optimizer) -> tuple[dict[int, Any], ...]:
     )
 
 
+def has_observed_step(optimizer: Optimizer) -> bool:
+    """Return whether any code but torch's runs in a step: a hook, or a wrapper other than a scheduler's."""
+    if any(step_hook_tables(optimizer)):
+        return True
+    step = vars(optimizer).get("step", type(optimizer).step)
+    while step is not None:
+        if not getattr(step, "__globals__", {}).get("__name__", "").startswith("torch."):
+            return True
+        step = getattr(step, "__wrapped__", None)
+    return False
+
+
 def drop_post_step_hooks(optimizer: Optimizer) -> None:
     """Give the optimizer an empty table of post-step hooks, leaving a shared one unchanged."""
     optimizer._optimizer_step_post_hooks = OrderedDict()

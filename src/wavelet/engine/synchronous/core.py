@@ -98,6 +98,7 @@ class EngineCore:
         self._forgotten.detach()
         self.hooks.close()
         self.runner.close()
+        self.updater.close()
         if error is None:
             self.exchange.close()
         else:

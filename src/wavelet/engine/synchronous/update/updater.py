@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet.devices import local
 from wavelet.devices.gradients import all_finite, divide_
+from wavelet.devices.zeros import drop_spare_gradient, recycle_gradient
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import LossScale
 from wavelet.engine.synchronous.model import Model
-from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.synchronous.update import optimizer_step, used_rows
 from wavelet.exchange import Exchange
 
 if TYPE_CHECKING:
@@ -59,11 +60,17 @@ class Updater:
         is_finite = scale is None or all_finite([parameter.grad for parameter in parameters])
         norm = None
         if is_finite:
-            with nullcontext() if ranks is None else ranks.agreed_settings():
+            sparse = self._used_rows() if fused else []
+            with nullcontext() if ranks is None else ranks.agreed_settings(), ExitStack() as stack:
+                for used in sparse:
+                    stack.enter_context(used.in_place_of_table())
                 max_norm = self.max_norm(self._options.settings.clip_grad_norm)
                 norm = optimizer_step.clip(self._optimizer, max_norm)
                 optimizer_step.step(self._optimizer, fused=fused, closure=closure)
             self.after_update()
+            if self._options.after_update is None:  # which may have written to any row
+                for used in sparse:
+                    recycle_gradient(used.table, used.rows)
         if scale is not None:
             scale.updated([0], finite=is_finite)
             scale.publish()
@@ -99,3 +106,19 @@ class Updater:
         if self._options.after_update is not None:
             with torch.no_grad():
                 self._options.after_update(self._model.module)
+
+    def close(self) -> None:
+        """Free what was kept for the next update."""
+        for parameter in self._model.parameters:
+            drop_spare_gradient(parameter)
+
+    def _used_rows(self) -> list[used_rows.UsedRows]:
+        """Other ranks get the whole gradient anyway, and a budget has measured the dense update."""
+        model = self._model
+        if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:
+            return []
+        if self._ranks is not None or model.communicates or self._options.request is not None:
+            return []
+        own = {weight for module in model.tree.of_kind(nn.Embedding) for weight in module.parameters(recurse=False)}
+        tables = [table for table in own if table.grad is not None and table.numel() >= used_rows.MIN_ELEMENTS]
+        return used_rows.find_used_rows(self._optimizer, tables)

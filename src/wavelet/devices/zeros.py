@@ -1,0 +1,48 @@
+"""Large tensors of zeros of which few rows are ever written, such as the gradient of an embedding table."""
+
+from __future__ import annotations
+
+import mmap
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from wavelet._utils._torch.tensors import is_only_user_of_storage
+
+_spare_gradients = WeakIdKeyDictionary()
+"""By their weights. They are all zero, and nothing else refers to their memory."""
+
+
+def unwritten_zeros_like(tensor: Tensor) -> Tensor:
+    """Return contiguous zeros on the CPU. On Linux a page of them takes no memory until it is written."""
+    pages = mmap.mmap(-1, tensor.nbytes, access=mmap.ACCESS_COPY)
+    with suppress(AttributeError, OSError):  # the system may have no huge pages, of which one row would fill 2 MiB
+        pages.madvise(mmap.MADV_NOHUGEPAGE)
+    return torch.frombuffer(pages, dtype=tensor.dtype).view(tensor.shape).data  # which is no view
+
+
+def zero_gradient_for(weight: Tensor) -> Tensor:
+    """Return zeros like a weight, without clearing any if `recycle_gradient` has left some."""
+    spare: Tensor | None = _spare_gradients.pop(weight, None)
+    if spare is None or (spare.shape, spare.stride(), spare.dtype) != (weight.shape, weight.stride(), weight.dtype):
+        return torch.zeros_like(weight)
+    return spare
+
+
+def recycle_gradient(weight: Tensor, rows: Tensor) -> None:
+    """Take a weight's gradient, which is zero outside of these rows, and keep zeros for its next one."""
+    assert weight.grad is not None
+    gradient = weight.grad.data
+    weight.grad = None
+    is_from_allocator = gradient.untyped_storage().resizable()  # so all of it is resident
+    if is_from_allocator or not is_only_user_of_storage(gradient):
+        _spare_gradients[weight] = unwritten_zeros_like(weight)
+    else:
+        _spare_gradients[weight] = gradient.index_fill_(0, rows, 0)
+
+
+def drop_spare_gradient(weight: Tensor) -> None:
+    """Free what `recycle_gradient` has kept."""
+    _spare_gradients.pop(weight, None)

@@ -1,0 +1,139 @@
+"""Updating only the used rows of large embedding tables, with the bits of the dense update.
+
+Where a row's gradient and moments are zero, Adam leaves them so, and AdamW only decays its weights. So during the
+clipping and the step, the optimizer holds a small copy of the other rows in place of the table.
+
+Nothing is remembered about which rows those are. They are found anew in each update, so any state that was loaded or
+edited is respected. That is cheap, since the system maps all memory that was never written to one page of zeros.
+
+For example, a task has used 2,200 of 250,037 rows. An update then passes once through the weights, for their decay,
+where the dense one would read and write the weights, the gradient and both moments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from wavelet._utils._torch.optimizers import has_observed_step
+from wavelet._utils._torch.tensors import is_plain_memory
+from wavelet.devices.zeros import unwritten_zeros_like
+from wavelet.engine.optimizers import members
+from wavelet.engine.synchronous.update.optimizer_step import FUSED, is_fused
+
+MIN_ELEMENTS = 2**21
+"""The dense update of a smaller table takes a few milliseconds, and so no longer than finding its rows."""
+_MAX_USED = 0.2
+"""The share of the rows above which copying them costs as much as the dense update."""
+_NUM_SAMPLED = 256
+"""So many rows show at little cost that most are used, as they are in a table that is also the output layer."""
+_VECTOR = 16
+"""The fused kernel may round otherwise in what is left after its last full vector, which has at most so many floats."""
+_MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
+
+
+class UsedRows(NamedTuple):
+    """The ``rows`` of a ``table`` that have a gradient or a moment, and its place in a ``group`` of an optimizer."""
+
+    table: nn.Parameter
+    rows: Tensor
+    optimizer: Optimizer
+    group: dict[str, Any]
+    position: int
+
+    @contextmanager
+    def in_place_of_table(self) -> Iterator[None]:
+        """Surround the clipping and the step. If the step does not happen, nothing changes."""
+        assert self.table.grad is not None
+        copied = nn.Parameter(self._select(self.table.detach()))
+        copied.grad = self._select(self.table.grad)
+        state = self.optimizer.state[self.table]
+        num_steps = float(state.get("step", 0))
+        of_copy = {name: self._select(value) if name in _MOMENTS else value for name, value in state.items()}
+        try:
+            self.optimizer.state[copied] = of_copy
+            self.group["params"][self.position] = copied
+            yield
+        finally:
+            self.group["params"][self.position] = self.table
+            self.optimizer.state.pop(copied, None)
+            if float(of_copy.get("step", 0)) > num_steps:
+                self._write_back(copied, of_copy)
+
+    def _select(self, tensor: Tensor) -> Tensor:
+        return tensor.index_select(0, self.rows)
+
+    @torch.no_grad()
+    def _write_back(self, copied: nn.Parameter, of_copy: dict[str, Any]) -> None:
+        assert self.table.grad is not None
+        assert copied.grad is not None
+        if decay := self.group["lr"] * self.group["weight_decay"]:
+            self.table.mul_(1 - decay)
+        self.table.index_copy_(0, self.rows, copied)
+        self.table.grad.index_copy_(0, self.rows, copied.grad)  # ``after_update`` may read the clipped gradient
+        state = self.optimizer.state[self.table]
+        for name, value in of_copy.items():
+            if name not in state:
+                state[name] = unwritten_zeros_like(self.table) if name in _MOMENTS else value
+            if name in _MOMENTS:
+                state[name].index_copy_(0, self.rows, value)
+
+
+def find_used_rows(optimizer: Optimizer, tables: Sequence[Tensor]) -> list[UsedRows]:
+    """Return them for those tables for which that is exact and saves time."""
+    if not all(type(member) in FUSED and not has_observed_step(member) for member in members(optimizer)):
+        return []
+    found = []
+    for table in tables:
+        places = [
+            (member, group, position)
+            for member in members(optimizer)
+            for group in member.param_groups
+            for position, parameter in enumerate(group["params"])
+            if parameter is table
+        ]
+        if len(places) != 1 or type(table) is not nn.Parameter or table.grad is None:
+            continue
+        member, group, position = places[0]
+        state = member.state.get(table, {})
+        tensors = [table.grad, *(state[name] for name in _MOMENTS if name in state)]
+        if not all(_has_plain_rows(tensor, table) for tensor in (table, *tensors)):
+            continue
+        if _only_decays_unused_rows(member, group) and (rows := _few_nonzero_rows(tensors)) is not None:
+            found.append(UsedRows(table, rows, member, group, position))
+    return found
+
+
+def _has_plain_rows(tensor: Tensor, table: Tensor) -> bool:
+    if not is_plain_memory(tensor) or tensor.dtype != torch.float32 or tensor.shape != table.shape:
+        return False
+    return tensor.is_contiguous() and tensor.dim() == 2 and tensor.size(1) % _VECTOR == 0
+
+
+def _only_decays_unused_rows(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    """Only the fused kernel gives a row the same bits wherever it lies."""
+    if group["weight_decay"] and not group.get("decoupled_weight_decay"):  # Adam adds it to the gradient
+        return False
+    if group["eps"] < torch.finfo(torch.float32).tiny:  # zero would be divided by zero
+        return False
+    has_plain_numbers = all(isinstance(group[name], (int, float)) for name in ("lr", "weight_decay"))
+    return has_plain_numbers and (bool(group["fused"]) or is_fused(optimizer, group))
+
+
+def _few_nonzero_rows(tensors: Sequence[Tensor]) -> Tensor | None:
+    """Return the rows in which any of the tensors has a bit set, or None if those are too many or none."""
+    num_rows = len(tensors[0])
+    sampled = _are_nonzero([tensor[:: max(1, num_rows // _NUM_SAMPLED)] for tensor in tensors])
+    if sampled.sum() > _MAX_USED * len(sampled):
+        return None
+    rows = _are_nonzero(tensors).nonzero().flatten()
+    return rows if len(rows) else None
+
+
+def _are_nonzero(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.stack([tensor.detach().view(torch.uint8).amax(1) for tensor in tensors]).any(0)
