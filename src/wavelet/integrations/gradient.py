@@ -85,7 +85,7 @@ class ToolGradient:
     @property
     def is_measuring(self) -> bool:
         """Whether the loss runs for a memory measurement, which must succeed even if batches cannot be split."""
-        return self.engine.checking and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
+        return self.engine.runtime.is_rehearsing and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
 
     def backward(self, batch: Any, compute: Compute, *, scale: float | Tensor, sync: bool) -> Computed:
         """Add the batch's gradient to ``.grad``, and then make the calls that its forwards have postponed."""
@@ -125,7 +125,7 @@ class ToolGradient:
 
     def _loss(self, model: nn.Module, batch: Any) -> Any:
         whole, compute, forwards = self._calls[self.engine.runtime.batch_number]
-        checking = self.engine.checking
+        checking = self.engine.runtime.is_rehearsing
         recording = Recording(is_whole=whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)))
         if not checking:
             forwards.append(recording)
@@ -136,7 +136,9 @@ class ToolGradient:
         if recording.is_whole:
             # Its graph would tie the next batch to this one's AccumulateGrad nodes, and so to their CUDA stream.
             recording.notes["result"] = result.detach() if isinstance(result, Tensor) else result
-            return loss
+            if not self.engine.runtime.is_comparing_real_run:
+                return loss
+            recording = recording.copy()  # the calls that will be made keep their arguments
         may_refuse = checking or not self.is_forced
         if result is None and may_refuse and not self.is_measuring:
             raise Refused(*_NO_LOSS)

@@ -90,7 +90,8 @@ class LightningSteps:
             logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
             stack.enter_context(replaced_attributes(module, **logging))
             # A forward that skips may change no module. In any other whole batch the step may use a metric's value.
-            if not recording.is_whole or self.engine.runtime.is_skipping:
+            runtime = self.engine.runtime
+            if not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run:
                 metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
                 for metric, calls in [(each, self._stand_ins(path, each, recording, stack)) for path, each in metrics]:
                     stack.enter_context(replaced_attributes(metric, **calls))

@@ -73,6 +73,12 @@ class Recording:
         self.is_whole = is_whole
         self.notes: dict[str, Any] = {}
 
+    def copy(self) -> Recording:
+        """Return one with the same calls so far."""
+        twin = copy.copy(self)
+        twin._calls = list(self._calls)
+        return twin
+
     def postponed(self, name: str, function: Callable[..., Any]) -> Callable[..., Pending]:
         """Return a stand-in for ``function`` that records its calls."""
 

@@ -14,6 +14,7 @@ from . import (
     overlap,
     packing,
     products,
+    saved_work,
     side_effects,
     skipping_check,
     skipping_operators,
@@ -46,5 +47,6 @@ MUTANTS = [
     *products.MUTANTS,
     *convolutional.MUTANTS,
     *side_effects.MUTANTS,
+    *saved_work.MUTANTS,
     *user_state.MUTANTS,
 ]

@@ -31,7 +31,7 @@ def result_of(reduce, samples=SIZE, *, reported=None, outputs=None):
 def form_of(reduce, weighting=SAMPLES):
     """Return what a check learns from two microbatches."""
     whole = result_of(reduce, 2 * SIZE, reported=2 * SIZE)
-    return matching_forms(whole, [result_of(reduce, reported=SIZE)] * 2)[weighting]
+    return matching_forms(whole.terms, [result_of(reduce, reported=SIZE)] * 2)[weighting]
 
 
 def two_means(weight):

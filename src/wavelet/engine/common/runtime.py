@@ -104,6 +104,16 @@ class Runtime(ABC):
         return False
 
     @property
+    def is_rehearsing(self) -> bool:
+        """The same as `checking`, for an integration. Unlike a user, that keeps no side effect from an audit by it."""
+        return self.checking
+
+    @property
+    def is_comparing_real_run(self) -> bool:
+        """Whether an audit compares the call that counts, which must then return the outputs of a rehearsal."""
+        return False
+
+    @property
     def num_checks(self) -> int:
         """How many gradient checks have run."""
         return 0

@@ -188,6 +188,8 @@ class Runner:
             try:
                 choice = choose()
                 if (attempt := audit.candidate(choice)) is not None:
+                    if trains and (real := audit.commit_real_run(choice, attempt, recovery.peers)):
+                        return real.choice, real
                     audit.compare(choice, attempt)
                     attempt = None
                 choice = recovery.peers.agree_on(choice)

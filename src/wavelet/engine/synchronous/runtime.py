@@ -61,7 +61,16 @@ class SynchronousRuntime(Runtime):
 
     @property
     def checking(self) -> bool:
+        self._runner.auditor.note_watched()
+        return self.is_rehearsing
+
+    @property
+    def is_rehearsing(self) -> bool:
         return any(checker.checking for checker in self._checkers)
+
+    @property
+    def is_comparing_real_run(self) -> bool:
+        return self._runner.auditor.is_comparing_real_run
 
     @property
     def num_accumulated(self) -> int:

@@ -151,6 +151,8 @@ class Sandbox(EagerDispatchMode):
         freezes: whether the forward freezes trained parameters for a while, as PEFT's ``disable_adapter`` does.
         has_rounded: whether anything was computed in 16 bits.
         casts_weights: whether the forward has made 16-bit copies of weights, under an autocast of its own.
+        has_dropout: whether it has turned any off.
+        has_own_generator, written: whether rule 1 has undone a draw, and the ids of the storages that it has restored.
     """
 
     supports_higher_order_operators = True  # so that it can refuse them by name
@@ -186,6 +188,9 @@ class Sandbox(EagerDispatchMode):
         self.freezes = False
         self.has_rounded = False
         self.casts_weights = False
+        self.has_dropout = False
+        self.has_own_generator = False
+        self.written: set[int] = set()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -204,9 +209,12 @@ class Sandbox(EagerDispatchMode):
         assert_on_host(func, types, args, kwargs)
         self._contain_side_effects(operator, arguments)
         if operator.name == "bernoulli_" and _may_be_dropout_mask(arguments):
+            self.has_dropout = True
             self.random_branches.add_dropout_mask(args[0])
             return self._masks.fill(args[0], arguments.get("p", _DEFAULT_KEEP))
-        _set_dropout_to_zero(operator, arguments)
+        for name in _dropout_rates_in(operator, arguments):
+            self.has_dropout = True
+            arguments[name] = 0.0
         positional = list(arguments.values())[: len(args)]
         if self._widens and can_be_widened(operator.name, args):
             result = delegate(run_widened, func, args, kwargs)
@@ -293,6 +301,7 @@ class Sandbox(EagerDispatchMode):
         if (generator := arguments.get("generator")) is not None:
             self._refuse_at_end(Code.RANDOM_NUMBERS, "the loss draws from a random generator of its own")
             self._generators.setdefault(generator, generator.get_state())
+            self.has_own_generator = True
         written = operator.written
         if _updates_running_statistics(operator, arguments):
             self._refuse_at_end(Code.BATCH_STATISTICS, "the forward updates running statistics")
@@ -315,6 +324,7 @@ class Sandbox(EagerDispatchMode):
         if self._refusal is None and not (self._allows_writes or self._may_write(tensor)):  # finding the name is slow
             self._refuse_at_end(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}")
         self._writes.save(tensor)
+        self.written.add(_storage_of(tensor))
 
     def _name_of(self, written: Tensor) -> str:
         attributes = (
@@ -366,11 +376,10 @@ def _may_be_dropout_mask(arguments: dict[str, Any]) -> bool:
     return arguments["self"].is_floating_point() and not isinstance(arguments.get("p"), Tensor)
 
 
-def _set_dropout_to_zero(operator: _Operator, arguments: dict[str, Any]) -> None:
-    """Turn off the dropout that is an operator of its own, or part of a fused attention or recurrent kernel."""
-    for name in ("p",) if operator.name == "native_dropout" else ("dropout", "dropout_p"):
-        if name in arguments:
-            arguments[name] = 0.0
+def _dropout_rates_in(operator: _Operator, arguments: dict[str, Any]) -> list[str]:
+    """Name those of a dropout that is an operator of its own, or part of a fused attention or recurrent kernel."""
+    names = ("p",) if operator.name == "native_dropout" else ("dropout", "dropout_p")
+    return [name for name in names if arguments.get(name)]
 
 
 def _updates_running_statistics(operator: _Operator, arguments: dict[str, Any]) -> bool:

@@ -7,7 +7,7 @@ It makes three comparisons, of which the first two include the loss's terms and 
 3. If anything is trimmed, the gradient of a sample that is mostly padding against that of the same sample trimmed.
 
 If a budget leaves room for only a part of the batch, the second comparison takes that part, and then compares two
-partitions of the whole batch with each other.
+partitions of the whole batch with each other. If an audit of the same microbatches follows, that makes it instead.
 
 What the loss is a mean over is not known, so every weighting is tried, and those that match in both are kept. For
 example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches have the shapes (1, 5) and
@@ -54,6 +54,8 @@ _NEARLY_ALL = 0.9
 """Layers that run once for each sample, such as a classifier, are no work on tokens."""
 _MIN_REPEATED, _REPEATED_PART = 4, 4
 """A repeat compares the losses of a quarter of the batch, but of at least four samples."""
+_SAMPLES_IN_PIECE = 16
+"""Samples that must only be apart from their neighbours run in pieces of similar lengths, which have less padding."""
 
 
 Grouper = Callable[[Rows, Evidence, bool], list[list[int]]]
@@ -78,6 +80,7 @@ class Check:
         self._is_repeat = is_repeat
         self._matcher = Matcher(runs, runs.probe, needs_outputs=needs_outputs)
         self._gradient_samples: list[int] = []
+        self._gradient_runs: list[CheckedRun] = []  # unsplit, and then each microbatch
         self._loss_samples: tuple[Rows, list[list[int]]] | None = None
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
@@ -126,6 +129,7 @@ class Check:
         )
         evidence = self._matcher.keep_matching(evidence, GRADIENT, error_of, whole, parts)
         _require_no_lucky_match(whole, parts)
+        self._gradient_runs = [run._replace(gradient={}) for run in (whole, *parts)] if self.runs.limit is None else []
         if self.runs.limit is not None:  # `compare_losses` may lack the room, and a term may have no gradient
             evidence = self._keep_matching_losses(evidence, whole, parts)
         self._compare_with_more_padding(rows if self.runs.limit is None else few, evidence, norm)
@@ -184,13 +188,22 @@ class Check:
         microbatches = [make_microbatch(rows, indexes, evidence.sides, self._padding_ids) for indexes in groups]
 
         whole, *parts = (self.runs.forward(batch).extra for batch in (_whole(rows), *microbatches))
-        if (removed := 1 - kept_share(microbatches, evidence.sides)) >= _MIN_REMOVED:
-            evidence = replace(evidence, trimmed_work=_trimmed_work(whole, parts, removed))
-        evidence = self._keep_matching_losses(evidence, whole, parts)
-        evidence = replace(evidence, first_loss=evidence.first_loss or abs(float(whole.result.loss)))
+        evidence = self._learn_from_losses(evidence, whole, parts)
         if rows.size < all_rows.size and not self._is_repeat:
             self._compare_partitions(all_rows, evidence, max_size=rows.size)
         return evidence
+
+    def compare_losses_of_few(self, evidence: Evidence) -> Evidence:
+        """Do the same for the samples of `compare_gradients`, which needs no further call."""
+        whole, *parts = self._gradient_runs
+        return self._learn_from_losses(evidence, whole, parts)
+
+    def _learn_from_losses(self, evidence: Evidence, whole: CheckedRun, parts: list[CheckedRun]) -> Evidence:
+        removed = 1 - kept_share([part.result.microbatch for part in parts], evidence.sides)
+        if removed >= _MIN_REMOVED:
+            evidence = replace(evidence, trimmed_work=_trimmed_work(whole, parts, removed))
+        evidence = self._keep_matching_losses(evidence, whole, parts)
+        return replace(evidence, first_loss=evidence.first_loss or abs(float(whole.result.loss)))
 
     def _keep_matching_losses(self, evidence: Evidence, whole: CheckedRun, parts: list[CheckedRun]) -> Evidence:
         """Keep the weightings under which the losses of the parts add up to that of the whole."""
@@ -212,7 +225,12 @@ class Check:
         """
         count = min(math.ceil(rows.size / max_size), rows.size // evidence.min_rows)
         together = [group.tolist() for group in numpy.array_split(numpy.arange(rows.size), count)]
-        apart = [list(range(first, rows.size, count)) for first in range(count)]
+        by_length = shortest_first(rows, evidence.sides)
+        apart = []
+        for remainder in range(count):
+            strided = [sample for sample in by_length if sample % count == remainder]
+            pieces = numpy.array_split(strided, max(1, len(strided) // _SAMPLES_IN_PIECE))
+            apart += [sorted(piece.tolist()) for piece in pieces]
         first = self._weighted_losses(rows, evidence, together)
 
         def error_with(groups: Sequence[list[int]]) -> float:

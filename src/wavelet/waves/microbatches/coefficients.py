@@ -87,13 +87,12 @@ def _elements_add_up(whole: Term, parts: Sequence[Term], *, is_trimmed: bool) ->
     return num_elements == whole.elements
 
 
-def matching_forms(whole: Result, parts: Sequence[Result]) -> dict[str, Form]:
+def matching_forms(whole: Terms, parts: Sequence[Result]) -> dict[str, Form]:
     """Return the form of the loss under each weighting that gives every term the whole batch's coefficient."""
-    assert whole.terms is not None
     forms = {}
     for weighting, shares in all_shares(parts).items():
         weighted_parts = [(share, part) for share, part in zip(shares, parts, strict=True) if share]
-        form = _form_under(weighting, whole.terms, weighted_parts)
+        form = _form_under(weighting, whole, weighted_parts)
         if form is not None:
             forms[weighting] = form
     return forms

@@ -15,6 +15,7 @@ from wavelet.waves.microbatches.check_runs import ZERO, CheckedRun, CheckRuns
 from wavelet.waves.microbatches.coefficients import DIFFERENT_DIVISORS, matching_forms, require_same_terms, updated_form
 from wavelet.waves.microbatches.merging import MergeRules, learn_merge_rules
 from wavelet.waves.microbatches.microbatch import Result
+from wavelet.waves.microbatches.terms import Terms
 from wavelet.waves.microbatches.verdict import Evidence
 from wavelet.waves.microbatches.weighting import all_shares
 from wavelet.waves.refusal import Code, Mismatch, Refused, Scope
@@ -65,7 +66,7 @@ class Matcher:
         require_same_terms(whole.terms, [part.terms for part in parts if part.terms], is_trimmed=bool(evidence.sides))
 
         shares = all_shares(parts)
-        forms = matching_forms(whole, parts)
+        forms = matching_forms(whole.terms, parts)
         candidates = [name for name in evidence.weightings or shares if name in forms]
         if not candidates:
             raise Mismatch(Code.TERMS, DIFFERENT_DIVISORS)
@@ -124,6 +125,27 @@ class Matcher:
             if self._needs_outputs or evidence.sides:
                 raise Mismatch(*error.refusal) from None
             return None
+
+
+def with_terms_of_whole_batch(evidence: Evidence, whole: Terms, parts: Sequence[Result]) -> Evidence | None:
+    """Complete a check, once an audit has found the right values under the best weighting. Return None if it fails.
+
+    Values can match by luck, as while a term that only large batches have is still zero.
+    """
+    try:
+        require_same_terms(whole, [part.terms for part in parts if part.terms], is_trimmed=bool(evidence.sides))
+    except Mismatch:
+        return None
+    forms = matching_forms(whole, parts)
+    best = evidence.weightings[0]
+    if whole.nonlinear or best not in forms:
+        return None
+    return replace(
+        evidence,
+        weightings=[name for name in evidence.weightings if name in forms],
+        form=updated_form(evidence.form, forms[best]),
+        sizes=sorted({*evidence.sizes, sum(len(part.microbatch.rows) for part in parts)}),
+    )
 
 
 def _best_weightings(errors: Mapping[str, SplitError], tolerance: float) -> list[str]:

@@ -160,6 +160,7 @@ class SplitRequest:
         resting_bytes: the memory that training takes beside the activations.
         needs_weighting: whether even a whole batch needs the check, to learn what its loss is a mean over.
         num_overlapping: how many batches may share the two waves if they stay whole.
+        is_audited: whether an audit in 32 bits follows a check, and is expected to take the whole batch.
     """
 
     count: int | None
@@ -178,6 +179,7 @@ class SplitRequest:
     resting_bytes: int = 0
     needs_weighting: bool = False
     num_overlapping: int = 1
+    is_audited: bool = False
 
     def objection(self, rows: Rows, evidence: Evidence, *, was_split: bool) -> Refusal | None:
         """Return why a batch is not worth splitting, if it is not. A kind of batch that ``was_split`` goes on so."""

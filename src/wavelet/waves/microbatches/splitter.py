@@ -29,6 +29,7 @@ from wavelet.waves.microbatches.split import NOT_FASTER, Split, SplitRequest, ma
 from wavelet.waves.microbatches.terms import OPAQUE
 from wavelet.waves.microbatches.verdict import Evidence, Verdict
 from wavelet.waves.microbatches.weighting import DIVISOR, SUM, agreed_shares
+from wavelet.waves.outputs import SHAPES
 from wavelet.waves.refusal import Code, Feature, Mismatch, Refusal, Refused, Scope, refusal_for
 
 _TOO_FEW = Refusal(Code.TOO_FEW_SAMPLES, "the batch has too few samples to split")
@@ -68,6 +69,9 @@ class Splitter(Checker):
         return Split.whole(rows.batch, objection)
 
     def _checked_split(self, rows: Rows, verdict: Verdict, request: SplitRequest) -> Split:
+        if verdict.awaits_whole_batch and not verdict.refusal:  # the audit could not complete the check
+            verdict.forget()
+            request = replace(request, is_audited=False)
         checks_gradients = verdict.checks.is_due or _is_new(rows, verdict, request)
         has_new_size = not verdict.refusal and rows.size not in verdict.evidence.sizes
         if checks_gradients or has_new_size or verdict.is_rescaled:
@@ -107,17 +111,23 @@ class Splitter(Checker):
             if is_own_fault(error):
                 raise
             return
+        self._note_pass(verdict, request, evidence, check, gradients=gradients)
+        if passed_at is not None and evidence.untrimmed and len(evidence.sides) < len(before.sides):
+            _warn_of_withdrawal(passed_at, request.batch_number, "keep padding", evidence.untrimmed)
 
+    def _note_pass(
+        self, verdict: Verdict, request: SplitRequest, evidence: Evidence, check: Check, *, gradients: bool
+    ) -> None:
         if gradients:
             verdict.accept(evidence, check.runs.operators)
         else:
             verdict.confirm(evidence)
         if gradients and evidence.weightings:
             verdict.checks.note_pass(request.batch_number)
+        if evidence.weightings and not evidence.sizes:
+            verdict.leave_whole_batch_to_audit()
         if evidence.weightings and self._side_effect:
             self._note_side_effect(verdict, request)
-        if passed_at is not None and evidence.untrimmed and len(evidence.sides) < len(before.sides):
-            _warn_of_withdrawal(passed_at, request.batch_number, "keep padding", evidence.untrimmed)
 
     def allow_side_effect(self, verdict: Verdict) -> None:
         """Split the batches that have stayed whole only for a side effect, since a budget has no room for them."""
@@ -271,6 +281,8 @@ def _try_sides(
             outputs = known.outputs if keeps_outputs else None
             evidence = replace(known, sides=sides, untrimmed=untrimmed, min_rows=min_rows, outputs=outputs)
             evidence = check.compare_gradients(rows, evidence, can_repeat=request.can_repeat)
+            if _can_audit_compare_losses(rows, evidence, request):
+                return check.compare_losses_of_few(evidence)
             return check.compare_losses(rows, evidence, request.checked_groups)
         except Mismatch as error:
             return error.refusal
@@ -281,6 +293,19 @@ def _try_sides(
                 raise
             refusal = _refusal_for(error)
     return refusal
+
+
+def _can_audit_compare_losses(rows: Rows, evidence: Evidence, request: SplitRequest) -> bool:
+    """Whether the audit runs the microbatches that a first check would, and has only to confirm what is known."""
+    form = evidence.form
+    if not request.is_audited or evidence.sizes or form is None:
+        return False
+    if form.per_sample or OPAQUE in form.kinds:  # only values tell the weightings of such terms apart
+        return False
+    if evidence.outputs is None or not all(str(name).startswith(SHAPES) for name in evidence.outputs):
+        return False  # and likewise the merge rules of outputs
+    groups, _ = request.groups(rows, evidence)
+    return groups == request.checked_groups(rows, evidence, is_repeat=False)
 
 
 def _refusal_for(error: Exception) -> Refusal:

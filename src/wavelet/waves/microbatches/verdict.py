@@ -92,6 +92,7 @@ class Verdict(StoredRecord):
         obstacle: why a whole batch's backward is not shared between two waves, if it is not.
         has_side_effect: whether the first microbatch after the last check had one; None before it. It is not stored.
         allows_side_effect: whether a budget needs microbatches although each repeats one. It is not stored either.
+        awaits_whole_batch: whether the last check has left that to an audit, which has not passed yet. Nor is this.
     """
 
     evidence: Evidence = field(default_factory=Evidence)
@@ -104,6 +105,7 @@ class Verdict(StoredRecord):
     obstacle: Annotated[Refusal | None, Key("obstacle", REFUSAL)] = None
     has_side_effect: bool | None = None
     allows_side_effect: bool = False
+    awaits_whole_batch: bool = False
 
     @property
     def casts_weights(self) -> bool:
@@ -133,6 +135,11 @@ class Verdict(StoredRecord):
         """Take over what a comparison of losses alone has shown."""
         self.evidence = evidence
         self.is_rescaled = False
+        self.awaits_whole_batch = False
+
+    def leave_whole_batch_to_audit(self) -> None:
+        """Allow microbatches only in an audit, until that has come to `confirm` them."""
+        self.awaits_whole_batch = True
 
     def note_audited(self, batches_before_next: int) -> None:
         """Put off the next check until after the next audit, since a whole batch shows more than a few samples do."""

@@ -59,13 +59,14 @@ class Shares:
         factor: what the request has asked the batch's gradient to be multiplied by.
         correction: what the sum of the microbatches' gradients must still be multiplied by.
         outputs: of the whole batch.
+        results: of each forward.
     """
 
     def __init__(self, split: Split, request: GradientRequest, *, is_averaged_at_once: bool) -> None:
         self._split = split
         self._request = request
         self._is_averaged_at_once = is_averaged_at_once
-        self._results: list[Result] = []
+        self.results: list[Result] = []
         self._weights: list[float | None] = []
         self._shares: list[float] = []
         self._expected_total = 0.0
@@ -75,7 +76,7 @@ class Shares:
 
     def add(self, result: Result, weight: float | None) -> float:
         """Return the factor of the next microbatch's loss, given the ``"weight"`` that it has returned, if any."""
-        self._results.append(result)
+        self.results.append(result)
         self._weights.append(weight)
         if self._split.is_whole:
             self.outputs = result.outputs
@@ -85,7 +86,7 @@ class Shares:
         share = self._split.shares[len(self._shares)]
         if self._is_averaged_at_once:
             self._shares.append(share)
-            self.outputs = merge_outputs(self._results, None)
+            self.outputs = merge_outputs(self.results, None)
             return share * self._request.factor(None, None)
 
         count = count_of(result, self._split.weighting) if self._split.weighting else None
@@ -105,9 +106,9 @@ class Shares:
     def loss(self) -> Tensor:
         """Return the loss of the whole batch."""
         # Whatever has no share is left out, since a mean over no targets is NaN.
-        pairs = zip(self._results, self._shares, strict=False)
+        pairs = zip(self.results, self._shares, strict=False)
         terms = [result.loss.reshape(()) * share for result, share in pairs if share]
-        return torch.stack(terms).sum() if terms else self._results[0].loss
+        return torch.stack(terms).sum() if terms else self.results[0].loss
 
     def _finish(self, estimate: float) -> None:
         verdict = self._split.verdict
@@ -116,7 +117,7 @@ class Shares:
             raise Refused(Code.NO_TARGETS, "the batch has no targets", scope=Scope.THIS_BATCH)
         total = total or 1.0
         self._shares = [share / total for share in self._shares]
-        self.outputs = merge_outputs(self._results, verdict.evidence.outputs if verdict else None)
-        targets = total_of([result.reported for result in self._results])
+        self.outputs = merge_outputs(self.results, verdict.evidence.outputs if verdict else None)
+        targets = total_of([result.reported for result in self.results])
         self.factor = self._request.factor(total_of(self._weights), targets)
         self.correction = self.factor / (estimate * total)

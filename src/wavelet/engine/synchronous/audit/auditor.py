@@ -9,6 +9,7 @@
    microbatches rely on their own check.
 5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it.
 6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
+7. Where `real_run` allows it, the real attempt is compared, so that the batch runs twice and not three times.
 
 For example, a batch has the fast dropout, skipping and two waves, and skipping is wrong. It fails with all three, fails
 without the fast dropout, and passes without skipping. Later batches have the fast dropout and two waves.
@@ -24,12 +25,13 @@ from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.shares import GradientRequest
 from wavelet.engine.synchronous.audit import parts
-from wavelet.engine.synchronous.audit.baseline import Inconclusive, Unrepeatable, warn_of_failure
+from wavelet.engine.synchronous.audit.baseline import Difference, Inconclusive, Unrepeatable, warn_of_failure
 from wavelet.engine.synchronous.audit.comparison import AuditAgain, BatchComparison
 from wavelet.engine.synchronous.audit.records import AuditRecord, fingerprint_of_weights, is_wider, traits_of, widths_of
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import notes_on
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.waves.checks.rehearsal import CheckClock
 from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.program import Program
@@ -54,12 +56,31 @@ class AuditFailed(Refused):
 
 
 class Auditor(CheckClock):
-    """Keeps what the audits of one engine have found, in its ``records``."""
+    """Keeps what the audits of one engine have found, in its ``records``.
+
+    Attributes:
+        is_watched: whether the program reads ``engine.checking``, and so keeps side effects from the extra calls.
+        is_comparing_real_run: whether the attempt that is running counts, and is compared all the same.
+    """
 
     def __init__(self, workspace: Workspace, device: Device) -> None:
         self._workspace = workspace
         self._device = device
         self.records = ByKind(AuditRecord)
+        self.is_watched = False
+        self.is_comparing_real_run = False
+
+    def note_watched(self) -> None:
+        """Note a read of ``engine.checking``."""
+        self.is_watched = True
+
+    def commit_if_equal(self, comparison: BatchComparison, real: Attempt) -> Difference | None:
+        """Run and compare a real attempt. Its time is that of a step, and not of an audit."""
+        self.is_comparing_real_run = True
+        try:
+            return comparison.commit_if_equal(real)
+        finally:
+            self.is_comparing_real_run = False
 
     def refusals(self, context: BatchContext) -> list[Refusal]:
         """Return the features that a batch must do without from its first attempt on."""
@@ -96,6 +117,7 @@ class BatchAudit:
         self._remedies: dict[Feature, str] = {}
         self._traits: tuple[BatchChoice, set[str]] | None = None  # of the data, under the last choice
         self._has_new_program = False
+        self._may_compare_real_run = not self._is_off  # which is worth only one try
         self._obstacle = ""  # why the audit was inconclusive
 
     def candidate(self, choice: BatchChoice) -> Attempt | None:
@@ -129,6 +151,27 @@ class BatchAudit:
         self._do_without_audit(choice)
         return None
 
+    def commit_real_run(self, choice: BatchChoice, candidate: Attempt, peers: Peers) -> Attempt | None:
+        """Try to pass the audit with the real attempt in place of the `candidate`. Return it if it is committed."""
+        assert self._comparison is not None
+        assert self._record is not None
+        may_try = self._may_compare_real_run and not self._auditor.is_watched and not peers.sends
+        self._may_compare_real_run = False
+        compared = self._comparison.for_real_run(choice) if may_try else None
+        if compared is None:
+            return None
+        with self._auditor.timing(Phase.AUDITING):  # this comes first, since the last call must be the real one
+            if not self._is_routine and self._comparison.fault_with_more_padding(candidate):
+                return None
+        compared = compared._replace(program=self._record.program, refuses_new_program=self._is_routine)
+        real = Attempt(candidate.workspace, compared, self._request, peers, is_repeated=True)
+        difference = self._auditor.commit_if_equal(self._comparison, real)
+        if difference is None:
+            return None
+        self._auditor.count()
+        self._note_pass(choice, real, difference)
+        return real
+
     def compare(self, choice: BatchChoice, candidate: Attempt) -> None:
         """Run the `candidate` for a choice.
 
@@ -158,13 +201,12 @@ class BatchAudit:
         if not difference.is_rounding:
             suspect = _suspect_in(choice, candidate.choice)
             self._fail(difference.refusal_of(suspect, skips=suspect is choice.skipper))
-        self._passed = Audit(self._context.number, difference.error, self._comparison.share)
-        for feature in candidate.choice.features:
-            feature.note_audited(has_all_features=self._suspect is None)
-        self._settle(choice)
+        self._note_pass(choice, candidate, difference)
 
     def watching(self, choice: BatchChoice) -> BatchChoice:
         """Return the choice for the real attempt, whose forwards are compared with the audited program."""
+        if choice.awaits_whole_batch:  # there was no audit after all
+            raise AuditAgain
         if self._record is None or self._is_off or not self._is_audited(choice):
             return choice
         return choice._replace(program=self._record.program, refuses_new_program=not self._is_program_settled())
@@ -252,6 +294,13 @@ class BatchAudit:
         if self._traits is None or self._traits[0] is not choice:  # each batch asks three times
             self._traits = choice, traits_of(self._context, choice)
         return {feature.value for feature in choice.parts()} | self._traits[1]
+
+    def _note_pass(self, choice: BatchChoice, compared: Attempt, difference: Difference) -> None:
+        assert self._comparison is not None
+        self._passed = Audit(self._context.number, difference.error, self._comparison.share)
+        for feature in compared.choice.features:
+            feature.note_audited(has_all_features=self._suspect is None)
+        self._settle(choice)
 
     def _settle(self, choice: BatchChoice) -> None:
         """Remember a choice as audited, and free the reference's outputs before the real attempt."""

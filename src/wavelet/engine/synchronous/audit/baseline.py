@@ -77,6 +77,7 @@ class Baseline:
         workspace, device, request: as for `run_plainly`.
         batch, sides_of: the audited samples, and what finds their padding.
         traces: whether the modules outside the model must still be found.
+        reads_terms: whether the terms of the loss are compared too.
 
     Attributes:
         batch, reference: the samples, and what the plain loop has computed for them.
@@ -91,13 +92,14 @@ class Baseline:
         sides_of: FindSides,
         *,
         traces: bool = False,
+        reads_terms: bool = False,
     ) -> None:
         self._workspace = workspace
         self.batch = batch
         self._sides_of = sides_of
         self._run = partial(run_plainly, workspace, device, batch, request)
         self._measured: Measurements = {}
-        self.reference = self._run(traces=traces)
+        self.reference = self._run(traces=traces, reads_terms=reads_terms)
 
     def difference(self, candidate: Attempt, found: BatchOutcome) -> Difference:
         """Return how the outcome of an attempt differs from the plain loop's. Raises `Inconclusive`."""
@@ -111,6 +113,22 @@ class Baseline:
         worst = faults or {name: error for name, error in errors.items() if not name.startswith(STATE)}
         name = max(worst, key=worst.__getitem__)
         return Difference(worst[name], name, is_rounding=not faults)
+
+    def is_within_tolerance(self, found: BatchOutcome) -> bool:
+        """Whether `difference` would need no further run to measure rounding."""
+        return all(error <= self._tolerance(name) for name, error in self._errors_of(found).items())
+
+    def can_complete_checks(self) -> bool:
+        """Whether it shows as much of the whole batch as a check would, which allows no side effect or autocast."""
+        reference = self.reference
+        return reference.terms is not None and reference.conduct.leaves_no_trace and not reference.has_rounded
+
+    def completes_checks(self, attempt: Attempt) -> bool:
+        """Let the features of an attempt with the right results finish their checks, and return whether all pass."""
+        results = attempt.gradient.shares.results
+        waiting = [feature for feature in attempt.choice.features if feature.awaits_whole_batch()]
+        terms = self.reference.terms
+        return all(terms is not None and feature.complete_check(terms, results) for feature in waiting)
 
     def paddings(self) -> list[Tensor]:
         """Return where the batch is padded, for each side."""

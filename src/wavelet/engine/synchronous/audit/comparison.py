@@ -23,7 +23,7 @@ from typing import Any
 from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.shares import GradientRequest
-from wavelet.engine.synchronous.audit import parts
+from wavelet.engine.synchronous.audit import parts, real_run
 from wavelet.engine.synchronous.audit.baseline import (
     Baseline,
     Difference,
@@ -37,6 +37,7 @@ from wavelet.engine.synchronous.audit.records import AuditRecord
 from wavelet.engine.synchronous.audit.runs import NotFinite, candidate_for, run_candidate
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.features.interface import Rerun
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.projection import norm_of
 from wavelet.waves.checks.stand_ins import StandIns
@@ -83,16 +84,22 @@ class BatchComparison:
         self._request = GradientRequest.constant(request.estimate or 1.0, request.multiplier)
         self._max_samples = max_samples
         self._traces = is_first
+        self._reads_terms = False
         self._stand_ins = record.stand_ins
         self._baseline: Baseline | None = None  # of the batch, or of the part that the last candidate has
         self.share = 0.0
 
     def candidate(self, choice: BatchChoice) -> Attempt:
         """Run the plain loop, and return the attempt to `compare` with it. Raises `Inconclusive`."""
+        awaits_whole_batch = choice.awaits_whole_batch
         if self._baseline is None or self.share < 1:
             self._baseline = None  # which frees its results
+            self._reads_terms = awaits_whole_batch
             with self._with_more_samples_if_inconclusive():
                 choice = self._run_reference(choice)
+        assert self._baseline is not None
+        if awaits_whole_batch and not (self.share == 1 and self._baseline.can_complete_checks()):
+            raise AuditAgain
         is_trial = self.share < 1 or self._context.tuning.audit is None
         return candidate_for(self._workspace, choice, self._request, is_trial=is_trial, stand_ins=self._stand_ins)
 
@@ -105,20 +112,40 @@ class BatchComparison:
             Exception: whatever the attempt raises.
         """
         assert self._baseline is not None
-        with self._with_more_samples_if_inconclusive():
-            found = self._run_candidate(candidate)
-            difference = self._baseline.difference(candidate, found)
+        awaits_whole_batch = candidate.choice.awaits_whole_batch
+        try:
+            with self._with_more_samples_if_inconclusive():
+                found = self._run_candidate(candidate)
+                difference = self._baseline.difference(candidate, found)
+        except Exception:
+            if awaits_whole_batch:  # the check may know the cause, and a way that passes
+                raise AuditAgain from None
+            raise
+        if awaits_whole_batch and not (difference.is_rounding and self._baseline.completes_checks(candidate)):
+            raise AuditAgain
         if difference.is_rounding:
             self._require_independent_values(candidate, found)
             self._record.note_stand_ins(self._stand_ins)
         return difference
 
-    def fault_with_more_padding(self, passed: Attempt) -> Difference | None:
-        """Return how an attempt that has passed `compare` fails by rule 6, if it does."""
+    def for_real_run(self, choice: BatchChoice) -> BatchChoice | None:
+        """Return the choice with the audit's stand-ins, if its real attempt can take the place of the candidate."""
+        assert self._baseline is not None
+        if self.share < 1 or not real_run.can_be_compared(choice, self._context, self._baseline.reference):
+            return None
+        return choice.for_rerun(Rerun(has_dropout=True, stand_ins=self._stand_ins))
+
+    def commit_if_equal(self, real: Attempt) -> Difference | None:
+        """Run such an attempt, and return how it differs from the plain loop. Return None if it was undone."""
+        assert self._baseline is not None
+        return real_run.commit_if_equal(real, self._baseline)
+
+    def fault_with_more_padding(self, candidate: Attempt) -> Difference | None:
+        """Return how the way of a candidate fails by rule 6, if it does."""
         assert self._baseline is not None
         context = replace(self._context, batch=self._baseline.batch)
         norm = norm_of(self._baseline.reference.outcome.gradient)
-        return fault_with_more_padding(passed, context, self._device, norm)
+        return fault_with_more_padding(candidate, context, self._device, norm)
 
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:
@@ -253,4 +280,12 @@ class BatchComparison:
 
     def _baseline_of(self, batch: Any) -> Baseline:
         traces, self._traces = self._traces, False
-        return Baseline(self._workspace, self._device, self._request, batch, self._context.sides_of, traces=traces)
+        return Baseline(
+            self._workspace,
+            self._device,
+            self._request,
+            batch,
+            self._context.sides_of,
+            traces=traces,
+            reads_terms=self._reads_terms,
+        )

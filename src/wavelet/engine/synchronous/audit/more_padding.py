@@ -1,4 +1,4 @@
-"""The last part of an audit, which compares a way that skips or trims on samples that are mostly padding.
+"""The part of an audit that compares a way that skips or trims on samples that are mostly padding.
 
 Those samples are made up, so only a difference in the results counts against the way. If the loss or a verification
 rejects them, others are tried. The runs teach the engine's verdicts nothing.
@@ -29,22 +29,22 @@ from wavelet.waves.checks.sampling import shortest_with_labels
 from wavelet.waves.checks.stand_ins import StandIns
 
 
-def fault_with_more_padding(passed: Attempt, context: BatchContext, device: Device, norm: float) -> Difference | None:
+def fault_with_more_padding(audited: Attempt, context: BatchContext, device: Device, norm: float) -> Difference | None:
     """Return how an attempt's way differs from the plain loop on such samples, if by more than rounding.
 
     Args:
-        passed: the attempt, which has matched the plain loop on real samples.
+        audited: the attempt, which is compared with the plain loop on real samples.
         context: of those samples.
         device: the engine's.
         norm: of their gradient.
     """
-    choice = passed.choice
+    choice = audited.choice
     if not choice.omits_padding:
         return None
     for rows in _samples_to_try(choice, context):
         try:
             with inconclusive_if_it_raises():
-                return _first_fault(passed, rows, context, device, norm)
+                return _first_fault(audited, rows, context, device, norm)
         except Inconclusive:
             continue
     return None
@@ -83,16 +83,16 @@ def _few_and_then_all(rows: Rows, sides: Sequence[Side], choice: BatchChoice) ->
         yield from with_more_padding(rows, list(range(rows.size)), sides, may_widen=may_widen)
 
 
-def _first_fault(passed: Attempt, rows: Rows, context: BatchContext, device: Device, norm: float) -> Difference | None:
+def _first_fault(audited: Attempt, rows: Rows, context: BatchContext, device: Device, norm: float) -> Difference | None:
     """Compare these samples. Raises `Inconclusive`, or whatever they make the loss or an attempt raise."""
-    baseline = Baseline(passed.workspace, device, passed.request, rows.batch, context.sides_of)
+    baseline = Baseline(audited.workspace, device, audited.request, rows.batch, context.sides_of)
     plain = baseline.reference.outcome
     if not plain.is_finite or norm_of(plain.gradient) <= LEAST_GRADIENT * norm:
         raise Inconclusive("the samples have no gradient to compare")
-    ledger = passed.choice.ledger
+    ledger = audited.choice.ledger
     stand_ins = (ledger and ledger.stand_ins) or StandIns.OUTLIERS
-    for way in _ways_for(rows, _for_made_up_samples(passed.choice), context):
-        candidate = candidate_for(passed.workspace, way, passed.request, is_trial=True, stand_ins=stand_ins)
+    for way in _ways_for(rows, _for_made_up_samples(audited.choice), context):
+        candidate = candidate_for(audited.workspace, way, audited.request, is_trial=True, stand_ins=stand_ins)
         difference = baseline.difference(candidate, run_candidate(candidate, device, baseline.reference))
         if not difference.is_rounding:
             return difference._replace(where=" on samples with more padding")

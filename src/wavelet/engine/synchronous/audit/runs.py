@@ -17,12 +17,14 @@ from wavelet._utils._torch.autograd import LOG_SOFTMAX_BACKWARD, next_node_numbe
 from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet._utils._torch.tensors import EagerDispatchMode
+from wavelet._utils._torch.tensors import EagerDispatchMode, without_dispatch_modes
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
 from wavelet.devices import Device, move
+from wavelet.devices.device import RandomState
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.shares import GradientRequest
+from wavelet.engine.synchronous.audit.conduct import Conduct, has_features, needs_sandbox
 from wavelet.engine.synchronous.audit.outcome import BatchOutcome, kept, kept_attributes, kept_outputs
 from wavelet.engine.synchronous.audit.spilling import Spill
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
@@ -40,6 +42,7 @@ from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
+from wavelet.waves.microbatches.terms import Terms, read_terms
 from wavelet.waves.microbatches.weighting import weighted
 from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.refusal import Code, Refused
@@ -54,6 +57,8 @@ class Reference(NamedTuple):
         others: the modules outside the model that the loss has called.
         has_rounded: whether anything was computed in 16 bits, which may be an output or a buffer.
         is_loss_rounded: whether that has reached the loss, or a trained tensor has 16 bits.
+        conduct: what else it has done.
+        terms: of its loss, if they were asked for.
     """
 
     outcome: BatchOutcome
@@ -61,6 +66,8 @@ class Reference(NamedTuple):
     others: Sequence[nn.Module]
     has_rounded: bool
     is_loss_rounded: bool
+    conduct: Conduct
+    terms: Terms | None
 
 
 def run_plainly(
@@ -70,6 +77,7 @@ def run_plainly(
     request: GradientRequest,
     *,
     traces: bool = False,
+    reads_terms: bool = False,
     rounding: OtherRounding | None = None,
 ) -> Reference:
     """Run a batch as the plain loop does, in little memory. If it ``traces``, it finds all modules that it uses.
@@ -91,18 +99,26 @@ def run_plainly(
         state.add_all(loss_state.modules)
         num_named = len(state.called)
         first_node = next_node_number()
-        with activations.of_activations(), _without_masks(model), state.tracing_once() if traces else nullcontext():
+        random_state = RandomState(device)
+        with (
+            activations.of_activations(),
+            _without_masks(model) as masks,
+            state.tracing_once() if traces else nullcontext(),
+        ):
             loss, _, outputs = run_loss(model, workspace.options, move(batch, None, copy=True))
         sandbox.end_forward()
         scaled = weighted(weighted(loss, request.estimate), 1 if request.multiplier is None else request.multiplier)
         for module in state.called[num_named:]:
             model.note_outside(module)
+        returns_features = has_features(outputs)
         outputs = kept_outputs(outputs, results)
         kept_state = kept_outputs(loss_state.new_values(), results)
 
         graph = Graph(scaled)
         if reaches_back(graph, first_node):  # the backward would free it
             raise Refused(Code.EARLIER_GRAPH, "the loss uses a tensor that was computed with gradients before the call")
+        with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
+            terms = read_terms(loss, Graph(loss)) if reads_terms else None
         is_loss_rounded = sandbox.rounds(loss, graph.leaves.values())
         graph = graph.with_leaves(lambda leaf: not sandbox.has_made(leaf))
         trained = _trained_in(graph, model)
@@ -118,7 +134,14 @@ def run_plainly(
         attributes = kept_attributes(state.changes(), results)
         results.require_complete()
         outcome = BatchOutcome(loss.item(), outputs, gradient, buffers, kept_state, attributes)
-    return Reference(outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded)
+        has_changes = sandbox.written or sandbox.has_own_generator or state.changed() or loss_state.changed()
+        conduct = Conduct(
+            has_dropout=sandbox.has_dropout or (masks is not None and masks.has_dropout),
+            needs_sandbox=needs_sandbox(model.module, sandbox, state),
+            leaves_no_trace=not has_changes and random_state.is_current(),
+            returns_features=returns_features,
+        )
+    return Reference(outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded, conduct, terms)
 
 
 class NotFinite(Refused):
@@ -135,7 +158,6 @@ def candidate_for(
 
 def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> BatchOutcome:
     """Run and verify such an attempt, and undo it. It raises whatever the real attempt would."""
-    model = attempt.workspace.model
     with ExitStack() as stack:
         # The attempt watches the calls of modules itself, and only one can.
         isolation = traceless(attempt.workspace, device, reference.others, watches=False)
@@ -146,26 +168,32 @@ def run_candidate(attempt: Attempt, device: Device, reference: Reference) -> Bat
         stack.enter_context(attempt)
         attempt.run()
         attempt.gradient.complete()
-        shares = attempt.gradient.shares
-        outputs = kept_outputs(shares.outputs, None)
-        buffers = kept(buffers_of(model), None)
-        ledger = attempt.choice.ledger
-        has_stand_ins = ledger is not None and ledger.has_padding
-        paddings = () if ledger is None else ledger.paddings
-        is_one_call = not any(feature.splits for feature in attempt.choice.features)
-        skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
-        state = kept_outputs(loss_state.new_values(), None) if skips_in_one_call else {}
-        may_keep_values = attempt.choice.split.is_whole and attempt.choice.skips and not model.sharded_modules()
-        attributes = kept_attributes(modules.changes(), None) if may_keep_values else None
-        gradient = projection_of(reference.trained)
-        loss = shares.loss().item()
-        outcome = BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_stand_ins, paddings)
-        if has_stand_ins and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
+        outcome = outcome_of(attempt, reference, modules, loss_state)
+        if outcome.has_stand_ins and not outcome.is_finite:  # a NaN at the padding would pass for a gradient there
             text = "the values that stand in for skipped tokens make the loss or its gradient infinite or NaN"
             assert attempt.choice.skipper is not None
             raise NotFinite(Code.DIFFERENT_RESULT, text, attempt.choice.skipper)
         attempt.verify()
         return outcome
+
+
+def outcome_of(attempt: Attempt, reference: Reference, modules: ModuleChanges, loss_state: LossState) -> BatchOutcome:
+    """Return the results of an attempt that has just run, given the state from before it."""
+    model = attempt.workspace.model
+    shares = attempt.gradient.shares
+    outputs = kept_outputs(shares.outputs, None)
+    buffers = kept(buffers_of(model), None)
+    ledger = attempt.choice.ledger
+    has_stand_ins = ledger is not None and ledger.has_padding
+    paddings = () if ledger is None else ledger.paddings
+    is_one_call = not any(feature.splits for feature in attempt.choice.features)
+    skips_in_one_call = is_one_call and attempt.choice.skips  # microbatches are known to leave another state
+    state = kept_outputs(loss_state.new_values(), None) if skips_in_one_call else {}
+    may_keep_values = attempt.choice.split.is_whole and attempt.choice.skips and not model.sharded_modules()
+    attributes = kept_attributes(modules.changes(), None) if may_keep_values else None
+    gradient = projection_of(reference.trained)
+    loss = shares.loss().item()
+    return BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_stand_ins, paddings)
 
 
 @contextmanager
@@ -265,17 +293,23 @@ class WithoutMasks(TorchFunctionMode):
     The sandbox turns dropout off below autograd, where torch has already decided to keep a mask, and to compute
     attention without its fused kernel. On long texts those masks and scores are most of what would go to the temporary
     file.
+
+    Attributes:
+        has_dropout: whether it has left any out.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._hooks = saved_tensor_hooks()
+        self.has_dropout = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is F.dropout and kwargs["training"] and self._may_leave_out(kwargs["p"]):
+            self.has_dropout = True
             return args[0] if kwargs["inplace"] else args[0].clone()  # the caller may write to the result
         if func is F.scaled_dot_product_attention and self._may_leave_out(kwargs.get("dropout_p", 0)):
+            self.has_dropout = True
             kwargs = {**kwargs, "dropout_p": 0.0}
         return delegate(func, *args, **kwargs)
 

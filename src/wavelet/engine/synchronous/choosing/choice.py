@@ -107,6 +107,11 @@ class BatchChoice(NamedTuple):
         return any(feature.omits_padding for feature in self.features)
 
     @property
+    def awaits_whole_batch(self) -> bool:
+        """Whether a check has left that to the audit, without which it must not run."""
+        return any(feature.awaits_whole_batch() for feature in self.features)
+
+    @property
     def skips(self) -> bool:
         """Whether it skips tokens."""
         return self.skipper is not None

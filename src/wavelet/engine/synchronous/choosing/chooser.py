@@ -109,7 +109,7 @@ class Chooser:
 
     def choose(self, context: BatchContext, retry: Retry) -> BatchChoice:
         """Choose for a batch without a budget, given what its earlier attempts have given up."""
-        request = self.split_request(context)
+        request = self.split_request(context, is_audited=self._is_audited_alone(context))
         split, verdict = self.split(context, request, retry)
         split, fast, unskipped = self.fast_path(context, split, verdict, retry)
         split, listed = self._listed_features(context, split, verdict, retry)
@@ -142,7 +142,7 @@ class Chooser:
             features.append(Microbatches(split))
         return tuple(features)
 
-    def split_request(self, context: BatchContext) -> SplitRequest:
+    def split_request(self, context: BatchContext, *, is_audited: bool = False) -> SplitRequest:
         """Return how the options and the device want a batch to be split."""
         tuning = self._options.tuning
         threads = torch.get_num_threads()
@@ -160,6 +160,7 @@ class Chooser:
             resting_bytes=self._model.training_bytes(),
             needs_weighting=context.weighs_ranks,
             num_overlapping=context.num_overlapping,
+            is_audited=is_audited,
         )
 
     def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
@@ -209,7 +210,8 @@ class Chooser:
         # The cost model must know what skipping saves before it chooses.
         if (measured := self.fast_paths.check_if_due(context, retry)) and verdict.evidence.cost is None:
             verdict.note_cost(measured)
-        request = replace(request, skipping=self.fast_paths.cost_of_skipping(context, retry))
+        is_audited = request.is_audited and not self.fast_paths.has_16_bits(context)
+        request = replace(request, skipping=self.fast_paths.cost_of_skipping(context, retry), is_audited=is_audited)
         with self._model.without_ddp():
             split = self.splitter.split(context.rows, verdict, request)
         if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):
@@ -313,6 +315,11 @@ class Chooser:
             elif feature := feature_type.choose(context, verdicts[context.kind]):
                 chosen.append(feature)
         return split, chosen
+
+    def _is_audited_alone(self, context: BatchContext) -> bool:
+        """Whether an audit follows a check before other ranks or other batches rely on it."""
+        has_company = context.weighs_ranks or self._model.is_sharded or context.num_overlapping > 1
+        return context.tuning.audit is not None and not has_company
 
     def _against_repeated_calls(self) -> Refusal | None:
         """Return a refusal if a call of the loss cannot be undone, unless the options need several. Warn once."""

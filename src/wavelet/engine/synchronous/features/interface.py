@@ -22,6 +22,7 @@ from wavelet.waves.ledger import Ledger
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.terms import Terms
 from wavelet.waves.refusal import Feature, Refusal, refusal_for
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.stored import StoredRecord
@@ -83,6 +84,7 @@ class AttemptFeature:
         splits: whether it calls the loss or a module for a part of the samples at a time.
         omits_padding: whether it may, so that audits must see each form of padding.
         skips: whether made-up values stand in for the tokens that it omits.
+        rounds_otherwise_in_audit: whether a run that is compared has other bits than one that is not.
         ledger: of the operators that it has rewritten, if it has the function mode through which all of them pass.
         num_checks: how many checks it has run inside the attempt.
     """
@@ -97,6 +99,7 @@ class AttemptFeature:
     splits = False
     omits_padding = False
     skips = False
+    rounds_otherwise_in_audit = False
     ledger: Ledger | None = None
     num_checks = 0
 
@@ -151,6 +154,14 @@ class AttemptFeature:
     def awaits_comparison(self) -> bool:
         """Whether it must be compared with the plain loop on a few samples even if audits are off."""
         return False
+
+    def awaits_whole_batch(self) -> bool:
+        """Whether its check has left the whole batch to the audit. Without `complete_check` it is chosen anew."""
+        return False
+
+    def complete_check(self, terms: Terms, results: Sequence[Result]) -> bool:
+        """Return whether it passes, given the terms of the plain loss, and its forwards with the same gradient."""
+        return True
 
     def wrong_results(self) -> dict[str, float]:
         """Return by their names the errors of those results of its run that it has compared itself, and found wrong."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from wavelet.engine.synchronous.features.interface import AttemptFeature, FinishedForward
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
+from wavelet.waves.microbatches.matching import with_terms_of_whole_batch
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
+from wavelet.waves.microbatches.terms import Terms
 from wavelet.waves.refusal import Feature, Refusal
 from wavelet.waves.schedules import Schedule
 
@@ -40,6 +43,17 @@ class Microbatches(AttemptFeature):
 
     def unchecked_parts(self) -> list[Feature]:
         return []
+
+    def awaits_whole_batch(self) -> bool:
+        return self._split.verdict is not None and self._split.verdict.awaits_whole_batch
+
+    def complete_check(self, terms: Terms, results: Sequence[Result]) -> bool:
+        verdict = self._split.verdict
+        assert verdict is not None
+        evidence = with_terms_of_whole_batch(verdict.evidence, terms, results)
+        if evidence is not None:
+            verdict.confirm(evidence)
+        return evidence is not None
 
     def checked_at(self) -> int | None:
         return None if self._split.verdict is None else self._split.verdict.checks.passed_at

@@ -19,6 +19,9 @@ from wavelet.waves.refusal import Feature, Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
 
+_GO_ON_WITH_TORCHS_VALUES = frozenset({Feature.CHANNELS_LAST, Feature.FAST_CONVOLUTIONS})
+"""In an audit, as `wavelet.waves.kernels.own_results` explains."""
+
 
 class RewrittenOperators(AttemptFeature):
     """The forward runs under a fast ``path``. Skipping needs verification, and kernels alone only under DDP."""
@@ -33,6 +36,7 @@ class RewrittenOperators(AttemptFeature):
         self.ledger = path.ledger
         self.omits_padding = self.skips = path.skips
         self.is_verified = path.skips or path.is_verified
+        self.rounds_otherwise_in_audit = not _GO_ON_WITH_TORCHS_VALUES.isdisjoint(path.parts)
 
     def parts(self) -> list[Feature]:
         """Skipping comes last, since it gains the most and other parts need it."""

@@ -1,0 +1,46 @@
+"""What an audit's plain run does beside computing its results. That decides which other runs the audit can replace."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from wavelet._utils._torch.tensors import has_storage, storage_id
+from wavelet.devices import tensors_in
+from wavelet.waves.checks.module_changes import ModuleChanges
+from wavelet.waves.checks.sandbox import Sandbox
+
+_DIMENSIONS_OF_FEATURES = 3
+"""Samples, tokens and features. The audit compares an output with fewer at its padding too."""
+
+
+class Conduct(NamedTuple):
+    """Of one forward and backward.
+
+    Args:
+        has_dropout: whether any was turned off.
+        needs_sandbox: whether it changes a module, a tensor or a generator of its own, other than the model's buffers.
+        leaves_no_trace: whether it changes nothing at all, not even a variable or the random state.
+        returns_features: whether an output may show the values that stand in for skipped tokens.
+    """
+
+    has_dropout: bool
+    needs_sandbox: bool
+    leaves_no_trace: bool
+    returns_features: bool
+
+
+def needs_sandbox(model: nn.Module, sandbox: Sandbox, modules: ModuleChanges) -> bool:
+    """Return that field of `Conduct`, for a run that has not been undone yet."""
+    buffers = {storage_id(buffer) for buffer in model.buffers() if has_storage(buffer)}
+    if sandbox.has_own_generator or not sandbox.written <= buffers:
+        return True
+    own_names = {name for name, _ in model.named_buffers(remove_duplicate=False)}
+    return any(change.name.strip(".") not in own_names for change in modules.changes())
+
+
+def has_features(outputs: Mapping[str, Any]) -> bool:
+    """Whether any output may have a vector for each token."""
+    return any(tensor.dim() >= _DIMENSIONS_OF_FEATURES for tensor in tensors_in(dict(outputs)))

@@ -1,0 +1,102 @@
+"""Mutants of the conditions under which a check, an audit or an update leaves work out."""
+
+from ..mutant import Mutant
+
+REAL_RUN = "tests/engine/synchronous/audit/test_real_run.py"
+USED_ROWS = "tests/engine/synchronous/update/test_used_rows.py"
+
+MUTANTS = [
+    Mutant(
+        "real-run-differs",
+        "engine/synchronous/audit/real_run.py",
+        "return None\n        difference = baseline.difference(attempt, found)",
+        "found = reference.outcome\n        difference = baseline.difference(attempt, found)",
+        f"{REAL_RUN}::test_a_real_attempt_that_differs_is_undone",
+    ),
+    Mutant(
+        "real-run-watched",
+        "engine/synchronous/audit/auditor.py",
+        "and not self._auditor.is_watched",
+        "",
+        f"{REAL_RUN}::test_a_program_that_asks_whether_a_call_counts_gets_no_outliers_in_that_call",
+    ),
+    Mutant(
+        "real-run-returns",
+        "engine/synchronous/audit/real_run.py",
+        "conduct.returns_features or ",
+        "",
+        f"{REAL_RUN}::test_logits_that_outlive_the_call_hold_no_outliers[returned]",
+    ),
+    Mutant(
+        "real-run-keeps",
+        "engine/synchronous/audit/real_run.py",
+        " or keeps_numbers(reference.outcome)",
+        "",
+        f"{REAL_RUN}::test_logits_that_outlive_the_call_hold_no_outliers[kept]",
+    ),
+    Mutant(
+        "real-run-alarm",
+        "engine/synchronous/audit/real_run.py",
+        "loss_state.new_values().keys() != reference.outcome.state.keys()",
+        "False",
+        f"{REAL_RUN}::test_an_alarm_that_only_the_outliers_set_off_does_not_count",
+    ),
+    Mutant(
+        "real-run-sandbox",
+        "engine/synchronous/audit/real_run.py",
+        " or conduct.needs_sandbox",
+        "",
+        f"{REAL_RUN}::test_a_write_that_only_the_sandbox_undoes_happens_once",
+    ),
+    Mutant(
+        "real-run-image-bits",
+        "engine/synchronous/audit/real_run.py",
+        "context.number == 0",
+        "True",
+        f"{REAL_RUN}::test_an_audit_of_a_later_batch_leaves_the_bits_of_a_convolutional_network",
+    ),
+    Mutant(
+        "whole-batch-terms",
+        "waves/microbatches/matching.py",
+        "require_same_terms(whole, [part.terms for part in parts if part.terms], is_trimmed=bool(evidence.sides))",
+        "return evidence",
+        f"{REAL_RUN}::test_what_only_the_whole_batch_does_is_found_even_if_the_values_match"
+        "[with_faint_term_in_large_batches]",
+    ),
+    Mutant(
+        "whole-batch-trace",
+        "engine/synchronous/audit/baseline.py",
+        " and reference.conduct.leaves_no_trace",
+        "",
+        f"{REAL_RUN}::test_what_only_the_whole_batch_does_is_found_even_if_the_values_match"
+        "[with_draw_in_large_batches]",
+    ),
+    Mutant(
+        "whole-batch-unaudited",
+        "engine/synchronous/audit/auditor.py",
+        "if choice.awaits_whole_batch:",
+        "if False:",
+        f"{REAL_RUN}::test_the_check_is_completed_if_the_audit_cannot_be_made",
+    ),
+    Mutant(
+        "used-rows-moments",
+        "engine/synchronous/update/used_rows.py",
+        "_few_nonzero_rows(tensors))",
+        "_few_nonzero_rows(tensors[:2]))",
+        f"{USED_ROWS}::test_a_state_that_is_edited_unseen_by_torch_is_respected[exp_avg_sq]",
+    ),
+    Mutant(
+        "used-rows-coupled-decay",
+        "engine/synchronous/update/used_rows.py",
+        'not group.get("decoupled_weight_decay")',
+        "False",
+        f"{USED_ROWS}::test_it_has_the_same_bits_or_is_dense[coupled-decay]",
+    ),
+    Mutant(
+        "used-rows-held-gradient",
+        "devices/zeros.py",
+        " or not is_only_user_of_storage(gradient)",
+        "",
+        f"{USED_ROWS}::test_the_memory_of_the_gradient_is_used_again_unless_others_know_it[user]",
+    ),
+]
