@@ -23,11 +23,13 @@ LAST_RELEASE = "36e91533"
 _SHORT = "benchmarks/speed/pretrained/run.py DATA --cases"
 _LONG = "benchmarks/speed/pretrained/run.py DATA --json benchmarks/speed/pretrained/long.json --cases"
 _BETWEEN_AUDITS = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
+_PEERS = "benchmarks/speed/peers/run.py DATA --cases"
 _SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/overhead/audits/run.py DATA --cases"
 _TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 6 --cases"
 _SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
+_PAPER = "-m wavelet bench --paper"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
@@ -37,6 +39,10 @@ SECTIONS = {
     "short-lora": f"{_SHORT} lora",
     "short-preference": f"{_SHORT} preference",
     "short-images": f"{_SHORT} resnet50 dinov2",
+    "peers-classifiers": f"{_PEERS} minilm multilingual distilbert distilbert-unpadded",
+    "peers-objectives": f"{_PEERS} masked contrastive",
+    "peers-distilgpt2": f"{_PEERS} distilgpt2 completion",
+    "peers-lora": f"{_PEERS} lora preference",
     "long-encoders": f"{_LONG} documents retrieval",
     "long-document-lm": f"{_LONG} document-lm",
     "long-chat": f"{_LONG} chat",
@@ -79,7 +85,8 @@ SECTIONS = {
     "slow_networks-peers": f"{_SLOW_NETWORKS} gossip private server parzen",
     "slow_networks-sgd": f"{_SLOW_NETWORKS} ddp-sgd celgc ssd-sgd",
     "slow_networks-variants": f"{_SLOW_NETWORKS} powersgd int4 sparse diloco-stream easgd-async",
-    "paper-all": "-m wavelet bench --paper --json benchmarks/papers/paper/results.json --force",
+    "paper-data": f"{_PAPER} --experiment data --json benchmarks/papers/paper/data_parallel.json --force",
+    "paper-model": f"{_PAPER} --experiment model --json benchmarks/papers/paper/results.json --force",
     "paper-larger": (
         "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
         "--json benchmarks/papers/paper/larger.json --force"

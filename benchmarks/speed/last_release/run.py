@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import re
 import shutil
 import statistics
@@ -38,13 +39,15 @@ from helpers.trainer_sides import TrainerSide, run_sides
 
 RUN_STEPS = 300
 TRAINERS = "trainer", "sft-lora", "dpo"
+BUDGET = "budget"
+"""A case for ``--start``: DistilBERT, with the batch size and the budget of ``benchmarks/memory/budgets``."""
 
 
-def own_loop(name: str, side: TrainerSide, run_steps: int) -> None:
+def own_loop(name: str, side: TrainerSide, run_steps: int, batch_size: int | None = None, **options: Any) -> None:
     """Train a pretrained job. Its last turn makes the checks of the remaining batches, without training on them."""
     torch.set_flush_denormal(True)
-    job = load(name, seed=0, fine_tuning=FineTuning(str(side.data)))
-    loop = WavesLoop(job)
+    job = load(name, seed=0, batch_size=batch_size, fine_tuning=FineTuning(str(side.data)))
+    loop = WavesLoop(job, **options)
     engine = loop.engine
     batches = iter(wavelet.LoaderPosition(job.loader))
     trained = list(itertools.islice(batches, side.steps - side.per_round))
@@ -68,6 +71,8 @@ def train(side: dict[str, Any], case: str, run_steps: int) -> None:
     """The worker of one system."""
     if case in suite.JOBS:
         own_loop(case, TrainerSide.begin(side), run_steps)
+    elif case == BUDGET:
+        own_loop("distilbert", TrainerSide.begin(side), run_steps, batch_size=320, budget="1.3GiB")
     else:
         CASES[case][1](TrainerSide.begin(side))
 
@@ -102,9 +107,11 @@ def report_start(cases: list[str], sources: dict[str, str | None], data: Path, r
     """Print the seconds of the first two steps. Each round has new processes."""
     rows = []
     for case in cases:
-        runs = [run_sides(train, sources, data, 2, 2, case=case, run_steps=0) for _ in range(rounds)]
+        turns = 1 if case in CASES else 2  # the last turn of `own_loop` trains nothing
+        runs = [run_sides(train, sources, data, turns, 2, case=case, run_steps=0) for _ in range(rounds)]
         before, now = ([2 * run[name][0]["seconds"] for run in runs] for name in ("before", "now"))
         rows.append([f"`{case}`", spread(before), spread(now), spread(speedups(before, over=now))])
+        print(*rows[-1], flush=True)
     print_markdown("Seconds of the first two steps", ["Case", "Before", "Now", "Now over before"], rows)
 
 
@@ -150,19 +157,24 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
     parser.add_argument("data", type=Path)
-    parser.add_argument("--cases", nargs="+", choices=[*suite.JOBS, *CASES], default=[*suite.IN_MEAN, *TRAINERS])
+    parser.add_argument(
+        "--cases", nargs="+", choices=[*suite.JOBS, *CASES, BUDGET], default=[*suite.IN_MEAN, *TRAINERS]
+    )
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--json", type=Path, help="by default results.json beside this script")
     parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
     parser.add_argument("--start", action="store_true", help="time only the first two steps")
     given = parser.parse_args()
+    if BUDGET in given.cases and not given.start:
+        parser.error(f"the case {BUDGET} needs --start")
     path = given.json or Path(__file__).with_name("results.json")
     with tempfile.TemporaryDirectory() as folder:
         archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[3])
         shutil.unpack_archive(f"{folder}/tree.zip", folder)
         share_harness(Path(folder, "src", "wavelet"))
-        sources = {"before": f"{folder}/src", "now": ""}
+        search_path = os.pathsep.join(filter(None, [f"{folder}/src", os.environ.get("PYTHONPATH")]))
+        sources = {"before": search_path, "now": ""}
         if given.start:
             report_start(given.cases, sources, given.data, given.rounds)
             return

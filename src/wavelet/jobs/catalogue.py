@@ -44,6 +44,12 @@ DEMO = "minilm-docstrings"
 JOBS = {
     "minilm": Entry("MiniLM on Banking77", MINILM, BANKING, steps=3),
     "distilbert": Entry("DistilBERT on Banking77", _DISTILBERT, BANKING),
+    "multilingual": Entry(
+        "Multilingual MiniLM, with 250,037 tokens in its vocabulary, on Banking77",
+        "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2",
+        BANKING,
+        steps=2,
+    ),
     "distilgpt2": Entry(
         "DistilGPT-2 on GSM8K questions", "distilbert/distilgpt2", GSM8K, FineTuning(task="lm", text_column="question")
     ),
