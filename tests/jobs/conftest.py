@@ -35,11 +35,11 @@ def read(tmp_path):
 
 @pytest.fixture
 def remedies(read):
-    """Read a file that is refused, then again with each of the quoted remedies in place of the flags."""
+    """Read a file that is refused, then again with each remedy that has no placeholder, in place of the flags."""
 
     def follow(content, message, suffix="jsonl", flags=""):
         with pytest.raises(ValueError, match=message) as refusal:
             read(content, suffix, flags)
-        return [read(content, suffix, remedy) for remedy in remedies_in(refusal)]
+        return [read(content, suffix, remedy) for remedy in remedies_in(refusal) if "{?}" not in remedy]
 
     return follow

@@ -9,7 +9,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
 from wavelet.jobs.data import labels as label_checks
-from wavelet.jobs.data import unused
+from wavelet.jobs.data import missing, unused
 from wavelet.jobs.data.chats import Chat, has_answer, holds_chats
 from wavelet.jobs.data.columns import choose_columns
 from wavelet.jobs.data.conversations import find_companions, read_conversations
@@ -18,9 +18,11 @@ from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.records import FileContents, read_class_folders, read_files
 from wavelet.jobs.data.rows import RowSelection
 from wavelet.jobs.data.sources import find_files
+from wavelet.jobs.data.splits import check_splits
 from wavelet.jobs.data.tables import Wanted
 from wavelet.jobs.data.templates import Template, UnknownField
 from wavelet.jobs.data.values import Record, columns_of, filled, is_messages, parsed_cell, printable, strings_in
+from wavelet.jobs.data.wrapped import RowsIn, check_not_wrapped
 
 _NO_COLUMNS = Columns()
 
@@ -41,6 +43,7 @@ class Examples:
         class_names: the names that the files give to the class numbers, in the order of those.
         left_out: the number of rows that are not among the examples, by the reason in words.
         files: the files that were read.
+        notes: sentences that say how plain text was divided into examples.
     """
 
     texts: list[str]
@@ -55,6 +58,7 @@ class Examples:
     class_names: tuple[str, ...] = ()
     left_out: Mapping[str, int] = field(default_factory=dict)
     files: tuple[Path, ...] = ()
+    notes: tuple[str, ...] = ()
 
     def __iter__(self) -> Iterator[list[str] | None]:
         return iter((self.texts, self.labels))
@@ -104,6 +108,7 @@ class _Request:
     reasoning: str | None
     ignored: Sequence[str]
     conditions: Sequence[str]
+    rows_in: RowsIn | None
     classes: Collection[str] | None
     like: Examples | None
     held_out: Sequence[Path]
@@ -122,6 +127,7 @@ def read_examples(
     templates: Mapping[str, Template] | None = None,
     ignore_columns: Sequence[str] = (),
     drop_rows: Sequence[str] = (),
+    rows_in: str | None = None,
     held_out: Sequence[Path] = (),
     classes: Collection[str] | None = None,
     like: Examples | None = None,
@@ -135,6 +141,7 @@ def read_examples(
         templates: in place of the columns for the roles ``text``, ``pair``, ``label``, ``answer`` and ``system``.
         ignore_columns: columns and message fields to treat as if they were not there.
         drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
+        rows_in: the key of the list of rows inside a JSON object, or several keys joined by dots.
         held_out: the validation data, which is not read as part of a folder or a pattern.
         classes: the labels that are allowed; None allows any.
         like: the training examples, whose task and classes these must have.
@@ -158,6 +165,7 @@ def read_examples(
         reasoning=normalize(reasoning_column) if reasoning_column else None,
         ignored=[normalize(name) for name in ignore_columns],
         conditions=drop_rows,
+        rows_in=RowsIn(rows_in, is_validation=like is not None) if rows_in else None,
         classes=classes,
         like=like,
         held_out=held_out,
@@ -170,19 +178,37 @@ def read_examples(
         raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
         raise ValueError("\n".join(map(printable, str(error).split("\n")))) from error
+    except MemoryError:
+        pass  # its traceback holds all that was read, so the message is made once that is freed
+    raise ValueError(
+        f"{printable(request.source)}: the memory ran out while reading it, which takes about ten times its "
+        "uncompressed size. Train on a part of it, allow more memory, or stream it from a job file."
+    )
 
 
 def _read(files: Sequence[Path], request: _Request, *, are_listed: bool) -> Examples:
     """The folders of files that `are_listed` one by one mean nothing."""
     named = Columns(*(None if isinstance(name, TemplateName) else name for name in request.asked))
     of_templates = [names for template in request.templates for names in template.needed_columns()]
-    wanted = Wanted(named, of_templates, whole_lines=request.task == "lm")
+    wanted = Wanted(named, of_templates, whole_lines=request.task == "lm", rows_in=request.rows_in)
     try:
         by_class = None if are_listed else read_class_folders(files, wanted, request.task)
         contents = by_class or read_files(files, wanted)
-        return replace(_examples(contents, request), files=tuple(files))
+        with _offering_rows_in(contents, request):
+            return replace(_examples(contents, request), files=tuple(files), notes=tuple(sorted(contents.notes)))
     except ValueError as error:
         raise ValueError(f"{request.source}: {error}.") from error
+
+
+@contextmanager
+def _offering_rows_in(contents: FileContents, request: _Request) -> Iterator[None]:
+    """If each file is one object that cannot be read as an example, the true cause may be that it wraps the rows."""
+    try:
+        yield
+    except ValueError:
+        if not request.rows_in and 0 < len(contents.records) == len(contents.columns_by_file):
+            check_not_wrapped(contents.records[0], request.task, has_named_text=bool(request.asked.text))
+        raise
 
 
 def _examples(contents: FileContents, request: _Request) -> Examples:
@@ -201,6 +227,8 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
     has_chats = not columns.label and holds_chats(filled(rows.records, columns.text or ""))
     _unpack_cells(rows.records, columns, has_chats=has_chats)
     _leave_out_incomplete(rows, columns, contents)
+    if not request.like:
+        check_splits(rows, [name for name in all_columns if name not in (*columns, *request.ignored)], request.source)
 
     first_text = rows.records[0][1][columns.text or ""]
     is_chat = has_chats or is_messages(first_text) or (isinstance(first_text, list) and columns.text in CHAT_COLUMNS)
@@ -295,6 +323,8 @@ def _conversations(
     holders = [name for name in (columns.text, columns.answer, companions.history) if name]
     switches = ["loss"] if "loss" in request.ignored and _remove_field(rows.records, holders, "loss") else []
     chats = read_conversations(rows.records, columns, companions, class_names=contents.class_names)
+    if columns.answer and not (request.like or companions.choices):
+        missing.check_answers(rows.records, columns.answer, request.source)
 
     fields = unused.message_fields(rows.records, holders)
     if request.reasoning and not request.like and request.reasoning not in (*present, *fields):

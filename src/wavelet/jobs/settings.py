@@ -71,6 +71,7 @@ class FineTuning:
         label: a template for the class or the score.
         answer: a template for the text to generate.
         system: a template for the system prompt, which needs no field.
+        rows_in: the key of the list of rows inside a JSON object, or several keys joined by dots.
     """
 
     data: str | None = None
@@ -95,6 +96,7 @@ class FineTuning:
     label: str | None = None
     answer: str | None = None
     system: str | None = None
+    rows_in: str | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
@@ -141,6 +143,7 @@ class FineTuning:
             templates=self._templates(),
             ignore_columns=self.ignore_column or (),
             drop_rows=self.drop_rows or (),
+            rows_in=self.rows_in,
             held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
             like=like,
         )

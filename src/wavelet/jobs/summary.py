@@ -57,6 +57,7 @@ def _reading(examples: Examples) -> Iterator[str]:
         yield f"Task: {examples.form}"
     if len(examples.files) > 1:
         yield f"Files: {_first_of([str(file) for file in examples.files], _NUM_FILES_SHOWN)}"
+    yield from examples.notes
     columns = examples.columns
     used = [f"{name} ({columns.option(role)})" for role, name in columns._asdict().items() if name]
     used += [as_written(name) + ("" if name == role else f" ({role})") for role, name in examples.companions.items()]

@@ -133,7 +133,7 @@ def test_reasoning_is_used_or_ignored_on_request(remedies, row):
         [{**PROMPT, "rating": rating} for rating in (1, 5)],
         [{**PROMPT, "tone": "dry", "persona": "a bard"}],
         [{**PROMPT, "options": {"temperature": 1}}],
-        [{**PROMPT, "split": split} for split in ("train", "test")],
+        [{**PROMPT, "stage": stage} for stage in ("draft", "final")],
         reviews(0, 1, aspect=["kettle", "kettle number"]),
         reviews(0, 1, topic=["tea", "coffee"]),
         reviews(0, 1, weight=[0, 2.5]),
@@ -234,10 +234,9 @@ def test_fasttext(read):
 
 
 def test_the_fields_of_an_object_can_be_named(read, remedies):
-    (examples,) = remedies(
-        lines({"translation": {"en": "Name a tree.", "xx": "An oak."}}), r"\{translation.xx\}  'An oak.'"
+    assert not remedies(
+        lines({"translation": {"en": "Name a tree.", "xx": "Nenne einen Baum."}}), "{translation.xx}  'N"
     )
-    assert examples.chats == [ASKED]
     flags = "--text-column translation.en --answer-column translation.xx"
     assert read(lines({"translation": {"en": "Name a tree.", "xx": "An oak."}}), flags=flags).chats == [ASKED]
 
@@ -246,7 +245,8 @@ def test_an_unknown_header_is_advised_by_its_names_and_never_trained_on(read, re
     content = "Same\t#1 ID\tLeft\tRight\n" + "".join(
         f"{n % 2}\t9{n}\tIt rains a lot.\tRain falls now.\n" for n in range(4)
     )
-    examples, _ = remedies(content, "--pair '{Right}'", "tsv")
+    assert not remedies(content, "--label '{Same}'` to classify .--pair adds", "tsv")
+    examples = read(content, "tsv", "--text {Left} --pair {Right} --label {Same}")
     assert (examples.pairs, examples.labels) == (["Rain falls now."] * 4, ["0", "1", "0", "1"])
     with pytest.warns(DataWarning, match="taken for a header"):
         assert read(content, "tsv", "--text-column 3 --label-column 1").classes == ["0", "1"]

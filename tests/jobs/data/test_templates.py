@@ -172,7 +172,7 @@ CALLS = [
 @pytest.mark.parametrize("suffix", ["jsonl", "csv"])
 def test_each_possible_label_is_offered_under_the_name_that_the_file_gives_it(read, suffix):
     content = lines(*CALLS) if suffix == "jsonl" else as_csv(CALLS)
-    offer = "`--text '{What-Happened}' --label '{Caller Name}'` to classify (unless the label is {Team})"
+    offer = "`--text '{What-Happened}' --label '{?}'` to classify (the label could be {Caller Name} or {Team})"
     with pytest.raises(ValueError, match=re.escape(offer)):
         read(content, suffix)
     examples = read(content, suffix, flags="--text '{What-Happened}' --label '{team}'")
@@ -211,16 +211,15 @@ def test_a_note_among_scores_leads_to_leaving_its_row_out(read):
 
 def test_a_column_that_is_named_as_a_label_is_offered_first(read):
     rows = [{"Category" if name == "Team" else name: value for name, value in call.items()} for call in CALLS]
-    with pytest.raises(ValueError, match=re.escape("'{Category}'` to classify (unless the label is {Caller Name})")):
+    with pytest.raises(ValueError, match=re.escape("'{Category}'` to classify, or")):
         read(lines(*rows))
 
 
-def test_a_table_of_three_unknown_columns(remedies):
+def test_a_table_of_three_unknown_columns(read):
     rows = [
         {"Subject": f"About my {tree}", "Body": f"The {tree} has lost its leaves.", "Desk": ("care", "sales")[n // 3]}
         for n, tree in enumerate(TREES)
     ]
-    classifying, generating, _ = remedies(as_csv(rows), r"\{Desk\} +'care'", "csv")
-    columns = [[row[name] for row in rows] for name in rows[0]]
-    assert [classifying.texts, classifying.pairs, classifying.labels] == columns
-    assert contents(generating) == [[row["Subject"], row["Body"]] for row in rows]
+    with pytest.raises(ValueError, match=r"\{Desk\} +'care'") as refusal:
+        read(as_csv(rows), "csv")
+    assert remedies_in(refusal) == ["--text '{?}' --label '{Desk}'", "--prompt '{?}' --answer '{?}'"]

@@ -43,6 +43,8 @@ def read_columnar(path: Path) -> tuple[list[Record], dict[str, list[str]]]:
                 batches = ipc.open_stream(file)
                 schema = batches.schema
             return list(_records(column_names(schema.names, "its schema"), batches)), _class_names(schema)
+    except MemoryError:  # which pyarrow raises as one of its own exceptions
+        raise
     except (pyarrow.ArrowException, OSError) as error:
         raise ValueError(f"it cannot be read as {kind} ({str(error).strip()}): download or write it again") from error
 

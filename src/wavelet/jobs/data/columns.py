@@ -36,6 +36,8 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
     if chosen.pair and not (chosen.label or chosen.answer):
         raise ValueError("a pair of texts needs something to predict: give --label or --answer")
     forms.check_lists(records, chosen)
+    if isinstance(next(iter(filled(records, chosen.text or "")), None), dict):
+        raise ValueError(f"{chosen.text or ''} holds an object. {show_and_offer(records, None)}")
     return chosen
 
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from wavelet.jobs.data import names
 from wavelet.jobs.data.names import Columns, as_written, normalize
-from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.values import Record, as_number, filled, is_messages
 
 _NUM_SAMPLED = 200
@@ -43,7 +42,7 @@ def check_preferences(records: Sequence[Record], present: Sequence[str], asked: 
 
 
 def check_lists(records: Sequence[Record], columns: Columns) -> None:
-    """Raise a ValueError if the chosen text is a list of words or an object, or a label lists several classes."""
+    """Raise a ValueError if the chosen text is a list of words, or a label lists several classes."""
     text = next(iter(filled(records, columns.text or "")), None)
     if _is_flat_list(text):
         _check_tokenized(columns.names())
@@ -51,8 +50,6 @@ def check_lists(records: Sequence[Record], columns: Columns) -> None:
         raise _labels_for_words(tags, columns.text or "")
     if _has_several_labels(records, columns.label or ""):
         raise _several_labels(columns.label or "")
-    if isinstance(text, dict):
-        raise ValueError(f"{columns.text or ''} holds an object. {show_and_offer(records, None)}")
 
 
 def check_unrecognized(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import re
-import shlex
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data import forms
+from wavelet.jobs.data import forms, missing
+from wavelet.jobs.data.kinds import list_of_classes
 from wavelet.jobs.data.names import ANSWER_COLUMNS, SCORE_COLUMNS, Columns
+from wavelet.jobs.data.rows import dropping
+from wavelet.jobs.data.templates import paths_in
 from wavelet.jobs.data.values import Record, as_number, printable, strings_in
-
-_SEPARATOR = re.compile(r"\s*[,;|]\s*")
-_PYTHON_LIST = re.compile(r"\[.*,.*\]")  # as a table writes a list
-_MARKER = -1  # for "no label" in SNLI, and in the test files of GLUE
-_MISSING = ("NA", "N/A", "#N/A", "<NA>", "NaN", "nan", "NULL", "null")  # as R, spreadsheets, pandas and SQL write it
 
 
 def read_scores(records: Sequence[Record], column: str, source: str) -> list[float]:
@@ -27,9 +24,10 @@ def read_scores(records: Sequence[Record], column: str, source: str) -> list[flo
     """
     labels = strings_in(records, column)
     scores = [_score(place, label, column) for (place, _), label in zip(records, labels, strict=True)]
-    if column not in SCORE_COLUMNS and (label := _list_of_classes(labels)):
+    if column not in SCORE_COLUMNS and (label := list_of_classes(labels)):
         place = _place_of(label, records, labels)
         _warn(f"{source}: {place} has {label!r}, which is read as {as_number(label)} and not as two classes.")
+    missing.check_scores(records, column, source)
     return scores
 
 
@@ -52,7 +50,7 @@ def check_classes_are_meant(
 ) -> None:
     """Stop at labels that look like lists, fractions, answers or markers. With `is_asked_for`, at most warn."""
     _check_lists(records, labels, source, is_asked_for)
-    _check_marker(records, labels, columns, source, is_asked_for)
+    missing.check_classes(records, columns.label or "", source, is_asked_for=is_asked_for)
     if is_asked_for:
         return
     numbers = {label: number for label in dict.fromkeys(labels) if (number := as_number(label)) is not None}
@@ -94,7 +92,7 @@ def check_spellings(
 def _score(place: str, label: str, column: str) -> float:
     if re.fullmatch(r"[+-]?[1-9]\d{0,2},\d{3}", label):
         raise ValueError(f"{place} has the score {label!r}, whose comma is ambiguous: use a decimal point, or no comma")
-    if label in _MISSING:
+    if label.lower() in missing.NO_VALUE:
         raise ValueError(f"{place} has the score {label}: give `{_dropping(column, label)}` to leave such rows out")
     if (number := as_number(label)) is None:
         raise ValueError(
@@ -104,19 +102,8 @@ def _score(place: str, label: str, column: str) -> float:
     return number
 
 
-def _list_of_classes(labels: Sequence[str]) -> str | None:
-    """The first label that seems to list several classes. A class such as "Food, drink" has parts that are none."""
-    parts = {label: _SEPARATOR.split(label) for label in dict.fromkeys(labels)}
-    are_numbers = all(part.isdecimal() for items in parts.values() for part in items)
-    for label, items in parts.items():
-        is_list = len(items) > 1 and (are_numbers or all(item in parts for item in items))
-        if is_list or _PYTHON_LIST.fullmatch(label):
-            return label
-    return None
-
-
 def _check_lists(records: Sequence[Record], labels: Sequence[str], source: str, is_asked_for: bool) -> None:
-    if (label := _list_of_classes(labels)) is None:
+    if (label := list_of_classes(labels)) is None:
         return
     finding = f"{_place_of(label, records, labels)} has the label {label!r}, which seems to list several classes"
     if is_asked_for:
@@ -128,36 +115,8 @@ def _check_lists(records: Sequence[Record], labels: Sequence[str], source: str, 
     raise ValueError(f"{finding}. {forms.MULTI_LABEL}. {remedies}")
 
 
-def _check_marker(
-    records: Sequence[Record], labels: Sequence[str], columns: Columns, source: str, is_asked_for: bool
-) -> None:
-    numbers = {as_number(label): label for label in dict.fromkeys(labels)}
-    marker = next((label for label in labels if label in _MISSING), None) or _minus_one_as_marker(numbers)
-    if marker is None:
-        return
-    finding = (
-        f"{_place_of(marker, records, labels)} has the label {marker}, which often means that an example has no label"
-    )
-    dropping = _dropping(columns.label or "", marker)
-    could_be_sentiments = set(numbers) == {_MARKER, 0, 1}
-    if is_asked_for or could_be_sentiments:
-        _warn(f"{source}: {finding}. It is trained as a class; `{dropping}` leaves such rows out.")
-        return
-    raise ValueError(f"{finding}. Give `{dropping}` to leave such rows out, or `--task classification` to keep them")
-
-
-def _minus_one_as_marker(labels: Mapping[float | None, str]) -> str | None:
-    """The label that spells -1, if the other classes count from 0."""
-    numbers = [number for number in labels if number is not None]
-    is_only_negative = [number for number in numbers if number < 0] == [_MARKER]
-    are_signs = set(labels) == {_MARKER, 1}
-    if is_only_negative and not are_signs and all(number.is_integer() for number in numbers):
-        return labels[_MARKER]
-    return None
-
-
 def _dropping(column: str, label: str) -> str:
-    return f"--drop-rows {shlex.quote(f'{column}={label}')}"
+    return dropping(paths_in(column)[0], label)
 
 
 def _place_of(label: str, records: Sequence[Record], labels: Sequence[str]) -> str:

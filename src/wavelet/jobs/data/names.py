@@ -34,6 +34,13 @@ HISTORY_COLUMNS = ("history", "chat_history")
 CHOICE_COLUMNS = ("choices", "options", "endings")
 REASONING_COLUMNS = ("thinking", "reasoning", "reasoning_content", "rationale", "cot", "complex_cot")
 
+TRAINING = re.compile(r"(?<![a-z])train(ing)?(set)?(?![a-z])")
+HELD_OUT = re.compile(
+    r"(?<![a-z])((public|private)?test(ing)?|val(id|idate|idation)?|dev|eval|h[eo]ld[ _-]?out)(set)?(?![a-z])"
+)
+PLACEHOLDER = "?"
+"""Stands in an offered option for what only the user knows."""
+
 _MAX_NAME_LENGTH = 1000
 _NUM_REMEMBERED_NAMES = 1024
 """Each record of a JSON file repeats the names, and shares one object for each."""
@@ -41,6 +48,11 @@ IDENTIFYING_NAME = re.compile(
     r"(.*_)?(id|idx|uid|uuid|guid|index|hash|url|link|date|time|timestamp)|(created|updated)(_at)?"
     r"|unnamed:_\d+|_index_level_\d+_"
 )
+BOOKKEEPING = re.compile(
+    rf"{IDENTIFYING_NAME.pattern}|source|lang(uage)?|dataset|license|author|user(_?name)?|annotator|model|genre"
+    r"|meta(data)?|schema_?version"
+)
+"""Names of columns that say where an example comes from."""
 _CODE = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.:/-]+", re.ASCII)
 _ADDRESS_OR_DATE = re.compile(r"<?(\w+://|urn:|www\.)\S+|[^\s@]+@[^\s@]+\.\w+|\d{4}-\d\d-\d\d([T ][\d:.+Z-]+)?")
 
@@ -81,11 +93,20 @@ class Columns(NamedTuple):
         chosen = {role: as_written(name) for role, name in self._asdict().items() if name}
         return " ".join(f"{self.option(role)} {shlex.quote(name)}" for role, name in chosen.items())
 
+    def templates(self) -> str:
+        """Return the options that choose these columns or fields by templates."""
+        return Columns(*(name and _as_template(name) for name in self)).flags()
+
     def option(self, role: str) -> str:
         """Return the option that gives a role its column or its template."""
         if not isinstance(getattr(self, role), TemplateName):
             return f"--{role}-column"
         return "--prompt" if role == "text" and self.answer else f"--{role}"
+
+
+def _as_template(name: str) -> str:
+    is_writable = not (isinstance(name, TemplateName) or re.search("[{}]", name))
+    return TemplateName(f"{{{name}}}") if is_writable else name
 
 
 def normalize(name: str) -> str:

@@ -1,4 +1,7 @@
-"""Shows the fields of data whose columns are not recognized, and offers templates. An offer is never trained on."""
+"""Shows the fields of data whose columns are not recognized, and offers templates. An offer is never trained on.
+
+An offer names a field only if no other could have its role, or if its name says so. Otherwise it has a placeholder.
+"""
 
 from __future__ import annotations
 
@@ -6,78 +9,119 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from wavelet.jobs.data import names
-from wavelet.jobs.data.names import Columns, TemplateName, as_written, column_name, is_identifying, normalize
-from wavelet.jobs.data.values import Record, as_number, is_blank, is_messages, spread
+from wavelet.jobs.data import forms, kinds, names
+from wavelet.jobs.data.names import (
+    PLACEHOLDER,
+    Columns,
+    TemplateName,
+    as_written,
+    column_name,
+    is_identifying,
+    normalize,
+)
+from wavelet.jobs.data.splits import are_splits
+from wavelet.jobs.data.values import Record, as_number, has_roles, is_blank, spread
 
 _MAX_FIELDS = 30
 _MAX_DEPTH = 4
 _MAX_CHARACTERS_SHOWN = 60
-_MAX_CLASS_LENGTH = 40  # characters: enough for a few words, and little for a sentence
-_WORDS_OF_PROSE = 3  # on average; names and classes have fewer
+_MIN_SHARE_FILLED = 0.1  # a field that fewer rows have is a remark
 _ANSWER_NAMES = (*names.ANSWER_COLUMNS, "answers", "summary", "reply", "solution", "target")
+_LABEL_NAMES = (*names.LABEL_COLUMNS, *names.SCORE_COLUMNS, "gold_label", "label_id", "answer", "target", "rating")
 
 _Fields = dict[str, list[Any]]
 """The values in a sample of the records, by the path that a template would write between braces."""
 
 
-def show_and_offer(records: Sequence[Record], task: str | None) -> str:
-    """Return the end of a refusal: each field with a sample, and the options that its values suggest."""
+def show_and_offer(records: Sequence[Record], task: str | None, option: str = "") -> str:
+    """Return the end of a refusal: each field with a sample, and the ways to train, which begin with `option`."""
     fields = _fields(records)
     width = max(map(len, fields), default=0) + len("{}")
     lines = [f"  {f'{{{path}}}':<{width}}  {_shortened(values[0])}" for path, values in fields.items()]
-    offered = offers(records, task)
-    remedy = f"such as {offered}" if offered else "by giving --text and --label, or --prompt and --answer"
-    return "\n".join(["These are its fields:", *lines, f"Say what to learn with templates, {remedy}"])
+    fewest = _MIN_SHARE_FILLED * len(spread(records))
+    usable = {path: values for path, values in fields.items() if len(values) >= fewest and _is_usable(path, values)}
+    offers = _offers(usable, task)
+    remedy = ", or ".join(f"`{f'{option} {flags}'.strip()}` to {purpose}" for flags, purpose in offers)
+    if f"{{{PLACEHOLDER}}}" in remedy:
+        remedy += f". Write a field in place of each {PLACEHOLDER}"
+    hint = "" if task in ("lm", "regression") else _hint_at_lists(usable)
+    return "\n".join(["These are its fields:", *lines, f"{hint}Say what to learn with templates, such as {remedy}"])
 
 
-def offers(records: Sequence[Record], task: str | None) -> str:
-    """Return the options for each likely way to train, in words. It is empty if there is none."""
-    fields = {path: values for path, values in _fields(records).items() if _could_be_learned(path, values)}
-    classes = [path for path, values in fields.items() if _are_classes(values)]
-    texts = [path for path, values in fields.items() if path not in classes and _are_texts(values)]
-    named_answers = [path for path in fields if _is_named_as_answer(path) and _are_strings(fields[path])]
-    inputs = [path for path in texts if _is_prose(fields[path])] or texts
-    found = []
-    if task != "lm" and inputs and (task or not set(named_answers) - set(classes)):
-        scores = [path for path, values in fields.items() if _are_scores(values)]
-        classes.sort(key=lambda path: (normalize(path) not in names.LABEL_COLUMNS, len(set(fields[path]))))
-        found += _predicting(inputs, classes, scores, task)
-    if task in (None, "lm"):
-        chats = [path for path, values in fields.items() if is_messages(values[0])]
-        found += _generating(texts, named_answers, chats)
-    return ", or ".join(found)
+def only(candidates: Sequence[str], usual_names: Sequence[str] = ()) -> str:
+    """Return the only candidate, or the only one with a usual name, and otherwise the placeholder."""
+    found = [path for path in candidates if _is_named(path, usual_names)] or candidates
+    return found[0] if len(found) == 1 else PLACEHOLDER
 
 
-def _predicting(inputs: Sequence[str], classes: Sequence[str], scores: Sequence[str], task: str | None) -> list[str]:
-    columns = Columns(*map(_template, inputs)) if len(inputs) == 2 else Columns(_template(*inputs))
-    if classes and task != "regression":
-        return [f"`{columns._replace(label=_template(classes[0])).flags()}` to classify{_other_labels(classes)}"]
-    if task != "classification" and (numbers := scores or (classes if task else ())):
-        options = columns._replace(label=_template(numbers[0])).flags()
-        return [f"`{options} --task regression` to predict a number{_other_labels(numbers)}"]
-    return []
+def _offers(fields: _Fields, task: str | None) -> Iterator[tuple[str, str]]:
+    """The options and the purpose of each way to train."""
+    lists = [] if task == "regression" else list(_lists_of_classes(fields))
+    scores = [path for path, values in fields.items() if path not in lists and kinds.are_scores(values)]
+    classes = [path for path in fields if path in lists or (path not in scores and _could_be_label(path, fields[path]))]
+    texts = [path for path, values in fields.items() if path not in classes and kinds.are_texts(values)]
+    prose = [path for path in texts if kinds.is_prose(fields[path])] or texts
+    chats = [path for path, values in fields.items() if has_roles(values[0])]
+    answers = [path for path in texts if _is_named(path, _ANSWER_NAMES)]
+    if not answers and any(_is_named(path, ("text", *names.PROMPT_COLUMNS)) for path in prose):
+        answers = [path for path in prose if normalize(path) == "code"]  # elsewhere, code is as often the input
+    if task == "regression":
+        scores += [path for path in classes if as_number(fields[path][0]) is not None]
 
-
-def _other_labels(candidates: Sequence[str]) -> str:
-    """Only the user knows which column is to be predicted."""
-    others = " or ".join(map(_template, candidates[1:]))
-    return f" (unless the label is {others})" if others else ""
-
-
-def _generating(texts: Sequence[str], named_answers: Sequence[str], chats: Sequence[str]) -> list[str]:
+    is_sole = not answers and len({*classes, *scores}) == 1
+    if task == "classification" or (task is None and not chats and (classes or not texts)):
+        flags, choice = _predicting(prose, classes, is_sole=is_sole)
+        yield flags, f"classify{choice}"
+    if task == "regression" or (task is None and not chats and scores):
+        flags, choice = _predicting(prose, scores, is_sole=is_sole)
+        yield f"{flags} --task regression", f"predict a number{choice}"
+    if task not in (None, "lm"):
+        return
     if chats:
-        return [f"`{Columns(_template(chats[0])).flags()} --task lm` to train on the chats"]
-    if not texts:
-        return []
-    answer = named_answers[0] if named_answers else texts[-1]
-    if prompts := [path for path in texts if path != answer]:
-        return [f"`{Columns(_template(*prompts), answer=_template(answer)).flags()}` to generate answers"]
-    return [f"`{Columns(_template(answer)).flags()} --task lm` to train on the text alone"]
+        yield f"{Columns(only(chats)).templates()} --task lm", "train on the chats"
+    elif len(texts) == 1:
+        yield f"{Columns(texts[0]).templates()} --task lm", "train on the text alone"
+    else:
+        prompt = _prompt([path for path in texts if path not in answers])
+        yield Columns(prompt, answer=only(answers)).templates(), "generate answers"
+        if not (answers or classes) or task == "lm":
+            yield f"{Columns(only(prose, ['text'])).templates()} --task lm", "train on a text alone"
 
 
-def _template(*paths: str) -> TemplateName:
-    return TemplateName(r"\n\n".join(f"{{{path}}}" for path in paths))
+def _predicting(texts: Sequence[str], labels: Sequence[str], *, is_sole: bool) -> tuple[str, str]:
+    """The options, and the choices that they leave open. `is_sole` says that nothing else could be learned."""
+    label = only(labels, _LABEL_NAMES)
+    if not _is_named(label, _LABEL_NAMES) and (not is_sole or names.BOOKKEEPING.fullmatch(normalize(label))):
+        label = PLACEHOLDER
+    by_name = {normalize(path): path for path in texts}
+    pairs = [(by_name[first], by_name[second]) for first, second in names.PAIRS if {first, second} <= by_name.keys()]
+    text, pair = pairs[0] if len(pairs) == 1 else (only(texts, ["text"]), None)
+    choices = []
+    if label == PLACEHOLDER and labels:
+        choices.append(f"the label could be {' or '.join(f'{{{path}}}' for path in labels)}")
+    if len(texts) > 1 and not pair:
+        choices.append("--pair adds a second text")
+    return Columns(text, pair, label).templates(), f" ({'; '.join(choices)})" if choices else ""
+
+
+def _prompt(texts: Sequence[str]) -> str:
+    by_name = {normalize(path): path for path in texts}
+    if by_name.keys() - {"title"} == {"context", "question"}:
+        return TemplateName(rf"{{{by_name['context']}}}\n\n{{{by_name['question']}}}")
+    return only(texts)
+
+
+def _lists_of_classes(fields: _Fields) -> dict[str, str]:
+    """A value of each field that seems to list several classes."""
+    short = {path: list(map(str, values)) for path, values in fields.items() if kinds.are_short(values)}
+    return {path: label for path, labels in short.items() if (label := kinds.list_of_classes(labels))}
+
+
+def _hint_at_lists(fields: _Fields) -> str:
+    for path, label in _lists_of_classes(fields).items():
+        doubt = "" if as_number(label) is None else ", unless that is a decimal comma"
+        return f"{{{path}}} seems to list several labels, as in {label!r}{doubt}. {forms.MULTI_LABEL}. "
+    return ""
 
 
 def _fields(records: Sequence[Record]) -> _Fields:
@@ -97,11 +141,10 @@ def _fields(records: Sequence[Record]) -> _Fields:
 def _leaves(path: str, value: Any, depth: int) -> Iterator[tuple[str, Any]]:
     if is_blank(value) or depth < 0:
         return
-    is_chat = is_messages(value) and isinstance(value[0], dict) and bool(value[0].keys() & {"role", "from"})
     if isinstance(value, dict):
         for key, field in value.items():
             yield from _leaves(f"{path}.{column_name(key)}", field, depth - 1)
-    elif isinstance(value, list) and not is_chat:
+    elif isinstance(value, list) and not has_roles(value):
         yield from _leaves(f"{path}[0]", value[0], depth - 1)
     else:
         yield path, value
@@ -112,45 +155,18 @@ def _shortened(value: Any) -> str:
     return text if len(text) <= _MAX_CHARACTERS_SHOWN else f"{text[:_MAX_CHARACTERS_SHOWN]}…"
 
 
-def _could_be_learned(path: str, values: Sequence[Any]) -> bool:
-    is_writable = not re.search("[{}`]", path)
-    return is_writable and not is_identifying(normalize(path).rpartition(".")[2].removesuffix("[0]"), values)
-
-
-def _is_named_as_answer(path: str) -> bool:
-    return any(part in _ANSWER_NAMES for part in re.split(r"[.[]", normalize(path)))
-
-
-def _are_strings(values: Sequence[Any]) -> bool:
-    return all(isinstance(value, str) for value in values) and any(as_number(value) is None for value in values)
-
-
-def _are_texts(values: Sequence[Any]) -> bool:
-    """A short string that never changes is a note about the file."""
-    if not _are_strings(values) or _are_scores(values):
+def _is_usable(path: str, values: Sequence[Any]) -> bool:
+    """The first item of a list stands for all only among answers, which are alternatives."""
+    if re.search("[{}`]", path) or ("[0]" in path and not _is_named(path, _ANSWER_NAMES)):
         return False
-    return _is_prose(values) or len(values) == 1 or len(set(values)) > 1
+    name = normalize(path).rpartition(".")[2].removesuffix("[0]")
+    return not (is_identifying(name, values) or kinds.are_dates(values) or are_splits(name, values))
 
 
-def _is_prose(texts: Sequence[str]) -> bool:
-    is_long = any(len(text) > _MAX_CLASS_LENGTH for text in texts)  # some scripts have no spaces
-    return is_long or sum(len(text.split()) for text in texts) >= _WORDS_OF_PROSE * len(texts)
+def _is_named(path: str, usual_names: Sequence[str]) -> bool:
+    return any(part in usual_names for part in re.split(r"[.[]", normalize(path)))
 
 
-def _are_scores(values: Sequence[Any]) -> bool:
-    """Whether most cells are numbers that vary, and at least one has a fraction.
-
-    A column of whole numbers is more likely to hold ids. The cells that are no numbers may be notes such as ``n/a``.
-    """
-    numbers = [number for number in map(as_number, values) if number is not None]
-    if len(numbers) <= len(values) / 2 or len(set(numbers)) == 1:
-        return False
-    return not all(number.is_integer() for number in numbers)
-
-
-def _are_classes(values: Sequence[Any]) -> bool:
-    """Whether a few short values repeat. Among very few rows, two different words count too."""
-    if any(isinstance(value, list | bytes) or len(str(value)) > _MAX_CLASS_LENGTH for value in values):
-        return False
-    most = len(values) / 2 if _is_prose([str(value) for value in values]) else max(2, len(values) / 2)
-    return 1 < len(set(values)) <= most and not _are_scores(values)
+def _could_be_label(path: str, values: Sequence[Any]) -> bool:
+    """In a short file, the classes need not repeat."""
+    return kinds.are_classes(values) or (normalize(path) in names.LABEL_COLUMNS and kinds.are_short(values))

@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data import decoding, forms
+from wavelet.jobs.data import decoding, forms, prose
 from wavelet.jobs.data.arrow import read_columnar
-from wavelet.jobs.data.names import Columns, column_names
+from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, Columns, as_written, column_names
 from wavelet.jobs.data.sources import SUFFIXES, suffix_of
 from wavelet.jobs.data.tables import Wanted, table_records
 from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, spread
+from wavelet.jobs.data.wrapped import unwrap
 
 _SPACE = re.compile(r"\s*")
 _FASTTEXT_PREFIX = "__label__"
@@ -31,11 +32,13 @@ class FileContents(NamedTuple):
     Args:
         class_names: for each column of class numbers whose names are stored with it, those names.
         columns_by_file: the columns of each file that has records.
+        notes: sentences that say how plain text was divided into records.
     """
 
     records: list[Record]
     class_names: dict[str, list[str]]
     columns_by_file: dict[Path, list[str]]
+    notes: set[str]
 
 
 def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
@@ -47,12 +50,14 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
     """
     if sum(file.stat().st_size for file in files) > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
-    contents = FileContents([], {}, {})
+    contents = FileContents([], {}, {}, set())
     folder = os.path.commonpath([file.absolute().parent for file in files])
     for file in files:
         name = file.absolute().relative_to(folder) if len(files) > 1 else None
         try:
-            records, class_names = _read_file(file, wanted)
+            records, class_names = _read_file(file, wanted, contents.notes)
+            if records and wanted.rows_in:
+                records = unwrap(records, wanted.rows_in)
         except ValueError as error:
             raise ValueError(f"{name}: {error}" if name else str(error)) from error
         if name:
@@ -67,7 +72,7 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
     return contents
 
 
-def _read_file(path: Path, wanted: Wanted) -> tuple[list[Record], dict[str, list[str]]]:
+def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record], dict[str, list[str]]]:
     suffix = suffix_of(path)
     if path.suffix.lower() in (".parquet", ".arrow"):
         return read_columnar(path)
@@ -78,16 +83,23 @@ def _read_file(path: Path, wanted: Wanted) -> tuple[list[Record], dict[str, list
         return [], {}
     lines = [] if "json" in suffix else list(io.StringIO(text))
     if "json" in suffix or (suffix == ".txt" and _is_json(text, lines)):
-        return _rows_of_frame(list(_json_records(text))), {}
+        records = list(_json_records(text))
+        return records if wanted.rows_in else _rows_of_frame(records), {}
     if suffix == ".txt" and _is_fasttext(lines):
         return list(_fasttext_records(lines)), {}
-    return list(table_records(lines, suffix, wanted)), {}
+    is_marked = suffix in (".txt", ".md") and prose.has_markers(lines)
+    rows = table_records(lines, suffix, wanted._replace(whole_lines=wanted.whole_lines or is_marked))
+    if rows is None:
+        column = wanted.columns.text or "text"
+        rows = prose.marked_texts(text, column) if is_marked else prose.single_lines(lines, column)
+        notes.add(prose.BY_MARKERS if is_marked else prose.BY_LINES)
+    return list(rows), {}
 
 
 def _is_json(text: str, lines: Sequence[str]) -> bool:
-    """Whether a text file holds an object on most lines, or one array of objects."""
+    """Whether a text file holds an object on most lines, or is one object or one array of objects."""
     filled = spread([line for line in lines if line.strip()])
-    candidates = [text] if text.lstrip().startswith("[") else filled
+    candidates = [text] if text.lstrip().startswith(("[", "{\n")) else filled
     num_objects = 0
     for candidate in candidates:
         with suppress(ValueError, RecursionError):
@@ -106,6 +118,8 @@ def _rows_of_frame(records: list[Record]) -> list[Record]:
         rows = [dict(zip(frame["columns"], row, strict=False)) for row in frame["data"]]
     elif frame.keys() == {"schema", "data"} and isinstance(frame["data"], list) and _are_all(dict, frame["data"]):
         rows = frame["data"]
+    elif _are_columns(frame):
+        rows = [dict(zip(map(as_written, frame), row, strict=True)) for row in zip(*frame.values(), strict=True)]
     elif not frame or not _are_all(dict, frame.values()):
         return records
     elif all(key.isdecimal() for column in frame.values() for key in column):
@@ -117,6 +131,14 @@ def _rows_of_frame(records: list[Record]) -> list[Record]:
         return records
     places = (f"row {number}" for number in range(1, len(rows) + 1))
     return [_record(place, row) for place, row in zip(places, rows, strict=True)]
+
+
+def _are_columns(frame: dict[str, Any]) -> bool:
+    """Whether an object has a list for each column of a table, and not for each split or for one sentence's words."""
+    if len(frame) < 2 or not _are_all(list, frame.values()) or len(set(map(len, frame.values()))) > 1:
+        return False
+    texts = (cell for name in (*TEXT_COLUMNS, *PROMPT_COLUMNS) for cell in frame.get(name, ()))
+    return any(isinstance(cell, str) and " " in cell for cell in texts)
 
 
 def _are_all(kind: type, values: Iterable[Any]) -> bool:
@@ -200,7 +222,7 @@ def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) 
         )
     if sum(file.stat().st_size for file in labels) > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
-    return FileContents([_example(file, label, root) for file, label in labels.items()], {}, {})
+    return FileContents([_example(file, label, root) for file, label in labels.items()], {}, {}, set())
 
 
 def _is_prose(file: Path) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.names import as_written, column_name
-from wavelet.jobs.data.values import Record, columns_of, filled, is_blank, printable, spelling
+from wavelet.jobs.data.templates import values_at
+from wavelet.jobs.data.values import Record, columns_of, is_blank, printable, spelling
 
 _NUM_VALUES_SHOWN = 10
 
@@ -22,6 +24,11 @@ def parse_condition(condition: str) -> tuple[str, str]:
     if not (column.strip() and value.strip()):
         raise ValueError(f"--drop-rows {condition} makes no sense: give COLUMN=VALUE, such as label=-1.")
     return column_name(column), spelling(value)
+
+
+def dropping(path: str, value: str) -> str:
+    """Return the option that leaves out the rows with this value."""
+    return f"--drop-rows {shlex.quote(f'{path}={value}')}"
 
 
 class RowSelection:
@@ -46,14 +53,20 @@ class RowSelection:
         """
         column, value = parse_condition(condition)
         reason = f"with {column}={value}"
-        dropped = self._remove(lambda record: spelling(record[1].get(column)) == value, reason)
+        cells = list(values_at(self.records, column))
+        matching = {
+            id(record)
+            for record, cell in zip(self.records, cells, strict=True)
+            if value in (spelling(cell), spelling(record[1].get(column, cell)))  # a list of one, also as it is written
+        }
+        dropped = self._remove(lambda record: id(record) in matching, reason)
         if not self.records:
             raise ValueError(f"--drop-rows {condition} leaves no example: leave it out")
         if dropped:
             self.filtered.add(column)
         if dropped or not must_match:
             return
-        values = list(dict.fromkeys(map(spelling, filled(self.records, column))))[:_NUM_VALUES_SHOWN]
+        values = list(dict.fromkeys(spelling(cell) for cell in cells if not is_blank(cell)))[:_NUM_VALUES_SHOWN]
         columns = ", ".join(map(as_written, columns_of(self.records)))
         known = f"values such as {', '.join(values)}" if values else f"the columns {columns}"
         raise ValueError(f"--drop-rows {condition} matches no row, and the data has {known}: correct the option")

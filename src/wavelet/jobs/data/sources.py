@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.names import HELD_OUT
 from wavelet.jobs.data.values import printable
 
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".parquet", ".arrow", ".txt", ".md")
 
-_HELD_OUT = re.compile(r"(?<![a-z])(test|testing|validation|valid|val|dev|eval)(?![a-z])")
 _NOT_DATA = re.compile(r"[._].*|(readme|licen[cs]e)(\.\w+)?|dataset_(infos?|dict)\.json", re.IGNORECASE)
 """Hidden files, markers such as Spark's ``_SUCCESS``, and descriptions of the data."""
 
@@ -104,7 +104,7 @@ def _listed(file: Path, key: str) -> list[Any]:
 def _only_split(folder: Path, splits: Sequence[str], option: str) -> Path:
     if len(splits) == 1:
         return folder / splits[0]
-    suited = (split for split in splits if bool(_HELD_OUT.search(split)) == (option == "--validation"))
+    suited = (split for split in splits if bool(HELD_OUT.search(split)) == (option == "--validation"))
     remedy = _flags(option, [folder / next(suited, splits[0])])
     raise ValueError(f"{folder}: it has the splits {', '.join(splits)}. Name one in its place, as in `{remedy}`.")
 
@@ -112,7 +112,7 @@ def _only_split(folder: Path, splits: Sequence[str], option: str) -> Path:
 def _check_one_split(folder: Path, files: Sequence[Path], option: str) -> None:
     training, held_out = list[Path](), list[Path]()
     for file in files:
-        (held_out if _HELD_OUT.search(str(file.relative_to(folder)).lower()) else training).append(file)
+        (held_out if HELD_OUT.search(str(file.relative_to(folder)).lower()) else training).append(file)
     if training and held_out:
         remedy = _selecting(held_out if option == "--validation" else training, option)
         raise ValueError(

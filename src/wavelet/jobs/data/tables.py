@@ -8,24 +8,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data import names
+from wavelet.jobs.data import names, tagged
 from wavelet.jobs.data.names import Columns, column_name, column_names, normalize
-from wavelet.jobs.data.offers import offers, show_and_offer
+from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.values import Record, as_number, printable, spread
+from wavelet.jobs.data.wrapped import RowsIn
 
 _DELIMITERS = "\t,;|"
 _HEADER_SEARCH_LINES = 20
 _MAX_HEADER_LENGTH = 2**18
 _MAX_NAME_LENGTH = 24  # a longer cell in the first line is more likely a text than a column's name
-_MOST_LINES = 0.9  # which allows for a header and a few stray lines
-_LABEL = r"(?P<label>[+-]?\d+(?:\.\d+)?|\w[\w /&-]{0,39})"
-_LINES_WITH_LABELS = (
-    re.compile(rf"(?P<text>.*[^\s;,|@#:])\s{{0,3}}(?:[;,|@#]|::)[\s;,|@#:]{{0,6}}{_LABEL}"),
-    re.compile(rf"{_LABEL}\s{{0,3}}(?:[;|]+|,(?! ))(?P<text>.+)"),  # "Well, ..." is prose
-    re.compile(r"(?P<text>.*[.!?]) +(?P<label>[\w-]{1,40})"),
-    re.compile(r"(?P<text>.*\S) +(?P<label>-?\d)"),
-)
-"""A label after or before a delimiter, a word after the end of a sentence, or a last digit."""
 
 
 class Wanted(NamedTuple):
@@ -35,49 +27,46 @@ class Wanted(NamedTuple):
         columns: those that are named for a role.
         of_templates: for each field of a template, the names that its column could have.
         whole_lines: whether a text file is prose even if its lines look like a table's.
+        rows_in: where the rows are inside a JSON object.
     """
 
     columns: Columns
     of_templates: Sequence[Sequence[str]]
     whole_lines: bool
+    rows_in: RowsIn | None = None
 
     def groups(self) -> list[Sequence[str]]:
         """A header must have a name from each of these."""
         return [*((name,) for name in self.columns.names()), *self.of_templates]
 
+    def is_numbered(self) -> bool:
+        """Whether the options give columns by their numbers."""
+        return bool(self.groups()) and all(group[0].isdecimal() for group in self.groups())
 
-def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator[Record]:
-    """Return each row's place and values. Without a header, the columns are named 1, 2 and so on."""
+
+def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator[Record] | None:
+    """Return each row's place and values, or None for prose. Without a header, the columns are named 1, 2 and so on."""
     csv.field_size_limit(2**31 - 1)  # a document can be longer than the default of 128 KiB
-    is_table, asked, groups = suffix in (".csv", ".tsv"), wanted.columns, wanted.groups()
-    is_numbered = bool(groups) and all(group[0].isdecimal() for group in groups)
+    is_table, groups, is_numbered = suffix in (".csv", ".tsv"), wanted.groups(), wanted.is_numbered()
     filled = [line for line in lines if line.strip()]
-    has_tabs = sum("\t" in line.strip() for line in filled) >= _MOST_LINES * len(filled)
-    if wanted.of_templates and not is_numbered:
-        is_enough = is_table or has_tabs or len(groups) > 1
-        headers: Iterable[Sequence[Sequence[str]]] = [groups] if is_enough else []
-    else:
-        headers = _headers(Columns() if is_numbered else asked, alone=is_table or (has_tabs and bool(asked.text)))
-    for names_wanted in headers:
-        if header := _find_header(lines, names_wanted):
-            return _records(lines, *header, has_header=True)
-    header = _find_header(lines, [names.CHAT_COLUMNS]) if is_table and not groups else None
-    if header and "[" in "".join(lines[header[0] + 1 : header[0] + _HEADER_SEARCH_LINES]):  # or it is a class's name
+    has_tabs = sum("\t" in line.strip() for line in filled) >= tagged.MOST_LINES * len(filled)
+    if header := _known_header(lines, wanted, is_table=is_table, has_tabs=has_tabs):
         return _records(lines, *header, has_header=True)
 
+    if suffix != ".md" and not (is_numbered or wanted.whole_lines):
+        tagged.check_words_have_no_tags(lines, could_be_prose=not is_table)
     may_have_labels = suffix == ".txt" and not has_tabs and (is_numbered or not wanted.whole_lines)
-    labelled = _pattern_of_labels(filled) if may_have_labels else None
+    labelled = tagged.pattern_of_labels(filled) if may_have_labels else None
     if not (is_table or is_numbered or labelled or (has_tabs and not wanted.whole_lines)):
-        name = asked.text or "text"
-        return ((f"line {number}", {name: line}) for number, line in enumerate(lines, 1) if line.strip())
+        return None
     delimiter = "\t" if has_tabs else _delimiter(filled[:_HEADER_SEARCH_LINES])
     start = lines.index(filled[0])
     rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in spread(filled)]
-    if labelled and not _is_regular(rows):  # its texts hold the delimiter without quotes
+    has_commas_of_prose = labelled not in tagged.DELIMITED and delimiter == "," and not re.search(r",\S", filled[0])
+    if labelled and (has_commas_of_prose or not _is_regular(rows)):  # its texts hold the delimiter without quotes
         if is_numbered:
-            return _labelled_lines(lines, labelled)
-        rows = [list(match.groups()) for line in spread(filled) if (match := labelled.fullmatch(line.strip()))]
-        raise ValueError(_no_header(rows, "its lines seem to have labels", could_be_prose=True))
+            return tagged.labelled_lines(lines, labelled)
+        raise tagged.has_labels(lines, labelled)
     first_rows = [[cell.strip() for cell in _cells(line, delimiter)] for line in filled[:_HEADER_SEARCH_LINES]]
     if is_numbered:
         numbers = [cell for cell in rows[0] if cell]  # pandas writes 0, 1 and so on for columns without names
@@ -96,32 +85,27 @@ def table_records(lines: Sequence[str], suffix: str, wanted: Wanted) -> Iterator
     raise ValueError(_no_header(rows, problem, could_be_prose=not is_table))
 
 
-def _pattern_of_labels(lines: Sequence[str]) -> re.Pattern[str] | None:
-    """The pattern that divides nearly every line into a text and a label, if the labels repeat or are numbers."""
-    sample = [line.strip() for line in spread(lines)]
-    for pattern in _LINES_WITH_LABELS:
-        labels = [match["label"] for line in sample if (match := pattern.fullmatch(line))]
-        if len(labels) < max(2, _MOST_LINES * len(sample)):
-            continue
-        has_delimiter = pattern in _LINES_WITH_LABELS[:2]
-        are_scores = has_delimiter and all(as_number(label) is not None for label in labels)
-        if are_scores or len(set(labels)) <= len(labels) / 2:
-            return pattern
+def _known_header(lines: Sequence[str], wanted: Wanted, *, is_table: bool, has_tabs: bool) -> tuple[int, str] | None:
+    """The index and delimiter of a line that has the wanted columns, or recognized ones."""
+    asked, groups, is_numbered = wanted.columns, wanted.groups(), wanted.is_numbered()
+    if wanted.of_templates and not is_numbered:
+        is_enough = is_table or has_tabs or len(groups) > 1
+        headers: Iterable[Sequence[Sequence[str]]] = [groups] if is_enough else []
+    else:
+        headers = _headers(Columns() if is_numbered else asked, alone=is_table or (has_tabs and bool(asked.text)))
+    for names_wanted in headers:
+        if header := _find_header(lines, names_wanted):
+            return header
+    header = _find_header(lines, [names.CHAT_COLUMNS]) if is_table and not groups else None
+    if header and "[" in "".join(lines[header[0] + 1 : header[0] + _HEADER_SEARCH_LINES]):  # or it is a class's name
+        return header
     return None
 
 
 def _is_regular(rows: Sequence[Sequence[str]]) -> bool:
     """Whether these are the rows of a table, of which a few may lack their last cells."""
     widths = list(map(len, rows))
-    return 1 < widths[0] == max(widths) and widths.count(widths[0]) >= _MOST_LINES * len(widths)
-
-
-def _labelled_lines(lines: Sequence[str], pattern: re.Pattern[str]) -> Iterator[Record]:
-    for number, line in enumerate(lines, 1):
-        if line.strip():
-            match = pattern.fullmatch(line.strip())
-            cells = match.groups() if match else ()
-            yield f"line {number}", {str(column): cell.strip() for column, cell in enumerate(cells, 1)}
+    return 1 < widths[0] == max(widths) and widths.count(widths[0]) >= tagged.MOST_LINES * len(widths)
 
 
 def _begins_with_header(rows: Sequence[Sequence[str]]) -> bool:
@@ -185,16 +169,13 @@ def _no_header(rows: Sequence[Sequence[str]], problem: str, *, could_be_prose: b
     first, *body = (row for row in rows if len(row) == len(rows[0]))
     numbered = [("", {str(number): cell for number, cell in enumerate(row, 1)}) for row in (first, *body)]
     is_like_data = any(cell == row[index] for row in body for index, cell in enumerate(first) if cell)
-    prose = ". To train on the whole lines, give `--task lm`" if could_be_prose else ""
+    prose = f". {tagged.OR_WHOLE_LINES}" if could_be_prose else ""
     task = "classification" if could_be_prose else None
     if not body or is_like_data or any(len(cell) > _MAX_NAME_LENGTH or as_number(cell) is not None for cell in first):
         return f"{problem}, so add a header or use the columns' numbers. {show_and_offer(numbered, task)}{prose}"
     named = [("", {column_name(name): cell for name, cell in zip(first, row, strict=True) if name}) for row in body]
-    by_numbers = offers(numbered[1:], task).partition(" to ")[0] or "{1}"
-    return (
-        f"{problem}. {show_and_offer(named, task)}. If the first line is no header, use the columns' numbers, as in "
-        f"{by_numbers}{prose}"
-    )
+    by_numbers = "If the first line is no header, use the columns' numbers, such as {1}"
+    return f"{problem}. {show_and_offer(named, task)}. {by_numbers}{prose}"
 
 
 def _records(lines: Sequence[str], start: int, delimiter: str, *, has_header: bool) -> Iterator[Record]:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data.names import TemplateName, normalize
+from wavelet.jobs.data.names import TemplateName, as_written, normalize
 from wavelet.jobs.data.values import Record, is_blank, is_messages, parsed_cell, printable, string_at
 
 _PIECE = re.compile(r"\{\{|\}\}|\\[nt\\]|\{[^{}]*\}|[{}]|[^{}\\]+|\\")
@@ -110,6 +110,21 @@ class Template:
         texts = (part if isinstance(part, str) else _text(found[part.written], part, place) for part in self._parts)
         text = "".join(texts)
         return text.strip() if any(map(is_blank, found.values())) else text
+
+
+def paths_in(column: str) -> list[str]:
+    """Return the fields of the file from which a column is filled: a template's, or only the column itself."""
+    if not isinstance(column, TemplateName):
+        return [column]
+    return [piece[1:-1] for piece in _PIECE.findall(column) if piece[0] == "{" and piece not in _ESCAPES]
+
+
+def values_at(records: Sequence[Record], path: str) -> Iterator[Any]:
+    """Return each record's value of a column, or of a field such as ``meta.split``. A list of one gives its item."""
+    column, steps = normalize(path), _steps(as_written(path))
+    for _, values in records:
+        value = values.get(column) if column in values or len(steps) < 2 else _follow(values, steps)
+        yield value[0] if isinstance(value, list) and len(value) == 1 else value
 
 
 def _steps(path: str) -> tuple[_Step, ...]:

@@ -6,23 +6,18 @@ ignored on purpose, and only those that are known to matter stop it.
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from wavelet.jobs.data import forms, names
+from wavelet.jobs.data import forms, kinds, names
 from wavelet.jobs.data.chats import other_fields
 from wavelet.jobs.data.choices import has_choices
-from wavelet.jobs.data.names import IDENTIFYING_NAME, Columns, are_identifiers, as_written
-from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, text_in
+from wavelet.jobs.data.names import BOOKKEEPING, PLACEHOLDER, Columns, are_identifiers, as_written
+from wavelet.jobs.data.offers import only
+from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, spread, text_in
 
-_BOOKKEEPING = re.compile(
-    rf"{IDENTIFYING_NAME.pattern}|source|lang(uage)?|dataset|license|author|user(_?name)?|annotator|model|genre"
-    r"|meta(data)?|schema_?version"
-)
-"""Names of columns that say where an example comes from."""
 _GROUPS = ("category", "subject", "topic", "domain", "task", "type", "level", "difficulty")
 """These sort prompts. Beside a class they may say what the class is about, as the topic of a stance does."""
 _ASPECTS = ("aspect", "target", "term", "entity", "span")
@@ -30,6 +25,8 @@ _ASPECTS = ("aspect", "target", "term", "entity", "span")
 _VERDICTS = ("label", "correct", "is_correct", "weight")
 """Columns in which 0 marks an answer that must not be learnt."""
 _MAX_NOTE_LENGTH = 40  # characters: enough for a date or a name, and little for a sentence
+
+_Samples = dict[str, Sequence[Any]]
 
 
 def check_columns(
@@ -71,7 +68,7 @@ def check_fields(fields: dict[str, list[Any]]) -> None:
     doubtful = []
     for name, values in fields.items():
         given = [value for value in values if not is_blank(value)]
-        if given and not (_BOOKKEEPING.fullmatch(name) and all(map(_is_note, given))):
+        if given and not (BOOKKEEPING.fullmatch(name) and all(map(_is_note, given))):
             doubtful.append(name)
     if not doubtful:
         return
@@ -107,7 +104,7 @@ def _rejecting_value(name: str, values: Sequence[Any]) -> str | None:
 
 
 def _is_harmless(records: Sequence[Record], name: str, values: Sequence[Any], chosen: Columns, generates: bool) -> bool:
-    is_bookkeeping = _BOOKKEEPING.fullmatch(name) or (generates and name in _GROUPS)
+    is_bookkeeping = BOOKKEEPING.fullmatch(name) or (generates and name in _GROUPS)
     if is_bookkeeping and all(map(_is_note, values)):
         return True
     is_constant = len(records) == len(values) > 1 and all(value == values[0] for value in values)
@@ -164,23 +161,25 @@ def _explain(records: Sequence[Record], doubtful: Sequence[str], chosen: Columns
                 f"`--drop-rows {_quoted(name)}={bad}{rest}` to train on the others, or "
                 f"`{_ignoring(doubtful).strip()}` to train on all"
             )
-    name = max(doubtful, key=lambda name: sum(len(text_in(value)) for value in filled(records, name)))
-    refusal = _refusal("the column", doubtful, _uses(records, name, doubtful, chosen, generates))
-    if generates and name in ("tools", "functions"):
+    uses = [use for name in doubtful for use in _uses(records, name, doubtful, chosen, generates)]
+    if not uses and not any(map(is_messages, filled(records, chosen.text or ""))):
+        samples = {name: spread(filled(records, name)) for name in (*doubtful, *chosen.names())}
+        uses = [*_as_classes(samples, doubtful, chosen), *_as_texts(samples, doubtful, chosen)]
+    refusal = _refusal("the column", doubtful, uses)
+    if any(f"{{{PLACEHOLDER}}}" in use for use in uses):
+        shown = ", ".join(f"{{{name}}} has {str(filled(records, name)[0])[:_MAX_NOTE_LENGTH]!r}" for name in doubtful)
+        refusal += f". Write a column in place of each {PLACEHOLDER}: {shown}"
+    if generates and {"tools", "functions"} & set(doubtful):
         return f"{refusal}. {forms.TOOL_CALLS}"
     return refusal
 
 
 def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen: Columns, generates: bool) -> list[str]:
-    """The ways to train with the column `name`, each with its options."""
+    """The ways to train with a column whose name says what it is for."""
     values, rest = filled(records, name), _ignoring(doubtful, but=name)
     is_chat = any(map(is_messages, filled(records, chosen.text or "")))
     if generates and name in names.REASONING_COLUMNS:
         return [f"`--reasoning-column {_quoted(name)}{rest}` to train on the reasoning before each answer"]
-    if name == "split":
-        splits = dict.fromkeys(map(spelling, values))
-        dropping = " ".join(f"--drop-rows {shlex.quote(f'split={split}')}" for split in splits if split != "train")
-        return [f"`{dropping}{rest}` to train on the training split"] if "train" in splits and dropping else []
     if chosen.label and _is_decision(name, values):
         return [_using_decisions(records, name, chosen, rest)]
     if is_chat:
@@ -190,18 +189,44 @@ def _uses(records: Sequence[Record], name: str, doubtful: Sequence[str], chosen:
     if chosen.label and name in names.CHOICE_COLUMNS and all(map(has_choices, values)):
         answering = chosen._replace(label=None, answer=chosen.label).flags()
         return [f"`{answering}{rest}` to let a language model pick the choice"]
-    if not all(isinstance(value, str) and as_number(value) is None for value in values):
-        return []
+    return []
 
-    uses, has_target = [], chosen.label or chosen.answer
-    task = "" if has_target else " --task lm"
+
+def _as_classes(samples: _Samples, doubtful: Sequence[str], chosen: Columns) -> Iterator[str]:
+    """The ways to classify prompts: by answers such as true and false, or by a column that is named as a label."""
+    if not chosen.answer:
+        return
+    if kinds.are_classes(samples[chosen.answer]):
+        pair = chosen.pair or _second_text(samples, doubtful, chosen)
+        yield f"`{Columns(chosen.text, pair, chosen.answer).templates()}` to classify"
+    elif labels := [name for name in doubtful if name in names.LABEL_COLUMNS and kinds.are_short(samples[name])]:
+        yield f"`{chosen.templates()}` to generate the answers"
+        yield f"`{chosen._replace(label=only(labels), answer=None).templates()}` to classify"
+
+
+def _as_texts(samples: _Samples, doubtful: Sequence[str], chosen: Columns) -> Iterator[str]:
+    name = _second_text(samples, doubtful, chosen)
+    if name is None:
+        return
+    has_target = chosen.label or chosen.answer
     if chosen.label and name in names.ANSWER_COLUMNS:
-        uses.append(f"`{chosen._replace(label=None, answer=name).flags()}{rest}` to generate it")
+        yield f"`{chosen._replace(label=None, answer=name).templates()}` to generate it"
+        return
     if not chosen.pair:
         both = chosen._replace(pair=name) if has_target else chosen._replace(answer=name)
-        uses.append(f"`{both.flags()}{rest}` to train on both")
-    replaced = as_written(chosen.text or "")
-    return [*uses, f"`{chosen._replace(text=name).flags()}{task}{rest}` to use it in place of {replaced}"]
+        yield f"`{both.templates()}` to {'generate the answers from' if chosen.answer else 'train on'} both"
+    if not chosen.answer and (name == PLACEHOLDER or kinds.is_prose(samples[name])):
+        task = "" if has_target else " --task lm"
+        yield f"`{chosen._replace(text=name).templates()}{task}` to use it in place of {chosen.text or ''}"
+
+
+def _second_text(samples: _Samples, doubtful: Sequence[str], chosen: Columns) -> str | None:
+    """The unused column that the model could read too, or the placeholder if there are several."""
+    subjects = (*_ASPECTS, "topic") if chosen.label else ()
+    strings = [name for name in doubtful if all(isinstance(value, str) for value in samples[name])]
+    prose = [name for name in strings if kinds.are_texts(samples[name]) and kinds.is_prose(samples[name])]
+    texts = [name for name in strings if name in prose or name in subjects]
+    return only(texts, [second for first, second in names.PAIRS if first == chosen.text]) if texts else None
 
 
 def _using_decisions(records: Sequence[Record], name: str, chosen: Columns, rest: str) -> str:

@@ -41,6 +41,11 @@ def is_messages(value: Any) -> bool:
     return isinstance(value, list) and any(isinstance(item, dict) for item in value)
 
 
+def has_roles(value: Any) -> bool:
+    """Whether a value is a list of messages that say who speaks."""
+    return is_messages(value) and isinstance(value[0], dict) and bool(value[0].keys() & {"role", "from"})
+
+
 def parsed_cell(value: Any) -> Any:
     """Return the list or object that a string spells in JSON, or as pandas writes it. Other values stay as they are."""
     if isinstance(value, str) and value.lstrip().startswith(("[", "{")):

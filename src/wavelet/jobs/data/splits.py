@@ -1,0 +1,86 @@
+"""Stops at rows that a column marks as held out for evaluation, whichever columns are trained on."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.kinds import are_short
+from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, as_written, normalize
+from wavelet.jobs.data.rows import RowSelection, dropping
+from wavelet.jobs.data.templates import values_at
+from wavelet.jobs.data.values import is_blank, printable, spelling, spread
+
+_MAX_SPLITS = 20  # a column with more values is something else, and is not read to its end
+_SPLIT_NAME = re.compile(r"(.*[_.])?(split(set)?|partition)(_?(name|id|label))?")
+_SET_NAME = re.compile(r"(.*[_.])?((sub|data)?set|fold)")
+_FLAG_NAME = re.compile(r"(.*\.)?((is|in|for)_?)?(?P<split>\w+?)(_?(set|split))?")
+_YES, _NO = {"true", "1", "yes", "y"}, {"false", "0", "no", "n", ""}
+
+
+def check_splits(rows: RowSelection, columns: Sequence[str], source: str) -> None:
+    """Raise a ValueError if one of these columns, or a field of one, divides the rows into training and test rows.
+
+    It only warns if no row is for training, or if ``--drop-rows`` has already chosen among the splits.
+    """
+    sample = [values for _, values in spread(rows.records)]
+    for column in columns:
+        for path in dict.fromkeys(path for values in sample for path in _paths(column, values.get(column))):
+            _check_field(rows, path, f"--ignore-column {shlex.quote(as_written(column))}", source)
+
+
+def are_splits(name: str, values: Iterable[Any]) -> bool:
+    """Whether a column says which rows are held out."""
+    return bool(_SPLIT_NAME.fullmatch(name) or _held_out(name, _few_spellings(values)))
+
+
+def _paths(path: str, value: Any) -> Iterator[str]:
+    if isinstance(value, dict):
+        for key, field in value.items():
+            yield from _paths(f"{path}.{key}", field)
+    else:
+        yield path
+
+
+def _check_field(rows: RowSelection, path: str, ignoring: str, source: str) -> None:
+    name, splits = normalize(path), _few_spellings(values_at(rows.records, path))
+    held_out, is_chosen = _held_out(name, splits), name in rows.filtered
+    if held_out:
+        finding = f"the column {path} marks rows as held out for evaluation ({', '.join(held_out)})"
+        if is_chosen or held_out == splits:
+            warn(printable(f"{source}: {finding}, and they are trained on. `{ignoring}` accepts that."), DataWarning)
+            return
+        remedy = " ".join(dropping(path, split) for split in held_out)
+        raise ValueError(f"{finding}. Give `{remedy}` to leave them out, or `{ignoring}` to train on all rows")
+    if _SPLIT_NAME.fullmatch(name) and len(splits) > 1 and not is_chosen and not all(map(TRAINING.search, splits)):
+        raise ValueError(
+            f"the column {path} divides the rows into {', '.join(map(repr, splits))}. Give "
+            f"`{dropping(path, PLACEHOLDER)}` with each value that marks test rows, "
+            f"or `{ignoring}` to train on all rows"
+        )
+
+
+def _few_spellings(values: Iterable[Any]) -> list[str]:
+    """The different values, of which a blank one is empty. There are none if they could not name splits."""
+    different: dict[Any, None] = {}
+    for value in values:
+        if isinstance(value, list | dict) or len(different) > _MAX_SPLITS:
+            return []
+        different["" if is_blank(value) else value] = None
+    return list(dict.fromkeys(map(spelling, different))) if are_short(list(different)) else []
+
+
+def _held_out(name: str, spellings: Collection[str]) -> list[str]:
+    flag = _FLAG_NAME.fullmatch(name)
+    if flag and len(spellings) > 1 and set(spellings) <= _YES | _NO:
+        if TRAINING.fullmatch(flag["split"]):
+            return [value for value in spellings if value and value in _NO]
+        return [value for value in spellings if value in _YES and HELD_OUT.fullmatch(flag["split"])]
+    short = [value for value in spellings if value.count(" ") <= 1]  # such as "test set"
+    # Without one of these signs, "test" and "dev" may be kinds of tickets.
+    if not (_SPLIT_NAME.fullmatch(name) or _SET_NAME.fullmatch(name) or any(map(TRAINING.search, short))):
+        return []
+    return [value for value in short if HELD_OUT.search(value) and not TRAINING.search(value)]

@@ -1,0 +1,81 @@
+"""An offer names a column only where that is certain."""
+
+import pytest
+
+from tests.jobs.conftest import remedies_in
+from tests.jobs.data_files import lines
+
+TREES = ["oak", "elm", "ash", "fir", "yew", "box"]
+TEXTS = [f"The {tree} has lost its leaves." for tree in TREES]
+REPLIES = [f"Give the {tree} more water." for tree in TREES]
+CLASSES = ["keep", "fell"] * 3
+
+
+def table(**columns):
+    return lines(*(dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)))
+
+
+@pytest.mark.parametrize(
+    "date", ["Tue May 0{} 10:11:12 PDT 2011", "May {}, 2011 at 3:04 PM", "0{}.05.2011", "5/{}/11 10:11"]
+)
+@pytest.mark.parametrize("days", ["111111", "121212", "123456"])
+def test_a_date_is_neither_text_nor_label(remedies, date, days):
+    rows = zip(CLASSES, map(date.format, days), TREES, TEXTS, strict=True)
+    examples, *_ = remedies("\n".join(map("\t".join, rows)), "add a header", "tsv")
+    assert (*examples, examples.pairs) == (TEXTS, CLASSES, None)
+
+
+@pytest.mark.parametrize(
+    ("columns", "offers"),
+    [
+        (
+            {"text": TEXTS, "code": REPLIES, "checks": [[f"assert {tree} is wet"] for tree in TREES]},
+            ["--prompt '{text}' --answer '{code}'"],
+        ),
+        ({"code": TEXTS, "remark": REPLIES}, ["--prompt '{?}' --answer '{?}'", "--text '{?}' --task lm"]),
+        ({"note": TEXTS, "hint": REPLIES, "solution": REPLIES}, ["--prompt '{?}' --answer '{solution}'"]),
+        (
+            {"note": TEXTS, "fate": CLASSES, "part": ["train"] * 4 + ["test"] * 2},
+            ["--text '{note}' --label '{fate}'", "--text '{note}' --task lm"],
+        ),
+        (
+            {"sentence1": TEXTS, "sentence2": REPLIES, "genre": CLASSES, "gold_label": CLASSES},
+            ["--text '{sentence1}' --pair '{sentence2}' --label '{gold_label}'", "--prompt '{?}' --answer '{?}'"],
+        ),
+        (
+            {"question": TEXTS, "title": REPLIES[::-1], "answer": [True, False] * 3, "passage": REPLIES},
+            [
+                "--text '{question}' --pair '{passage}' --label '{answer}'",
+                "--prompt '{question}' --pair '{passage}' --answer '{answer}'",
+                "--ignore-column title --ignore-column passage",
+            ],
+        ),
+        (
+            {"flags": ["X", "Y"] * 3, "instruction": TEXTS, "intent": CLASSES, "response": REPLIES},
+            [
+                "--prompt '{instruction}' --answer '{response}'",
+                "--text '{instruction}' --label '{intent}'",
+                "--ignore-column flags --ignore-column intent",
+            ],
+        ),
+        (
+            {"prompt": TEXTS, "completion": TREES, "before": REPLIES, "after": REPLIES[::-1]},
+            [
+                "--prompt '{prompt}' --pair '{?}' --answer '{completion}'",
+                "--ignore-column before --ignore-column after",
+            ],
+        ),
+    ],
+    ids=["code", "direction", "hint", "split", "pair", "true or false", "intent", "two contexts"],
+)
+def test_offers(read, columns, offers):
+    with pytest.raises(ValueError, match="`--") as refusal:
+        read(table(**columns))
+    assert remedies_in(refusal) == offers
+
+
+@pytest.mark.parametrize("labels", [["7", "2", "0,17", "3", "7", "2,3"], ["rot", "rust", "rot|rust"] * 2])
+def test_lists_of_classes_are_named_and_not_offered_as_scores(read, labels):
+    with pytest.raises(ValueError, match=r"\{2\} seems to list several labels.*multi_label") as refusal:
+        read("\n".join(map("{}\t{}".format, TEXTS, labels)), "tsv")
+    assert "regression" not in str(refusal.value)
