@@ -52,7 +52,7 @@ def with_accelerate(folder, options):
 def test_one_line_for_a_run_whose_schedule_stays(train, options, tmp_path, capsys):
     schedule = train(tmp_path, options)
     (line,) = lines(capsys)
-    assert str(replace(schedule, audit=None)).partition(":")[2] in line
+    assert str(schedule).partition("(")[2] in line
     assert (schedule.name == "asynchronous") == bool(options)
 
 

@@ -22,6 +22,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.batches import num_ranks, own_rank
+from wavelet.jobs.data.kinds import are_classes
+from wavelet.jobs.data.values import printable, spread
 from wavelet.jobs.datafile import Examples
 from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
 from wavelet.jobs.settings import FineTuning as FineTuning  # noqa: PLC0414  # released under this path too
@@ -99,13 +101,11 @@ def text_job(
         ValueError: the model cannot be loaded, or does not suit the examples.
         ImportError: transformers or PEFT is not installed.
     """
-    if settings.lora_dropout is not None and not settings.lora:
-        raise ValueError("--lora-dropout is for LoRA adapters: give their rank too, as in --lora 8.")
     data = examples if isinstance(examples, TrainingData) else settings.with_validation(examples)
     examples = data.examples
     has_head = examples.task != "lm"
     with in_phase(Phase.TOKENIZING):
-        config = _configuration(source, examples.task, examples.classes)
+        config = configuration(source, examples, settings)
         tokenizer = _tokenizer(source, config, settings.max_length)
         samples = tokenize(examples, tokenizer, config.label2id)
         validation = tokenize(data.validation, tokenizer, config.label2id) if data.validation else []
@@ -207,22 +207,47 @@ def _num_targets(batch: dict[str, Tensor]) -> int:
     return int((batch["labels"][:, 1:] != IGNORED).sum())
 
 
-def _configuration(source: str, task: str, classes: Sequence[str]) -> Any:
+def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
+    """Load a model's configuration, and give it the head for the examples' task.
+
+    Raises:
+        ValueError: it cannot be loaded, or does not suit the task or the settings.
+        ImportError: transformers is not installed.
+    """
+    if settings.lora_dropout is not None and not settings.lora:
+        raise ValueError("--lora-dropout is for LoRA adapters: give their rank too, as in --lora 8.")
     config = _from_pretrained("AutoConfig", source)
-    if task == "regression":
+    _check_task(source, config, examples)
+    if examples.task == "regression":
         config.id2label, config.label2id, config.problem_type = {0: "score"}, {"score": 0}, "regression"
-        return config
-    if classes:
+    elif classes := examples.classes:
         if set(classes) != set(config.id2label.values()):  # a head trained on these classes keeps its order
             config.id2label = dict(enumerate(classes))
         config.label2id = {label: index for index, label in config.id2label.items()}
         config.problem_type = "single_label_classification"
-        return config
-    # An encoder loads as a causal model too, but it sees the token that it has to predict.
-    masked = type(config) in _require("transformers").MODEL_FOR_MASKED_LM_MAPPING
-    if config.is_encoder_decoder or (masked and not getattr(config, "is_decoder", False)):
-        raise ValueError(f"{source} is not a causal language model: give data with labels, or a model such as GPT-2.")
+    if (settings.max_length or 0) > _num_positions(config):
+        _tokenizer(source, config, settings.max_length)  # which refuses it, and may know a lower limit
     return config
+
+
+def _check_task(source: str, config: Any, examples: Examples) -> None:
+    transformers = _require("transformers")
+    if examples.task != "lm":
+        if type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
+            raise ValueError(f"{source} has no head for the {examples.form}: give a model such as BERT.")
+        return
+    # An encoder loads as a causal model too, but it sees the token that it has to predict.
+    is_encoder = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
+    if is_encoder or config.is_encoder_decoder or type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        columns, remedy = examples.columns, "data with labels"
+        if columns.answer and are_classes([chat[-1].content for chat in spread(examples.chats or [])]):
+            remedy = f"`{printable(columns._replace(label=columns.answer, answer=None).templates())}` to classify"
+        raise ValueError(f"{source} is not a causal language model: give {remedy}, or a model such as GPT-2.")
+
+
+def _num_positions(config: Any) -> float:
+    positions = getattr(config, "max_position_embeddings", None) or -1
+    return positions if positions > 0 else math.inf
 
 
 def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
@@ -236,8 +261,7 @@ def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
         tokenizer.pad_token = tokenizer.eos_token
     if config.problem_type:  # a decoder classifies by the last token that is not padding
         config.pad_token_id = tokenizer.pad_token_id
-    positions = getattr(config, "max_position_embeddings", None) or -1
-    limit = min(tokenizer.model_max_length, positions if positions > 0 else math.inf)
+    limit = min(tokenizer.model_max_length, _num_positions(config))
     if max_length and max_length > limit:
         raise ValueError(f"--max-length {max_length} is more than {source} takes: give at most {limit}.")
     tokenizer.model_max_length = max_length or min(limit, _MAX_LENGTH)

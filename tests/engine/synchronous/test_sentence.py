@@ -7,6 +7,7 @@ import wavelet
 from tests.compat.decisions import contrastive, engine_of
 from tests.support.texts import Text, next_token, texts
 from wavelet.testing import as_large_model
+from wavelet.waves.schedules.schedule import Audit
 
 
 def schedule_of(loss, batch, **options):
@@ -30,12 +31,24 @@ def popping_labels(model, batch):
 @pytest.mark.parametrize("loss", [next_token, popping_labels])
 def test_trimming_counts_as_saved_work(loss):
     batch = texts(size=4, padding="fixed")
-    schedule = schedule_of(
-        loss, batch, microbatches=4, waves=1, audit=None
-    )  # an audit would end the line with its error
+    schedule = schedule_of(loss, batch, microbatches=4, waves=1)
     assert schedule.computed == 1
     saved = f"{padding_of(batch):.0%} less work on tokens"
-    assert str(schedule) == f"4 microbatches, 1 wave (serial), {saved}: the gradient matches the whole batch's"
+    assert str(schedule) == f"{saved} (4 microbatches, 1 wave)"
+
+
+@pytest.mark.parametrize(
+    ("fields", "line"),
+    [
+        ({}, "no work saved (whole batches, 1 wave): this batch should be fastest without splitting"),
+        ({"computed": 0.47, "audit": Audit(1, 4e-7)}, "53% less work on tokens (whole batches, 1 wave)"),
+        ({"rewritten": ("fused GELU",), "reason": "a\nhook"}, "faster kernels (whole batches, 1 wave): a hook"),
+        ({"name": "tick-tock", "waves": 2, "batches": 4}, "tick-tock over 4 batches (whole batches, 2 waves)"),
+    ],
+    ids=["nothing", "tokens", "kernels", "overlap"],
+)
+def test_the_result_comes_first(fields, line):
+    assert str(wavelet.Schedule(**{"name": "serial", "reason": "microbatches would not be faster", **fields})) == line
 
 
 def test_splitting_does_not_hide_any_of_the_saving():

@@ -49,11 +49,12 @@ def test_the_data_is_shown_before_torch_is_imported(tmp_path):
         "The first example:",
         "  user: 'oak?'",
         "  assistant (learned): 'Ships.'",
+        "Importing torch.",
     ]
     printed, codes = without_torch(
         tmp_path, f"{line} --dry-run", f"{line} --output out", "train job.py --output out.pt"
     )
-    assert (printed, codes) == ([*shown, *shown, "Importing torch.", "Importing torch."], [0, 1, 1])
+    assert (printed, codes) == ([*shown, *shown, "Importing torch."], [1, 1, 1])
 
 
 def test_every_exported_name_is_there_after_a_bare_import():

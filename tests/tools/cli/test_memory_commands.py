@@ -42,7 +42,8 @@ def test_advise_says_what_to_use(wavelet, tiny, tmp_path):
     document = json.loads((tmp_path / "a.json").read_text())
     assert document["advice"] in done.stdout
     assert [system["system"] for system in document["systems"]] == ["ordinary loop", "one wave", "two waves"]
-    assert document["systems"][2]["schedule"].startswith("whole batches, 1 wave")
+    assert document["systems"][2]["schedule"].startswith("no work saved (whole batches, 1 wave)")
+    assert done.stdout.startswith("Measuring tiny, 8 samples a batch.")
     assert (document["use"], document["pays_from"]) == ("plain", None)
     rates = document["learning_rates"]["largest"]
     assert rates["synchronous"][0] >= rates["predicted"][0] >= rates["neighbour"][0] >= rates["delayed"][0] > 0
@@ -102,7 +103,7 @@ def test_a_report_leaves_the_run_unchanged(wavelet, tmp_path, rule):
     assert runs[0]["schedule"] == runs[1]["schedule"]
     assert json.loads((tmp_path / "t.trace").read_text())["traceEvents"]
     tiles = (tmp_path / "t.html").read_text().partition('<ul class="numbers">')[2].partition("</ul>")[0].split("<li>")
-    assert significant(runs[1]["samples_per_second"]) in tiles[1]
+    assert significant(runs[1]["steady_samples_per_second"]) in tiles[1]
     assert significant(runs[1]["validation_loss"]) in tiles[3]
     assert runs[1]["schedule"].partition(":")[0] in tiles[4]
 
@@ -119,7 +120,7 @@ def test_train_under_a_budget_with_pictures(wavelet, tiny, tmp_path):
     assert json.loads((tmp_path / "t.trace").read_text())["traceEvents"]
     page = (tmp_path / "t.html").read_text()
     assert "tiny" in page
-    assert "1 wave (serial)" in document["schedule"]  # since it has one thread
+    assert "1 wave)" in document["schedule"]  # since it has one thread
     assert "Wavelet, 1 wave," in page
     assert "tock-wave" not in page
     freely = wavelet("train", tiny, "--steps", 60, "--threads", 1, "--microbatches", 2, "--json", "free.json")

@@ -117,7 +117,7 @@ def test_a_job_and_its_profile(wavelet, described, tiny, tmp_path):
     done = wavelet("simulate", "bare.toml", tiny, "--threads", 1)
     assert (done.returncode, done.stderr) == (0, "")
     assert "tiny on 4 hosts" in done.stdout
-    assert "The default runs whole batches" in done.stdout
+    assert "The default's schedule: no work saved (whole batches" in done.stdout
 
 
 @pytest.mark.parametrize(

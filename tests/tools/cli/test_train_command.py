@@ -49,7 +49,7 @@ def test_waves(wavelet, tiny, tmp_path):
     done = wavelet("train", tiny, "--steps", 40, "--update", "synchronous", "--threads", 1, "--json", "out.json")
     assert (done.returncode, done.stderr) == (0, "")
     assert "tiny: 1 wave, synchronous" in done.stdout
-    assert "Schedule: whole batches, 1 wave" in done.stdout
+    assert "Schedule: no work saved (whole batches, 1 wave)" in done.stdout
     assert all(name in done.stdout for name in ("samples/s", "training loss", "validation loss", "peak resident"))
     document = json.loads((tmp_path / "out.json").read_text())
     assert document.keys() == {*FIELDS, "microbatches", "trim", "schedule"}

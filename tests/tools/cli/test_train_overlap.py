@@ -59,7 +59,7 @@ def test_a_checkpoint_inside_an_update_has_the_batches_that_waited(tmp_path):
 def test_the_report_has_the_readings_of_one_wave_and_of_two(tmp_path):
     train(tmp_path, "reported", "--report", f"{tmp_path}/report.html")
     page = (tmp_path / "report.html").read_text()
-    assert "the last batch ran as whole batches, 2 waves (tick-tock over 4 batches)" in page
+    assert "tick-tock over 4 batches (whole batches, 2 waves).</p>" in page
     figures = json.loads(page.partition('id="figures"')[2].partition(">")[2].partition("</script>")[0])["figures"]
     traces = figures["usage"]["light"]["data"]
     assert [(trace["name"], trace["yaxis"]) for trace in traces] == [

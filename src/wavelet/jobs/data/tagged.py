@@ -113,6 +113,8 @@ def _stand_apart(matches: Sequence[re.Match[str]], pattern: re.Pattern[str]) -> 
     """Whether the first or last words are no part of their sentences, although only a space divides them."""
     pairs = {(match["label"], match["text"]) for match in matches}
     counts = Counter(label for label, _ in pairs)
+    if len({word for _, text in pairs for word in text.split()}) <= len(counts):  # the rest says no more than they do
+        return False
     if sum(count for label, count in counts.items() if _FUNCTION_WORD.fullmatch(label.lower())) > len(pairs) / 2:
         return False
     if pattern is _FIRST_WORD:

@@ -31,7 +31,7 @@ from wavelet.tools.cli.options import (
     set_threads,
 )
 from wavelet.tools.cli.ranks import is_first, num_ranks
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import measuring
 
 if TYPE_CHECKING:
     from wavelet.jobs import Job
@@ -155,7 +155,8 @@ def _largest_rates(job: Job) -> tuple[dict[str, list[float]], str]:
     unit, title = 1 / largest("synchronous", 1), "Stable learning rate, relative to the plain loop"
     if isinstance(job.optimizer, torch.optim.SGD):
         (batch,) = first_batches(job, 1)
-        steepness = rate_times_curvature(job.model, job.optimizer, job.loss, batch, job.autocast)
+        with measuring("the curvature of the loss"):
+            steepness = rate_times_curvature(job.model, job.optimizer, job.loss, batch, job.autocast)
         if steepness > 0:
             unit, title = group["lr"] / steepness, "Stable learning rate, estimated from the first step's curvature"
     return {rule.value: [unit * largest(rule.value, waves) for waves in (2, 3)] for rule in RuleOption}, title
@@ -208,7 +209,7 @@ def _measure(
     done = itertools.count(1)
     schedules: dict[Any, Schedule] = {}
     factories = {system: make for system, make in _systems(job, schedules).items() if system in systems}
-    with Bar(f"measuring {job.name}, {job.samples_per_batch} samples a batch", ROUNDS * len(factories)) as bar:
+    with measuring(f"{job.name}, {job.samples_per_batch} samples a batch", ROUNDS * len(factories)) as bar:
         batches = first_batches(job, 16)
         found = compare(factories, job.model, job.optimizer, None, batches, seconds, lambda: bar.update(next(done)))
     return {system: rate * job.samples_per_batch for system, rate in found.items()}, schedules

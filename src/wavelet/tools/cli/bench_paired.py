@@ -16,7 +16,7 @@ from wavelet.tools.bench.paired.task import ROWS, RUN_STEPS, PairedTask
 from wavelet.tools.bench.provenance import bench_header
 from wavelet.tools.cli.options import FINE_TUNING, load_job, refusing
 from wavelet.tools.report.outputfile import JsonFile
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import Bar, measuring
 
 _OFFLINE_DEMO = "char-gpt"
 _GAINS = {
@@ -59,7 +59,7 @@ def bench_paired(tasks: Sequence[PairedTask], rows: Sequence[str], target: JsonF
     header = bench_header()
     finished: list[dict[str, Any]] = []
     for task in tasks:
-        with Bar(task.job, task.rounds * len({"written", *rows})) as bar:
+        with measuring(task.job, task.rounds * len({"written", *rows})) as bar:
             finished.append(summarize(compare(task, rows, functools.partial(_advance, bar, task, {}))))
         if target:
             target.write({**header, "paired": finished, "means": means(finished)})

@@ -18,7 +18,7 @@ from wavelet.tools.bench.turns import speedups
 from wavelet.tools.cli.options import CommandError, Experiment, choose_device
 from wavelet.tools.report.machine import threads_of_rank
 from wavelet.tools.report.outputfile import JsonFile
-from wavelet.tools.report.progress import Bar, tell
+from wavelet.tools.report.progress import measuring, tell
 
 _ROUNDS = 6
 _EXPERIMENTS = {Experiment.data: DATA_PARALLEL, Experiment.model: MODEL_PARALLEL}
@@ -49,7 +49,7 @@ def bench_paper(
     finished: list[dict[str, Any]] = []
     for task in tasks:
         title = f"{MODELS[task.model].title}, {task.experiment}"
-        with Bar(title, None):
+        with measuring(title):
             result = run_task(task)
         if "missing" in result:
             tell(f"{title} is left out: {result['missing']}. Install it with: pip install 'wavelet-train[paper]'")

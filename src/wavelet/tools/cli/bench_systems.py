@@ -37,7 +37,7 @@ from wavelet.tools.cli.options import (
 )
 from wavelet.tools.report.machine import available_cores, threads_of_rank
 from wavelet.tools.report.outputfile import JsonFile
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import measuring
 
 _CALIBRATION_BATCHES = 10
 _WARMUP_OF_A_RANK = 12
@@ -76,7 +76,7 @@ def bench_systems(jobs: Sequence[str], setting: BenchSetting, target: JsonFile |
     finished: list[Results] = []
     num_runs = len(plans) * len(setting.allocators) * setting.rounds * len(systems)
     network = Hosts(setting.ranks, rate=setting.rate) if setting.rate else contextlib.nullcontext()
-    with network as hosts, Bar("starting", num_runs) as bar:
+    with network as hosts, measuring(f"{num_runs} runs", num_runs) as bar:
         for results in _compare(plans, setting, hosts, BenchProgress(bar, announce=demo)):
             finished.append(results)
             if target:  # before anything is printed, which can fail

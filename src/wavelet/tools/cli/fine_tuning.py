@@ -31,6 +31,9 @@ _OPTIONS = {
     "validation": Annotated[
         list[str] | None, _option(metavar="PATH", help="Data to evaluate on, as for --data.", show_default="held out")
     ],
+    "rows_in": Annotated[
+        str | None, _option(metavar="KEY", help="The list of rows inside a JSON object, such as train or data.items.")
+    ],
     "prompt": _template("The prompt, with columns in braces: '{context} {question}'."),
     "answer": _template("The text to generate, such as '{answers.text[0]}'."),
     "system": _template("The system prompt."),
@@ -110,3 +113,18 @@ def read_and_show_data(job: str) -> TrainingData | None:
         data = settings.read_data()
     tell("\n".join(data.summary()))
     return data
+
+
+def check_model(job: str, data: TrainingData) -> None:
+    """End a dry run by comparing the model's configuration with the task, and say what has been checked."""
+    from wavelet.jobs.pretrained import configuration
+
+    settings = FINE_TUNING.get()
+    assert settings is not None
+    try:
+        with refusing(ValueError):
+            configuration(job, data.examples, settings)
+    except ImportError as error:
+        tell(f"The model was not checked. {error}")
+    else:
+        tell(f"The configuration of {job} suits this task. Its tokenizer and weights were not loaded.")

@@ -30,7 +30,7 @@ from wavelet.tools.cli.options import (
     set_threads,
     waves_to_measure,
 )
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import measuring
 
 if TYPE_CHECKING:
     from wavelet.planning import ShardingPlan
@@ -57,7 +57,7 @@ def profile(
     (batch,) = first_batches(loaded, 1)
     from wavelet.tools.cli.reports import page_of_profile, profile_job, workloads_of
 
-    with Bar(f"profiling {loaded.name}", None):
+    with measuring(f"the steps of {loaded.name}"):
         found = profile_job(loaded, batch, waves=counts)
         workloads = {name: each.to_json() for name, each in workloads_of(loaded).items()} if target else None
     if target:
@@ -118,11 +118,11 @@ def plan(
     made: Plan | ShardingPlan
     tried = []
     if in_place and wanted.ratio is None:  # the whole batch, which a profile runs, may not fit
-        with Bar(f"planning {loaded.name}", None), refusing(BudgetError):
+        with measuring(f"{loaded.name} within the budget"), refusing(BudgetError):
             tried.append(try_budget(loaded, batch, f"{budget} (this plan)", budget=wanted, **options))
         made = tried[0].plan
     else:
-        with Bar(f"profiling {loaded.name}", None):
+        with measuring(f"the steps of {loaded.name}"):
             found = profile_job(loaded, batch, waves=counts)
         with refusing(ValueError):
             if ranks:

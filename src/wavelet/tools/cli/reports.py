@@ -25,7 +25,7 @@ from wavelet.tools.cli.tradeoff import copy_of, measure_tradeoff
 from wavelet.tools.report.frontier import Point
 from wavelet.tools.report.machine import machine, versions
 from wavelet.tools.report.page import Page, RunSummary, render_page
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import measuring
 from wavelet.tools.report.timeline import TimelineSpan, is_serial, predicted_spans
 from wavelet.tools.report.usage import Usage, usage_of_waves
 from wavelet.waves.memory.costs import one_wave_bytes
@@ -56,7 +56,8 @@ def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[TimelineSpan], 
         plan = replace(plan, waves=1, interlock=Interlock(((),) * plan.profile.num_blocks))
         spans = [span._replace(wave=0) for span in spans]
     if plan.update != "synchronous":
-        found = profile_job(job, batch)
+        with measuring("one wave alone"):
+            found = profile_job(job, batch)
         alone = make_plan(found, "1x", 1).samples_per_second
         sentences.append(f"One wave alone is predicted to reach {significant(alone)} samples/s.")
     points = _frontier(job, found, batch, plan)
@@ -70,7 +71,7 @@ def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[TimelineSpan], 
 def _usages(job: Job, schedule: Schedule) -> dict[str, Usage]:
     """Record a copy of the job, which skips tokens if the run has."""
     batches = list(islice(cycle(first_batches(job, _NUM_RECORDED)), _NUM_RECORDED))
-    with Bar("recording memory and cores", None), copy_of(job) as copied:
+    with measuring("the memory and the busy cores of one wave and of two"), copy_of(job) as copied:
         return usage_of_waves(copied, batches, skip=schedule.computed < 1)
 
 
@@ -80,7 +81,7 @@ def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:
     points: list[Point] = []
     if {1, 2} <= set(found.timings):
         points += plan_points(found, plan.update, plan.accumulate)
-    with Bar("measuring the alternatives", None):
+    with measuring("checkpointing and smaller batches"):
         points += other_points(job, batch, found.samples)
     return points
 

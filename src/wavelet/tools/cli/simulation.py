@@ -37,7 +37,7 @@ from wavelet.planning.simulation.workload import Workload
 from wavelet.tools.cli.options import CommandError, first_batches, load_job, refusing, set_threads
 from wavelet.tools.report.machine import versions
 from wavelet.tools.report.outputfile import JsonFile, OutputFile
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import Bar, measuring
 from wavelet.tools.report.simulation import (
     SimulationPage,
     areas_sentence,
@@ -117,7 +117,7 @@ def check_period(period: int) -> None:
 def _legend(model: SimulatedModel) -> str:
     rules = 'Rows with K simulate K waves under the optional asynchronous rule update="predicted", on whole batches.'
     if model.workloads:
-        return f"The default runs {model.workloads['default'].schedule}. {rules}"
+        return f"The default's schedule: {model.workloads['default'].schedule}. {rules}"
     return (
         f"{rules} Wavelet's default has no row, because its schedule depends on the model and its data. "
         "To add it, name a JOB after the cluster file."
@@ -279,7 +279,7 @@ def measure_profile(
 
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size)
-    with Bar(f"profiling {loaded.name}", None):
+    with measuring(f"the steps of {loaded.name}"):
         return profile_job(loaded, first_batches(loaded, 1)[0], waves=tuple(sorted({1, *counts}))), workloads_of(loaded)
 
 

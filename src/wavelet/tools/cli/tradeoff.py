@@ -15,7 +15,7 @@ from wavelet.jobs import Job
 from wavelet.jobs.loops import WavesLoop
 from wavelet.tools.report.frontier import Point
 from wavelet.tools.report.meters import seconds_of
-from wavelet.tools.report.progress import Bar
+from wavelet.tools.report.progress import measuring
 from wavelet.waves.memory.plan import BudgetError, Plan
 from wavelet.waves.schedules import Schedule
 
@@ -78,16 +78,19 @@ def try_budget(job: Job, batch: Any, name: str, *, steps: int = 4, **options: An
 def measure_tradeoff(job: Job, batch: Any) -> list[Tried]:
     """Measure what fits of: the plain loop, the default, and a half and a quarter of the default's step memory."""
     found: list[Tried] = []
-    with Bar("measuring speed against memory", None), suppress(BudgetError):
-        with suppress(ValueError):  # it does not fit into this machine, or the system does not tell
+    with suppress(BudgetError):
+        # It may not fit into this machine, or the system may not tell.
+        with measuring("the plain loop's speed and memory"), suppress(ValueError):
             plain = try_budget(job, batch, PLAIN, steps=1, waves=1, microbatches=1, budget="auto")
             if "recomputed" not in plain.schedule.reason:  # it fits, and a ratio measures it exactly
                 found.append(try_budget(job, batch, PLAIN, waves=1, microbatches=1, budget="1x"))
-        free = try_budget(job, batch, "2x", budget="2x") if found else try_budget(job, batch, "1x", budget="1x")
+        with measuring("the default's speed and memory"):
+            free = try_budget(job, batch, "2x", budget="2x") if found else try_budget(job, batch, "1x", budget="1x")
         found.append(free)
         for divisor in (2, 4):
             budget = free.plan.resting_bytes + free.plan.peak_step_bytes // divisor
-            found.append(try_budget(job, batch, f"{mebibytes(budget)} MiB", budget=budget))
+            with measuring(f"the speed within {mebibytes(budget)} MiB"):
+                found.append(try_budget(job, batch, f"{mebibytes(budget)} MiB", budget=budget))
     return found
 
 

@@ -10,7 +10,7 @@ import typer
 
 from wavelet._utils.phases import Phase, in_phase, listening
 from wavelet._utils.text.warnings import WaveletWarning, warn
-from wavelet.tools.cli.fine_tuning import read_and_show_data
+from wavelet.tools.cli.fine_tuning import check_model, read_and_show_data
 from wavelet.tools.cli.model_output import ModelOutput, check_adapter_suffices
 from wavelet.tools.cli.options import (
     FINE_TUNING,
@@ -26,6 +26,7 @@ from wavelet.tools.cli.options import (
     Seed,
     StreamsOption,
     Threads,
+    choose_device,
     given,
     is_pretrained,
     json_file,
@@ -116,7 +117,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     lr_warmup: LrWarmup = "0",
     bf16: Bf16 = False,
     validate: Validate = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what was read, and train nothing.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the data and the model, and stop.")] = False,
     batch_size: BatchSize = None,
     seed: Seed = 0,
     threads: Threads = None,
@@ -188,8 +189,6 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     phases = PhaseLog()
     context.with_resource(listening(phases.surround))
     data = read_and_show_data(job)
-    if dry_run and data:
-        return
     with in_phase(Phase.IMPORTING):  # only now, since it takes seconds
         from wavelet.engine.common.validation import MAX_WAVES
         from wavelet.jobs.loops import WavesLoop
@@ -210,6 +209,10 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         block_momentum=block_momentum,
         nesterov=nesterov or None,
     )
+    if dry_run and data:
+        choose_device(device)
+        check_model(job, data)
+        return
     set_threads(threads)
     loaded = load_job(job, seed=seed, batch_size=batch_size, device=device, data=data)
     _show_loaded(loaded, has_shown_data=data is not None)
@@ -261,16 +264,19 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     outcome = training.validate(loaded, outcome, stop)
 
     options |= train_results.decided(loop, outcome)
-    if target:  # all files before anything is printed, which can fail
+    if target:  # before anything is printed, which can fail
         settings = {"compile": compile, **options, "exchange": agreement, "bf16": bf16, "lr_schedule": schedule}
         target.write(train_results.document(loaded, seed, loop, settings, outcome))
-    if page or traced:
-        assert isinstance(loop, WavesLoop)  # --plain knows neither
-        train_results.draw(loaded, loop.engine, outcome, page, traced)
-    train_results.show_result(loaded, loop, options, outcome, agreement)
+    try:
+        train_results.show_result(loaded, loop, options, outcome, agreement)
+    finally:  # the result does not wait for these measurements, and a closed pipe does not lose them
+        if page or traced:
+            assert isinstance(loop, WavesLoop)  # --plain knows neither
+            train_results.draw(loaded, loop.engine, outcome, page, traced)
     if is_pretrained(job) and not (steps or epochs):
         needs_force = any((output, target, page, traced, save))  # another run would overwrite their files
-        train_results.advise_more_epochs(training.num_steps(loaded, steps, epochs), accumulate, needs_force=needs_force)
+        num_steps, accuracy = training.num_steps(loaded, steps, epochs), outcome.fields["validation_accuracy"]
+        train_results.advise_more_epochs(num_steps, accumulate, accuracy, needs_force=needs_force)
     if output is not None:
         tell("\n".join(["To load the result in Python:\n", *output.loading_lines(loaded)]))
     if outcome.failure:

@@ -13,11 +13,15 @@ from wavelet.jobs.loops import Loop, WavesLoop
 from wavelet.tools.cli.options import CommandError, about, first_batches
 from wavelet.tools.cli.ranks import num_ranks
 from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay
+from wavelet.tools.report.losses import Losses
 from wavelet.tools.report.outputfile import OutputFile
 from wavelet.tools.report.progress import tell
 
 _FEW_UPDATES = 50
 """A rule of thumb. After about this many, MiniLM has less than half of the accuracy of an epoch on Banking77."""
+_HIGH_ACCURACY = 0.95  # which leaves more epochs little to gain
+_STEPS_OF_A_REPORT = (100, 400)
+"""Its cost on MiniLM, in steady steps. The copies train about 60 batches, and each copy is checked and audited."""
 
 
 def document(job: Job, seed: int, loop: Loop, settings: dict[str, Any], outcome: TrainingResult) -> dict[str, Any]:
@@ -46,12 +50,17 @@ def draw(
 
     plan, spans, fields, schedule = engine.plan, outcome.spans, outcome.fields, outcome.schedule
     (batch,) = first_batches(job, 1)
+    if page and fields["steps"]:
+        seconds_per_batch = job.samples_per_batch * num_ranks() / fields["steady_samples_per_second"]
+        least, most = (math.ceil(steps * seconds_per_batch) for steps in _STEPS_OF_A_REPORT)
+        duration = f"roughly {least:,} to {most:,} s" if least > 1 else "some seconds"
+        tell(f"For the report, copies of the model are measured now, which takes {duration}.")
     if plan is None and schedule and engine.update == "synchronous":
         try:
             plan, spans = replay(job, batch, schedule)
         except ValueError as error:
             raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
-        print("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
+        tell("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
     if plan is None or schedule is None or not spans:
         remedy = "give more --steps" if plan or engine.update == "synchronous" else "give more --steps, and --budget 2x"
         raise CommandError(f"the run recorded too little for a report or a trace: {remedy}")
@@ -59,13 +68,23 @@ def draw(
         traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
     if page:
         ran = RunSummary(
-            fields["samples_per_second"],
+            fields["steady_samples_per_second"],
             fields["training_loss"],
             fields["validation_loss"],
             schedule,
             is_replayed=engine.plan is None,
+            losses=_losses(fields),
         )
         page.write_text(page_of_run(job, job.seed, plan, spans, batch, ran))
+        tell(f"The report is written to {page.path}.")
+
+
+def _losses(fields: dict[str, Any]) -> Losses:
+    num_before = fields["resumed_from"] or 0
+    validation = {result["step"]: result["loss"] for result in fields["validations"]}
+    if fields["validation_loss"] is not None:
+        validation[num_before + fields["steps"]] = fields["validation_loss"]
+    return Losses(dict(enumerate(fields["losses"], num_before + 1)), validation)
 
 
 def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: TrainingResult, agreement: str | None) -> None:
@@ -106,14 +125,14 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
         _show_sending(engine)
 
 
-def advise_more_epochs(num_steps: int | None, accumulate: int, *, needs_force: bool) -> None:
-    """Say so if the default of one epoch, which has ``num_steps`` batches, is too short to learn much."""
+def advise_more_epochs(num_steps: int | None, accumulate: int, accuracy: float | None, *, needs_force: bool) -> None:
+    """Say so if the default of one epoch, which has ``num_steps`` batches, is short and has left room to learn."""
     num_updates = math.ceil((num_steps or 0) / accumulate)
-    if 0 < num_updates < _FEW_UPDATES:
+    if 0 < num_updates < _FEW_UPDATES and (accuracy is None or accuracy < _HIGH_ACCURACY):
         options = f"--epochs {math.ceil(_FEW_UPDATES / num_updates)}{' --force' if needs_force else ''}"
         tell(
-            f"One epoch of this data has only {num_updates} update{'s' * (num_updates > 1)}, so the model has probably "
-            f"learned little. Train it again with `{options}`, or with more epochs."
+            f"One epoch of this data has only {num_updates} update{'s' * (num_updates > 1)}, so the model may have "
+            f"more to learn. Train it again with `{options}`, or with more epochs."
         )
 
 

@@ -24,7 +24,7 @@ from wavelet.tools.cli.signals import StopSignal, Terminated
 from wavelet.tools.cli.tradeoff import copy_of
 from wavelet.tools.report.machine import peak_resident_bytes
 from wavelet.tools.report.phase_log import PhaseLog, Stopwatch
-from wavelet.tools.report.progress import Bar, LossLog
+from wavelet.tools.report.progress import Bar, LossLog, measuring
 from wavelet.tools.report.timeline import TimelineSpan, measured_spans
 from wavelet.waves.memory.plan import Plan
 from wavelet.waves.schedules import Schedule
@@ -269,7 +269,7 @@ def replay(job: Job, batch: Any, schedule: Schedule) -> tuple[Plan, list[Timelin
     """
     options = {"waves": schedule.waves, "microbatches": schedule.microbatches, "trim": schedule.trimmed}
     budget = f"{schedule.waves + 1}x"
-    with Bar("recording a copy", None), copy_of(job) as copy:
+    with measuring("the timeline of a copy"), copy_of(job) as copy:
         with WavesLoop(copy, exchange=Alone(), budget=budget, **options) as loop:
             drive(loop, repeat(batch), 2)  # the first batches are measured and checked
             spans, _ = _record(loop, repeat(batch), NUM_REPLAYED, lambda *_: None)

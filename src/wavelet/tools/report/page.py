@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from wavelet._utils.text.tables import significant
 from wavelet.engine.asynchronous.wave import wave_name
 from wavelet.tools.report.frontier import Point, frontier_figure, gain_in_words
+from wavelet.tools.report.losses import Losses, loss_figure
 from wavelet.tools.report.style import DARK, LIGHT, Colours
 from wavelet.tools.report.timeline import TimelineSpan, opening_in_words, timeline_figure, views
 from wavelet.tools.report.usage import Usage, usage_figure
@@ -26,6 +27,7 @@ class RunSummary(NamedTuple):
     """What a finished run measured.
 
     Args:
+        samples_per_second: the steady speed, as the terminal shows it.
         is_replayed: whether the page's plan and timeline are those of a copy that ran afterwards.
     """
 
@@ -34,6 +36,7 @@ class RunSummary(NamedTuple):
     validation_loss: float | None
     schedule: Schedule
     is_replayed: bool
+    losses: Losses | None = None
 
 
 @dataclass(frozen=True)
@@ -97,6 +100,8 @@ def render_page(page: Page) -> str:
 def _figures(page: Page) -> dict[str, object]:
     """What the page's script draws: each figure in both schemes, and what the timeline shows first."""
     figures = {"timeline": in_both_schemes(lambda colours: timeline_figure(page.plan, page.spans, colours))}
+    if page.run and (losses := page.run.losses):
+        figures["losses"] = in_both_schemes(lambda colours: loss_figure(losses, colours))
     if page.points:
         figures["frontier"] = in_both_schemes(lambda colours: frontier_figure(page.points, colours))
     if page.usages:
@@ -131,7 +136,7 @@ def _numbers(page: Page) -> list[Number]:
     losses = {"training loss, last batches": run.training_loss, "validation loss": run.validation_loss}
     waves = run.schedule.waves
     return [
-        Number(significant(run.samples_per_second), "samples/s", f"measured{predicted}"),
+        Number(significant(run.samples_per_second), "samples/s", f"steady{predicted}"),
         *(Number(significant(loss), "", name) for name, loss in losses.items() if loss is not None),
         Number(str(waves), "wave" + "s" * (waves > 1), str(run.schedule).partition(":")[0]),
         *(() if run.is_replayed else _numbers_of_plan(page)[1:]),

@@ -24,10 +24,20 @@ def tell(line: str, file: TextIO | None = None) -> None:
         print(line, file=file, flush=True)
 
 
+def measuring(subject: str, total: float | None = None) -> Bar:
+    """Announce a measurement in a log, and return the bar that shows it on a terminal."""
+    if file := _log_file():
+        tell(f"Measuring {subject}.", file)
+    return Bar(f"measuring {subject}", total)
+
+
+def _log_file() -> TextIO | None:
+    """Standard output if it is redirected, or standard error if only that is."""
+    return next((file for file in (sys.stdout, sys.stderr) if not file.isatty()), None)
+
+
 class LossLog:
     """Writes the step and the mean loss since the previous line to output that is not a terminal.
-
-    The lines go to standard output, or to standard error if only that is redirected.
 
     Args:
         total: the last step of the run; None if that is not known.
@@ -35,7 +45,7 @@ class LossLog:
 
     def __init__(self, total: int | None) -> None:
         self._total = total
-        self._file = next((file for file in (sys.stdout, sys.stderr) if not file.isatty()), None)
+        self._file = _log_file()
         self._losses: list[float] = []
         self._step, self._rate = 0, 0.0
         self._written_at: float | None = None

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -112,7 +113,9 @@ def usage_of_waves(job: Job, batches: Sequence[Any], **options: Any) -> dict[str
         def record(engine: Wavelet) -> Usage:
             usage = record_usage(lambda: engine.backward_many(batches), device)
             job.model.zero_grad()
-            return usage._replace(schedule=str(engine.schedule))
+            # The first reason is about splitting, which this measurement has ruled out, and not the user.
+            schedule = replace(engine.schedule, reason=engine.schedule.reason.partition("; ")[2])
+            return usage._replace(schedule=str(schedule))
 
         _audited, *rounds = ({name: record(engine) for name, engine in engines.items()} for _ in range(1 + _ROUNDS))
         reserved = {name: most_reserved(partial(add_up, engine), device) for name, engine in engines.items()}

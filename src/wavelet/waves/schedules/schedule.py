@@ -8,7 +8,6 @@ from typing import Literal, NamedTuple
 
 _DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
 _CONCLUSIONS = {
-    r"the gradient check passed with losses [^;]+": "the gradient matches the whole batch's",
     rf"(?:^|(?<=; )){_DIFFERS}": r"splitting the batch would change the \1",
     rf"with trimming {_DIFFERS}": r"trimming would change the \1",
     r"microbatches would not be faster": "this batch should be fastest without splitting",
@@ -18,6 +17,9 @@ _CONCLUSIONS = {
 
 A difference stays as it is where the user has forced the split, because there it does reach the gradient.
 """
+_PASSED = "the gradient check passed"
+_WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped")
+"""Beside a gain, these leave the user nothing to do."""
 
 
 class Action(NamedTuple):
@@ -64,7 +66,7 @@ class Audit(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """How a batch runs, and why. Printing it gives one line.
+    """How a batch runs, and why. Printing it gives one line: what it gains, and what is in the way of more.
 
     Attributes:
         name: ``"serial"``, ``"tick-tock"``, ``"split backward"``, ``"layer by layer"``, ``"inside modules"``,
@@ -107,14 +109,27 @@ class Schedule:
             return "undecided: the schedule is chosen at the first batch"
         batches = "whole batches" if self.microbatches == 1 else f"{self.microbatches} microbatches"
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
-        percent = min(round(100 * self.saved), 99)  # 100% would read as if nothing had run
-        saved = f", {percent}% less work on tokens" if percent else ""
-        reason = self.reason
+        gains = self._gains()
+        findings = [
+            finding
+            for finding in " ".join(self.reason.split()).split("; ")
+            if not finding.startswith(_PASSED) and not (gains and finding.endswith(_WOULD_NOT_PAY))
+        ]
+        reason = "; ".join(findings)
         for finding, conclusion in _CONCLUSIONS.items():
             reason = re.sub(finding, conclusion, reason)
-        audited = f"; {self.audit}" if self.audit else ""
-        name = self.name if self.batches == 1 else f"{self.name} over {self.batches} batches"
-        return f"{batches}, {waves} ({name}){saved}: {reason}{audited}"
+        result = f"{', '.join(gains) or 'no work saved'} ({batches}, {waves})"
+        return f"{result}: {reason}" if reason else result
+
+    def _gains(self) -> list[str]:
+        gains = []
+        if percent := min(round(100 * self.saved), 99):  # 100% would read as if nothing had run
+            gains.append(f"{percent}% less work on tokens")
+        elif self.rewritten:
+            gains.append("faster kernels")
+        if self.name != "serial":
+            gains.append(self.name if self.batches == 1 else f"{self.name} over {self.batches} batches")
+        return gains
 
 
 def validate(schedule: Schedule, *, microbatches: int | None = None, bounded: bool = False) -> None:

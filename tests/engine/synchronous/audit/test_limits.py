@@ -106,7 +106,7 @@ def test_under_a_budget_it_takes_the_samples_that_fit(peak):  # noqa: F811
             engine.backward(batch)
         assert peak() <= budget
         shares.append(engine.schedule.audit.share)
-        assert ("% of batch 0 passed" in str(engine.schedule)) == (shares[-1] < 1)
+        assert ("% of batch 0 passed" in str(engine.schedule.audit)) == (shares[-1] < 1)
     assert 0.1 < shares[0] < shares[1] == 1
 
 

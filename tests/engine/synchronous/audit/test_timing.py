@@ -39,7 +39,7 @@ def test_it_runs_by_default_once_a_learning_rate_above_zero_has_moved_the_weight
             engine.step(texts())
             found.append(engine.schedule.audit.batch)
     assert found == [0, 0, 0, 3, 3]
-    assert "batch 3 passed an audit within" in str(engine.schedule)
+    assert "batch 3 passed an audit within" in str(engine.schedule.audit)
 
 
 def test_whole_audits_take_the_place_of_the_repeated_checks():

@@ -177,7 +177,7 @@ def test_a_sample_that_is_too_large_is_recomputed(peak):
     with wavelet.Wavelet(model, None, next_token, budget=3 * MIB + MIB // 2) as engine:
         engine.backward(batch)
     assert peak() <= 3.5 * MIB
-    assert re.match("4 microbatches.*blocks recomputed", str(engine.schedule))
+    assert re.search("4 microbatches.*blocks recomputed", str(engine.schedule))
     found = gradients(model)
     next_token(model, batch).backward()
     assert_close(found, gradients(model))
