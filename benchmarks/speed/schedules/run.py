@@ -8,6 +8,7 @@ backward, without the update, the checks and the audits. Memory is the peak of t
 
 from __future__ import annotations
 
+import re
 import argparse
 import csv
 import gc
@@ -133,7 +134,7 @@ def main() -> None:
 def report(cases: dict[str, Any]) -> None:
     rows = []
     for name, found in cases.items():
-        chosen = statistics.mode(turn["schedule"].partition(",")[0] for turn in found["Default"])
+        chosen = statistics.mode(re.findall(r"whole batches|\d+ microbatches", turn["schedule"])[0] for turn in found["Default"])
         rows.append(
             [f"`{name}`", chosen, *(cell(found[way], found["Default"]) if way in found else "" for way in WAYS)]
         )

@@ -21,10 +21,12 @@ ADAMW = partial(torch.optim.AdamW, lr=1e-2, weight_decay=0.1, fused=True)
 def updated(monkeypatch):
     """The number of rows in each update that was not dense."""
     counts = []
-    write_back = used_rows.UsedRows._write_back
+    write_back = used_rows.ActiveRows._write_back
     monkeypatch.setattr(used_rows, "MIN_ELEMENTS", 2**16)
     monkeypatch.setattr(
-        used_rows.UsedRows, "_write_back", lambda used, *args: (counts.append(len(used.rows)), write_back(used, *args))
+        used_rows.ActiveRows,
+        "_write_back",
+        lambda used, *args: (counts.append(len(used.rows)), write_back(used, *args)),
     )
     return counts
 

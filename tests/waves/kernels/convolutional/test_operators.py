@@ -33,6 +33,7 @@ def assert_trains_plainly(model, batch=None, loss=classify, **options):
         wanted = loss(plain, batch)
     wanted.backward()
     with wavelet.Wavelet(model, None, loss, **options) as engine:
+        assert not engine.checking  # which keeps the audit's run, with torch's values in its forward, from counting
         assert engine.backward(batch).loss == pytest.approx(wanted.item(), rel=1e-5)
     assert_close(gradients(model), gradients(plain))
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-5, atol=1e-6)

@@ -112,7 +112,7 @@ class Updater:
         for parameter in self._model.parameters:
             drop_spare_gradient(parameter)
 
-    def _used_rows(self) -> list[used_rows.UsedRows]:
+    def _used_rows(self) -> list[used_rows.ActiveRows]:
         """Other ranks get the whole gradient anyway, and a budget has measured the dense update."""
         model = self._model
         if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:

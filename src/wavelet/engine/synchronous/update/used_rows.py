@@ -37,7 +37,7 @@ _VECTOR = 16
 _MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
 
 
-class UsedRows(NamedTuple):
+class ActiveRows(NamedTuple):
     """The ``rows`` of a ``table`` that have a gradient or a moment, and its place in a ``group`` of an optimizer."""
 
     table: nn.Parameter
@@ -84,7 +84,7 @@ class UsedRows(NamedTuple):
                 state[name].index_copy_(0, self.rows, value)
 
 
-def find_used_rows(optimizer: Optimizer, tables: Sequence[Tensor]) -> list[UsedRows]:
+def find_used_rows(optimizer: Optimizer, tables: Sequence[Tensor]) -> list[ActiveRows]:
     """Return them for those tables for which that is exact and saves time."""
     if not all(type(member) in FUSED and not has_observed_step(member) for member in members(optimizer)):
         return []
@@ -105,7 +105,7 @@ def find_used_rows(optimizer: Optimizer, tables: Sequence[Tensor]) -> list[UsedR
         if not all(_has_plain_rows(tensor, table) for tensor in (table, *tensors)):
             continue
         if _only_decays_unused_rows(member, group) and (rows := _few_nonzero_rows(tensors)) is not None:
-            found.append(UsedRows(table, rows, member, group, position))
+            found.append(ActiveRows(table, rows, member, group, position))
     return found
 
 
