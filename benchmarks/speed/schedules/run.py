@@ -134,7 +134,9 @@ def main() -> None:
 def report(cases: dict[str, Any]) -> None:
     rows = []
     for name, found in cases.items():
-        chosen = statistics.mode(re.findall(r"whole batches|\d+ microbatches", turn["schedule"])[0] for turn in found["Default"])
+        chosen = statistics.mode(
+            re.findall(r"whole batches|\d+ microbatches", turn["schedule"])[0] for turn in found["Default"]
+        )
         rows.append(
             [f"`{name}`", chosen, *(cell(found[way], found["Default"]) if way in found else "" for way in WAYS)]
         )
