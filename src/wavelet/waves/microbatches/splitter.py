@@ -19,7 +19,7 @@ from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.exchange.counts import REPORTED
 from wavelet.waves.batch.padding import Side
 from wavelet.waves.batch.rows import Rows, fields_of
-from wavelet.waves.checks.probe import Checker, Probe
+from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS, Checker, Probe
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.microbatches.check import Check
@@ -281,7 +281,8 @@ def _try_sides(
             outputs = known.outputs if keeps_outputs else None
             evidence = replace(known, sides=sides, untrimmed=untrimmed, min_rows=min_rows, outputs=outputs)
             evidence = check.compare_gradients(rows, evidence, can_repeat=request.can_repeat)
-            if _can_audit_compare_losses(rows, evidence, request):
+            is_in_32_bits = check.runs.probe.output_tolerance < TOLERANCE_IN_16_BITS
+            if is_in_32_bits and _can_audit_compare_losses(rows, evidence, request):
                 return check.compare_losses_of_few(evidence)
             return check.compare_losses(rows, evidence, request.checked_groups)
         except Mismatch as error:

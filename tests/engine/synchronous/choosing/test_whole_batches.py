@@ -73,13 +73,14 @@ def test_the_loss_is_called_seven_times_then_three_times_and_then_once(loss, bat
     assert path_of(schedule) == path, schedule
     assert schedule.audit.batch == 1
     with_more_padding = 2 if "skipping" in path else 0
-    assert list(map(len, calls)) == [5 + with_more_padding, 3, *[1] * 18]
+    of_audited_batch = 3 if dropout else 2  # without dropout, the compared run counts
+    assert list(map(len, calls)) == [2 + of_audited_batch + with_more_padding, of_audited_batch, *[1] * 18]
 
 
 def test_the_audit_after_the_first_update_takes_a_quarter_of_a_large_batch(monkeypatch):
     monkeypatch.setattr(parts, "_BRIEF_WORK", 0)
     calls, schedule = calls_by_batch(wide(), next_token, [texts()] * 2)
-    assert calls == [[2, 2, 12, 12, 2, 2, 12], [3, 3, 12]]
+    assert calls == [[2, 2, 12, 2, 2, 12], [3, 3, 12]]
     assert schedule.audit.share == 0.25
 
 

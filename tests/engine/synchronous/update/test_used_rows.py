@@ -36,6 +36,12 @@ def bag(width=WIDTH):
     return nn.Sequential(nn.Embedding(NUM_ROWS, width), nn.Linear(width, width))
 
 
+def with_head_in_same_memory():
+    model = bag().append(nn.Linear(WIDTH, NUM_ROWS))
+    model[-1].weight.data = model[0].weight.data
+    return model
+
+
 def loss(model, ids):
     return model(ids).tanh().square().mean()
 
@@ -116,6 +122,7 @@ CASES = {
     "odd-width": ({"model": partial(bag, 19)}, False),
     "bfloat16": ({"model": lambda: bag().bfloat16()}, False),
     "tied": ({"loss": tied_loss}, False),
+    "tied-through-data": ({"model": with_head_in_same_memory}, False),
     "turned-off": ({"fused": False}, False),
 }
 

@@ -161,7 +161,7 @@ class BatchAudit:
         if compared is None:
             return None
         with self._auditor.timing(Phase.AUDITING):  # this comes first, since the last call must be the real one
-            if not self._is_routine and self._comparison.fault_with_more_padding(candidate):
+            if not (self._is_routine or self._comparison.passes_with_more_padding(candidate)):
                 return None
         compared = compared._replace(program=self._record.program, refuses_new_program=self._is_routine)
         real = Attempt(candidate.workspace, compared, self._request, peers, is_repeated=True)

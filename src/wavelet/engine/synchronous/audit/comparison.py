@@ -147,6 +147,13 @@ class BatchComparison:
         norm = norm_of(self._baseline.reference.outcome.gradient)
         return fault_with_more_padding(candidate, context, self._device, norm)
 
+    def passes_with_more_padding(self, candidate: Attempt) -> bool:
+        """Ask the same before the candidate has run. Any error is left for `compare` to meet again, and to explain."""
+        try:
+            return self.fault_with_more_padding(candidate) is None
+        except Exception:
+            return False
+
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:
         """A loss may refuse a part of its batch, so saving time is no reason to give up."""

@@ -7,7 +7,8 @@ Nothing is remembered about which rows those are. They are found anew in each up
 edited is respected. That is cheap, since the system maps all memory that was never written to one page of zeros.
 
 For example, a task has used 2,200 of 250,037 rows. An update then passes once through the weights, for their decay,
-where the dense one would read and write the weights, the gradient and both moments.
+where the dense one would read and write the weights, the gradient and both moments. Only if the clipping norm is NaN do
+the two differ, since that spoils all weights but the unused rows.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.optimizers import has_observed_step
-from wavelet._utils._torch.tensors import is_plain_memory
+from wavelet._utils._torch.tensors import is_plain_memory, storage_id
 from wavelet.devices.zeros import unwritten_zeros_like
 from wavelet.engine.optimizers import members
 from wavelet.engine.synchronous.update.optimizer_step import FUSED, is_fused
@@ -84,22 +85,25 @@ class ActiveRows(NamedTuple):
                 state[name].index_copy_(0, self.rows, value)
 
 
-def find_used_rows(optimizer: Optimizer, tables: Sequence[Tensor]) -> list[ActiveRows]:
+def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list[ActiveRows]:
     """Return them for those tables for which that is exact and saves time."""
     if not all(type(member) in FUSED and not has_observed_step(member) for member in members(optimizer)):
         return []
     found = []
-    for table in tables:
+    for table in filter(is_plain_memory, tables):
+        storage = storage_id(table)  # a head that is tied through ``.data`` would lose its own update of the rows
         places = [
             (member, group, position)
             for member in members(optimizer)
             for group in member.param_groups
             for position, parameter in enumerate(group["params"])
-            if parameter is table
+            if is_plain_memory(parameter) and storage_id(parameter) == storage
         ]
-        if len(places) != 1 or type(table) is not nn.Parameter or table.grad is None:
+        if len(places) != 1 or table.grad is None:
             continue
         member, group, position = places[0]
+        if group["params"][position] is not table:
+            continue
         state = member.state.get(table, {})
         tensors = [table.grad, *(state[name] for name in _MOMENTS if name in state)]
         if not all(_has_plain_rows(tensor, table) for tensor in (table, *tensors)):
