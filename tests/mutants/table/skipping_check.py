@@ -32,7 +32,7 @@ MUTANTS = [
         "waves/checks/stand_ins.py",
         "torch.where(signs > 0, largest, values, out=values)",
         "pass",
-        f"{FALSE_REFUSALS}::test_a_maximum_over_the_padding_still_shows_beside_such_a_loss",
+        "tests/waves/checks/test_stand_ins.py::test_the_extremes_are_both_ends_of_the_real_tokens_range",
     ),
     Mutant(
         "audit-outliers-outside-domain",
@@ -144,7 +144,7 @@ MUTANTS = [
         LEDGER,
         "raise Refused(*self.failure)",
         "pass",
-        f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[written operand]",
+        f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[new operator]",
     ),
     Mutant(
         "ledger-caught-failure",

@@ -222,7 +222,7 @@ MUTANTS = [
         SANDBOX,
         "self._is_in_forward and is_in_backward()",
         "False",
-        f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[own backward]",
+        f"{SPLITTING_GUARDS}::test_a_backward_inside_a_check_reaches_no_tensor",
     ),
     Mutant(
         "sandbox-running-statistics",

@@ -278,3 +278,12 @@ def test_a_forward_that_changes_the_model_gets_no_attempt_in_microbatches():
     with wavelet.Wavelet(model, None, loss, **SPLIT_ONLY) as engine:
         engine.backward(texts())
     assert sizes == [12]
+
+
+def test_a_backward_inside_a_check_reaches_no_tensor():
+    outside = torch.zeros(3, requires_grad=True)
+    model = Text(depth=1)
+    model.register_forward_hook(lambda *_: (2 * outside).sum().backward())
+    with wavelet.Wavelet(model, None, classify, **SPLIT_ONLY) as engine:
+        engine.backward(texts())
+    assert outside.grad.tolist() == [2, 2, 2]

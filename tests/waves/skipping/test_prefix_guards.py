@@ -87,7 +87,8 @@ def with_a_trained_operand(states, flags, gate):
 
 
 CHANGES = {
-    "different activations": looking_ahead,
+    "different activations": lambda states, flags, gate: states + states.mean(1, keepdim=True) * float(flags.any()),
+    "a later token": looking_ahead,
     "gradient hook": hooked,
     "constant for each sample": lambda states, flags, gate: torch.where(flags, states.detach(), states),
     "trained operand for each sample": with_a_trained_operand,

@@ -124,7 +124,7 @@ class Splitter(Checker):
             verdict.confirm(evidence)
         if gradients and evidence.weightings:
             verdict.checks.note_pass(request.batch_number)
-        if evidence.weightings and not evidence.sizes:
+        if request.is_audited and evidence.weightings and not evidence.sizes:
             verdict.leave_whole_batch_to_audit()
         if evidence.weightings and self._side_effect:
             self._note_side_effect(verdict, request)

@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+import weakref
 
 import pytest
 import torch
@@ -63,17 +64,19 @@ def test_state_is_left_as_the_plain_loop_leaves_it(how, is_inside, start, option
 def test_a_module_that_no_check_has_seen_is_restored_too():
     model, centres = Text(), [Centre("in place"), Centre("in place")]
 
-    def loss(model, batch, centre=centres[0]):
+    hidden = weakref.ref(centres[0])
+
+    def loss(model, batch, centre=hidden):
         scores = pooled(model, batch)
-        if centre.is_on:
-            centre(scores)
+        if centre().is_on:
+            centre()(scores)
         return F.cross_entropy(scores, batch["classes"])
 
     with wavelet.Wavelet(model, None, loss) as engine:
         engine.backward(texts())
         centres[0].is_on = centres[1].is_on = True
         engine.backward(texts(1))
-    loss(model, texts(1), centres[1])
+    loss(model, texts(1), weakref.ref(centres[1]))
     assert "changes 'Centre.mean'" in engine.schedule.reason
     torch.testing.assert_close(centres[0].mean, centres[1].mean)
 
@@ -83,7 +86,7 @@ def test_a_module_that_no_check_has_seen_is_restored_too():
 def test_a_module_that_is_called_through_a_method_is_restored(is_named):
     """One that the loss names is known from the start, and any other once a check has seen it called."""
     model, found, wanted = Text(), Centre("in place"), Centre("in place")
-    held = [found]
+    held = weakref.ref(found)
 
     def named(model, batch):
         return (
@@ -93,7 +96,7 @@ def test_a_module_that_is_called_through_a_method_is_restored(is_named):
         )
 
     def hidden(model, batch):
-        return F.cross_entropy(held[0].forward(pooled(model, batch)), batch["classes"])
+        return F.cross_entropy(held().forward(pooled(model, batch)), batch["classes"])
 
     with wavelet.Wavelet(model, None, named if is_named else hidden) as engine:
         engine.backward(texts())

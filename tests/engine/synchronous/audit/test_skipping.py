@@ -176,6 +176,8 @@ class TestBriefAudits:
         batch["labels"][2, 3:] = -100
         written = []
         monkeypatch.setattr(rows, "write_stand_ins", lambda stand_ins, *_: written.append(stand_ins))
+        # Those made-up samples have padding in any case.
+        monkeypatch.setattr("wavelet.engine.synchronous.audit.comparison.fault_with_more_padding", lambda *_: None)
         schedule = self.trained(classify, [batch], budget="1GiB")
         assert schedule.audit.share == 0.25
         assert StandIns.OUTLIERS in written
