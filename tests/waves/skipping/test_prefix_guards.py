@@ -55,6 +55,14 @@ def looking_ahead(states, flags, gate):
     return states + states[:, PROMPT, None] * float(flags.any())
 
 
+def attending_ahead(states, flags, gate):
+    """The same through attention, which leaves the tokens' places known, so that only the values show it."""
+    places = torch.arange(states.size(1))
+    last_seen = places.clamp(min=PROMPT * int(flags.any()))
+    heads = states[:, None]
+    return F.scaled_dot_product_attention(heads, heads, heads, attn_mask=places <= last_seen[:, None])[:, 0]
+
+
 def hooked(states, flags, gate):
     if flags.any():
         states.register_hook(lambda gradient: gradient * (1 + flags))
@@ -87,7 +95,7 @@ def with_a_trained_operand(states, flags, gate):
 
 
 CHANGES = {
-    "different activations": lambda states, flags, gate: states + states.mean(1, keepdim=True) * float(flags.any()),
+    "different activations": attending_ahead,
     "a later token": looking_ahead,
     "gradient hook": hooked,
     "constant for each sample": lambda states, flags, gate: torch.where(flags, states.detach(), states),

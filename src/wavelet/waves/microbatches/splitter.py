@@ -69,7 +69,7 @@ class Splitter(Checker):
         return Split.whole(rows.batch, objection)
 
     def _checked_split(self, rows: Rows, verdict: Verdict, request: SplitRequest) -> Split:
-        if verdict.awaits_whole_batch and not verdict.refusal:  # the audit could not complete the check
+        if verdict.awaits_whole_batch:  # the audit could not complete the check
             verdict.forget()
             request = replace(request, is_audited=False)
         checks_gradients = verdict.checks.is_due or _is_new(rows, verdict, request)

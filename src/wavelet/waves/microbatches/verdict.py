@@ -149,6 +149,7 @@ class Verdict(StoredRecord):
     def refuse(self, refusal: Refusal) -> None:
         """Keep batches whole for as long as the refusal's scope says."""
         self.refusal = refusal.of(Feature.SPLIT)
+        self.awaits_whole_batch = False
         self.evidence = replace(self.evidence, weightings=())
         self.is_rescaled = False
         self.checks.postpone(refusal.scope, is_urgent=self.evidence.has_faint_term)
@@ -158,6 +159,7 @@ class Verdict(StoredRecord):
     def keep_whole(self, refusal: Refusal) -> None:
         """Split nothing until the next check, although this one has passed. Ranks are still weighed as it has found."""
         self.refusal = refusal.of(Feature.SPLIT)
+        self.awaits_whole_batch = False
 
     def allow_side_effect(self) -> None:
         """Drop a refusal that is due only to a side effect, and make none for that again."""

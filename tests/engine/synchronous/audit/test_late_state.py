@@ -1,5 +1,7 @@
 """Code that begins to change state after a warm-up changes it once for each batch, as in the plain loop."""
 
+import weakref
+
 import pytest
 import torch
 from torch import nn
@@ -85,14 +87,15 @@ def own_generator(model):
     return lambda _, scores: F.mse_loss(scores, torch.randn(scores.shape, generator=generator)), generator.get_state
 
 
-def train(make, is_plain):
+def train(make, is_plain, is_hidden=False):
     def loss(model, batch):
         scores = model(batch)
-        return scores.square().mean() + (term(batch, scores) if step >= START else 0)
+        return scores.square().mean() + (find_term()(batch, scores) if step >= START else 0)
 
     torch.manual_seed(0)
     model, results = nn.Linear(8, 4), []
     term, state = make(model)
+    find_term = weakref.ref(term) if is_hidden else lambda: term
     with wavelet.Wavelet(model, None, loss) as engine:
         for step, batch in enumerate(torch.randn(START + 2, 12, 8)):
             if is_plain:
@@ -110,3 +113,10 @@ def train(make, is_plain):
 )
 def test_it_is_changed_once_for_each_batch(make):
     torch.testing.assert_close(train(make, is_plain=False), train(make, is_plain=True))
+
+
+@pytest.mark.parametrize(
+    "make", [assigned_teacher, averaged_model, queue_outside_the_model, free_tensor, own_generator]
+)
+def test_so_is_state_that_no_name_reaches(make):
+    torch.testing.assert_close(train(make, is_plain=False, is_hidden=True), train(make, is_plain=True))

@@ -220,5 +220,7 @@ def test_the_check_is_completed_if_the_audit_cannot_be_made(monkeypatch):
 
     monkeypatch.setattr("wavelet.engine.synchronous.audit.baseline.run_plainly", run_out_of_disk)
     model, loss = Text(depth=1), with_other_labels_in_large_batches
-    with wavelet.Wavelet(model, None, loss, skip=False) as engine:
+    # Each would wait for an audit, and so have the batch chosen again anyway.
+    off = dict.fromkeys(("skip", "fast_dropout", "fast_attention", "fast_products"), False)
+    with wavelet.Wavelet(model, None, loss, **off) as engine:
         assert_plain(engine, model, loss, texts(), path="whole")

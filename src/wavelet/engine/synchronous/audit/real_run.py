@@ -31,6 +31,8 @@ def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Refer
         return False
     if model.device.type != "cpu":  # an assertion about a stand-in would end a GPU's process
         return False
+    if not choice.is_verified and choice.ledger is None:  # its loss gets the batch itself, and may edit that
+        return False
     if context.accumulates and not choice.is_verified:  # it adds to the earlier gradients directly
         return False
     if len(reference.trained) > len(model.parameters):  # only the gradients of those are sure to be kept apart
