@@ -8,12 +8,12 @@ backward, without the update, the checks and the audits. Memory is the peak of t
 
 from __future__ import annotations
 
-import re
 import argparse
 import csv
 import gc
 import itertools
 import random
+import re
 import statistics
 import sys
 import time
