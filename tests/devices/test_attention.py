@@ -4,6 +4,7 @@ import functools
 import itertools
 import math
 import random
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import pytest
@@ -210,11 +211,15 @@ def test_an_overflow_is_not_lost(implementation, which, poison):
 @pytest.mark.parametrize("name", ["native", "in-parts"])
 def test_the_result_does_not_depend_on_the_threads(name):
     ours = functools.partial(attend, implementation_named(name), dropout=Dropout(0.2, 1))
+
+    def results_with(threads, seed):
+        torch.set_num_threads(threads)
+        return random_case(seed).results(ours)
+
     for seed in range(8):
-        results = []
-        for threads in (1, 2, 5):
-            torch.set_num_threads(threads)
-            results.append(random_case(seed).results(ours))
+        # A new thread gets new OpenMP threads. Those that an earlier test has started may still flush denormals.
+        with ThreadPoolExecutor(1) as thread:
+            results = [thread.submit(results_with, threads, seed).result() for threads in (1, 2, 5)]
         assert all(all(map(torch.equal, results[0], other)) for other in results[1:])
 
 
