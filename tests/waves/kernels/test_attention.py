@@ -487,3 +487,19 @@ def test_a_mask_that_is_written_after_the_call_costs_only_the_kernel():
     with wavelet.Wavelet(model, None, loss, **WHOLE) as engine:
         assert_plain(engine, model, loss, texts(longest=30), path="whole skipping")
     assert FAST not in engine.schedule.rewritten
+
+
+@pytest.mark.parametrize(
+    ("tokens", "size", "vendor", "is_ours"),
+    [
+        (4096, 128, "GenuineIntel", False),
+        (2048, 128, "GenuineIntel", True),
+        (8192, 64, "GenuineIntel", True),
+        (4096, 128, "AuthenticAMD", True),
+    ],
+)
+def test_on_intel_a_long_causal_text_with_large_heads_is_left_to_torch(tokens, size, vendor, is_ours, monkeypatch):
+    monkeypatch.setattr("wavelet._utils._torch.processor.has_mkl_on", lambda name: name == vendor)
+    tensors = 3 * [torch.randn(1, 1, tokens, size)]
+    output = new_kernel().attend(tensors, {"is_causal": True}, None, None, is_bounded=False)
+    assert (output is not None) == is_ours

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import platform
+from pathlib import Path
 
 import torch
 
@@ -22,6 +23,15 @@ def lacks_16_bit_units() -> bool:
     if machine in ("aarch64", "arm64") and hasattr(torch.cpu, "get_capabilities"):
         return not torch.cpu.get_capabilities().get("bf16", True)
     return False
+
+
+@functools.cache
+def has_mkl_on(vendor: str) -> bool:
+    """Whether torch multiplies with MKL, and Linux gives the processor's vendor this name."""
+    try:
+        return torch.backends.mkl.is_available() and vendor in Path("/proc/cpuinfo").read_text(encoding="utf-8")
+    except OSError:
+        return False
 
 
 def openmp_entry() -> int | None:

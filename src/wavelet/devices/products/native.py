@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
+from wavelet._utils._torch import processor
 from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
 
@@ -98,9 +99,4 @@ def native_product() -> NativeProduct | None:
 @functools.cache
 def is_faster_than_torch() -> bool:
     """Whether this is an AMD processor with AVX-512 on which torch uses MKL, which is tuned for Intel's."""
-    if torch.backends.cpu.get_cpu_capability() != "AVX512" or not torch.backends.mkl.is_available():
-        return False
-    try:
-        return "AuthenticAMD" in Path("/proc/cpuinfo").read_text(encoding="utf-8")
-    except OSError:
-        return False
+    return torch.backends.cpu.get_cpu_capability() == "AVX512" and processor.has_mkl_on("AuthenticAMD")

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch import processor
 from wavelet._utils._torch.interception import not_intercepting
 from wavelet._utils._torch.tensors import version_of, watch_for_writes, without_dispatch_modes
 from wavelet.devices.attention.function import Arguments, RangedAttention, Settings, after_autocast, are_readable
@@ -44,6 +45,8 @@ _MAX_SHARE_IF_SLOWER = 0.35
 score. It is that beside plain torch, and may be on a processor with products in 16 bits."""
 _MAX_SHARE_WITH_MASK = 0.6
 """The same where the kernel must read a mask or a bias, which takes it up to 1.6 times torch's time for each score."""
+_LARGE_HEAD, _MANY_KEY_NUMBERS = 128, 2**19
+"""From so many features and numbers in a head's keys, torch's causal kernel is 1.06 to 1.3 times as fast on Intel."""
 _WORK_PER_SCORE_AND_FEATURE = 4
 """A forward has two products, each with a multiplication and an addition."""
 
@@ -266,9 +269,16 @@ def _is_faster(call: Arguments, ranges: Ranges, mean_size: float | None = None) 
         return True
     share = (mean_size or ranges.mean_size()) / call.key.size(2)
     may_have_fast_halves = call.dtype != torch.float32 and torch.backends.cpu.get_cpu_capability() != "AVX2"
-    if native_attention() is None or may_have_fast_halves:
+    if native_attention() is None or may_have_fast_halves or _suits_blocks_of_mkl(call):
         return share <= _MAX_SHARE_IF_SLOWER
     if not ranges.is_exact:
         return share <= _MAX_SHARE_WITH_MASK
     # Torch keeps a copy of a mask in floats for each call. Without one, its kernel is as good if nothing is left out.
     return call.attn_mask is not None or share < 1
+
+
+def _suits_blocks_of_mkl(call: Arguments) -> bool:
+    """Whether the call is mostly large products, for which torch has a library that is tuned for this processor."""
+    _, _, num_keys, size = call.key.shape
+    is_large = size >= _LARGE_HEAD and num_keys * size >= _MANY_KEY_NUMBERS
+    return call.is_causal and is_large and processor.has_mkl_on("GenuineIntel")
