@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import wavelet
+from tests.exchange import ranks
 from tests.support.texts import Text, assert_close, classify, texts
 from wavelet.engine.synchronous.update import used_rows
 
@@ -21,10 +22,10 @@ ADAMW = partial(torch.optim.AdamW, lr=1e-2, weight_decay=0.1, fused=True)
 def updated(monkeypatch):
     """The number of rows in each update that was not dense."""
     counts = []
-    write_back = used_rows.ActiveRows._write_back
+    write_back = used_rows.UsedRowsOfTable._write_back
     monkeypatch.setattr(used_rows, "MIN_ELEMENTS", 2**16)
     monkeypatch.setattr(
-        used_rows.ActiveRows,
+        used_rows.UsedRowsOfTable,
         "_write_back",
         lambda used, *args: (counts.append(len(used.rows)), write_back(used, *args)),
     )
@@ -214,3 +215,17 @@ def test_the_memory_of_the_gradient_is_used_again_unless_others_know_it(holder, 
     assert is_spare[-1] == (holder != "after_update")
     assert_close([ours.optimizer.state[ours.table]["exp_avg"]], [plain.optimizer.state[plain.table]["exp_avg"]], 1e-4)
     assert all(torch.equal(*pair) for pair in gradients)
+
+
+def train_on_rank(rank, size):
+    used_rows.MIN_ELEMENTS = 2**16
+    ours = Run().train(range(rank, 8, size))
+    ours.engine.close()
+    return ours.state()
+
+
+@pytest.mark.distributed
+def test_each_of_two_ranks_updates_the_rows_of_the_other():
+    plain = Run(is_plain=True, accumulate=2).train(range(8))
+    for state in ranks.run(train_on_rank, 2):
+        torch.testing.assert_close(state, plain.state())

@@ -112,12 +112,14 @@ class Updater:
         for parameter in self._model.parameters:
             drop_spare_gradient(parameter)
 
-    def _used_rows(self) -> list[used_rows.ActiveRows]:
-        """Other ranks get the whole gradient anyway, and a budget has measured the dense update."""
+    def _used_rows(self) -> list[used_rows.UsedRowsOfTable]:
+        """Return the tables that can do without the dense update."""
         model = self._model
-        if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:
+        if not model.has_tokens or model.size < used_rows.MIN_ELEMENTS:  # a tiny model would notice the search
             return []
-        if self._ranks is not None or model.communicates or self._options.request is not None:
+        if self._ranks is not None or model.communicates:  # the exchange has written all of the gradient
+            return []
+        if self._options.request is not None:  # a budget has measured the dense update
             return []
         own = {weight for module in model.tree.of_kind(nn.Embedding) for weight in module.parameters(recurse=False)}
         tables = [table for table in own if table.grad is not None and table.numel() >= used_rows.MIN_ELEMENTS]

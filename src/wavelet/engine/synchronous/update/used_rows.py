@@ -27,10 +27,10 @@ from wavelet.devices.zeros import unwritten_zeros_like
 from wavelet.engine.optimizers import members
 from wavelet.engine.synchronous.update.optimizer_step import FUSED, is_fused
 
-MIN_ELEMENTS = 2**21
-"""The dense update of a smaller table takes a few milliseconds, and so no longer than finding its rows."""
-_MAX_USED = 0.2
-"""The share of the rows above which copying them costs as much as the dense update."""
+MIN_ELEMENTS = 2**22
+"""At this size, finding a twentieth of the rows and updating them takes as long as the dense update."""
+_MAX_USED = 0.1
+"""Copying this share of the rows costs about as much as the dense update, and twice as many cost half as much more."""
 _NUM_SAMPLED = 256
 """So many rows show at little cost that most are used, as they are in a table that is also the output layer."""
 _VECTOR = 16
@@ -38,7 +38,7 @@ _VECTOR = 16
 _MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
 
 
-class ActiveRows(NamedTuple):
+class UsedRowsOfTable(NamedTuple):
     """The ``rows`` of a ``table`` that have a gradient or a moment, and its place in a ``group`` of an optimizer."""
 
     table: nn.Parameter
@@ -85,7 +85,7 @@ class ActiveRows(NamedTuple):
                 state[name].index_copy_(0, self.rows, value)
 
 
-def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list[ActiveRows]:
+def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list[UsedRowsOfTable]:
     """Return them for those tables for which that is exact and saves time."""
     if not all(type(member) in FUSED and not has_observed_step(member) for member in members(optimizer)):
         return []
@@ -109,7 +109,7 @@ def find_used_rows(optimizer: Optimizer, tables: Sequence[nn.Parameter]) -> list
         if not all(_has_plain_rows(tensor, table) for tensor in (table, *tensors)):
             continue
         if _only_decays_unused_rows(member, group) and (rows := _few_nonzero_rows(tensors)) is not None:
-            found.append(ActiveRows(table, rows, member, group, position))
+            found.append(UsedRowsOfTable(table, rows, member, group, position))
     return found
 
 
