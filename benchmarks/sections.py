@@ -43,6 +43,8 @@ SECTIONS = {
     "peers-objectives": f"{_PEERS} masked contrastive",
     "peers-distilgpt2": f"{_PEERS} distilgpt2 completion",
     "peers-lora": f"{_PEERS} lora preference",
+    "peers-long-encoders": f"{_PEERS} documents retrieval",
+    "peers-long-decoders": f"{_PEERS} document-lm chat",
     "long-encoders": f"{_LONG} documents retrieval",
     "long-document-lm": f"{_LONG} document-lm",
     "long-chat": f"{_LONG} chat",

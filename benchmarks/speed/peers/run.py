@@ -37,11 +37,16 @@ from helpers.trainer_sides import TrainerSide, run_sides
 
 AS_WRITTEN, SORTED, COMPILED, FLATTENED, DEFAULT = "As written", "Sorted", "Compiled", "Flattened", "Wavelet"
 PEERS = SORTED, COMPILED, FLATTENED
-CAUSAL = "distilgpt2", "completion", "lora"
-CASES = "minilm", "multilingual", "distilbert", "distilbert-unpadded", "masked", "contrastive", *CAUSAL, "preference"
+CAUSAL = "distilgpt2", "completion", "lora", "document-lm", "chat"
+CLASSIFIERS = "minilm", "multilingual", "distilbert", "distilbert-unpadded", "documents"
+CASES = *CLASSIFIERS, "masked", "contrastive", "retrieval", *CAUSAL, "preference"
 COUNTS = 1, 2, 3, 4, 8
-FEWER_COUNTS = {"contrastive": (1,), "distilbert-unpadded": (1,), "preference": (1, 2)}
-"""The first couples its samples, the second has no padding, and the third has two pairs. One part is the tuned loop."""
+"""Of the parts of a sorted batch. One part is the tuned loop."""
+FEWER_COUNTS = {
+    **dict.fromkeys(("contrastive", "retrieval"), (1,)),  # they couple their samples
+    "distilbert-unpadded": (1,),
+    **dict.fromkeys(("preference", "document-lm", "chat"), (1, 2)),  # they have two samples
+}
 ROUNDS_FOR_COUNT = 3
 FIRST_STEPS = 2
 
