@@ -18,7 +18,7 @@ from tests.support.on_gpu import CUDA, assert_few_waits, batch_of, counted, loss
 from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, texts
 from tests.waves.microbatches import test_random_losses
 from wavelet.devices import move
-from wavelet.engine.synchronous.audit import spilling
+from wavelet.engine.synchronous.audit import real_run, spilling
 from wavelet.integrations.transformers import WaveletTrainer
 from wavelet.testing import as_large_model
 from wavelet.waves.memory.costs import SMALL_BYTES
@@ -379,3 +379,12 @@ def test_an_audit_copies_each_storage_to_the_host_once_and_keeps_the_strides_tha
         assert torch.equal(spill.unpack(packed), wanted)
     mask[:, 0].add_(1)
     assert torch.equal(spill.unpack(spill.pack(mask)), mask)
+
+
+@on_cuda
+def test_the_stand_ins_of_an_audit_stay_in_the_sandbox_that_catches_assertions():
+    outside_sandbox = mock.patch.object(real_run, "commit_if_equal", wraps=real_run.commit_if_equal)
+    with outside_sandbox as compared, as_large_model(), wavelet.Wavelet(model_of("llama"), None, loss) as engine:
+        engine.backward(batch_of("llama", 0))
+    assert engine.schedule.audit.share == 1
+    assert not compared.called

@@ -16,6 +16,20 @@ MUTANTS = [
         f"{IN_CHECK}[inner autocast-512]",
     ),
     Mutant(
+        "padding-left-to-audit",
+        "engine/synchronous/audit/comparison.py",
+        "self.passes_with_more_padding(candidate) and ",
+        "",
+        f"{TESTS}::test_a_check_that_leaves_them_to_the_audit_misses_nothing[compared]",
+    ),
+    Mutant(
+        "padding-rejected-in-audit",
+        AUDIT,
+        "was_rejected and is_owed_to_check",
+        "False",
+        f"{TESTS}::test_a_check_that_leaves_them_to_the_audit_misses_nothing[rejected]",
+    ),
+    Mutant(
         "padding-within-the-table",
         SAMPLES,
         "for width in (cheap_width, own_width)",

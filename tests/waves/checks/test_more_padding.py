@@ -11,6 +11,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.engine.synchronous.inside.test_guards import contrast
 from tests.support.texts import assert_plain
+from wavelet.engine.synchronous.audit.baseline import Inconclusive
 from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.more_padding import with_more_padding
@@ -97,6 +98,22 @@ def test_the_audit_finds_that_skipping_changes_a_sum_over_the_padding(precision,
     model = Tagger(precision, num_positions)
     reason = train(model, lambda model, batch: model(batch, pool), "whole", microbatches=1, skip=True)
     assert "depends on the padding" in reason and "on samples with more padding" in reason
+
+
+@pytest.mark.parametrize("is_rejected", [False, True], ids=["compared", "rejected"])
+def test_a_check_that_leaves_them_to_the_audit_misses_nothing(is_rejected, monkeypatch):
+    def reject(*_):
+        raise Inconclusive("a verification has failed")
+
+    def loss(model, batch):
+        is_mostly_padding = batch["attention_mask"].float().mean() < 0.5
+        return model(batch, lambda hidden, mask: masked_mean(hidden, mask) * (1 + is_mostly_padding))
+
+    if is_rejected:
+        monkeypatch.setattr("wavelet.engine.synchronous.audit.more_padding._first_fault", reject)
+    with wavelet.Wavelet(model := Tagger(), None, loss, skip=False) as engine:
+        assert_plain(engine, model, loss, texts(NEARLY_FULL), path="split")
+    assert "with the amount of its padding" in engine.schedule.reason
 
 
 def test_the_audit_finds_a_dependence_on_the_width_that_begins_after_the_check():

@@ -42,7 +42,7 @@ def test_most_samples_measures_only_what_fits_and_returns_a_size_that_does(room)
     assert peak_of(size) <= room
 
 
-@pytest.mark.parametrize(("peaks", "wanted"), [({2: 101}, 0), ({2: 5, 8: math.inf}, 2), ({2: 0.1}, 64)])
+@pytest.mark.parametrize(("peaks", "wanted"), [({2: 101}, 0), ({2: 5, 4: math.inf}, 2), ({2: 0.1}, 64)])
 def test_most_samples_stops_at_a_size_that_does_not_fit_and_when_all_clearly_do(peaks, wanted):
     assert most_samples(64, 2, 100, peaks.__getitem__) == wanted
 
@@ -56,3 +56,9 @@ def test_groups_are_about_equal_and_never_below_the_fewest_rows(total, min_rows,
     groups = cut_evenly(samples, min_rows, limit, bound=len, tightened=len)
     assert list(map(len, groups)) == wanted
     assert [sample for group in groups for sample in group] == samples
+
+
+def test_the_last_measurement_has_a_quarter_of_the_samples():
+    sizes = []
+    assert most_samples(80, 1, 1200, lambda size: sizes.append(size) or 100 + 10 * size) == 80
+    assert sizes == [1, 2, 5, 20]

@@ -7,7 +7,8 @@ It makes three comparisons, of which the first two include the loss's terms and 
 3. If anything is trimmed, the gradient of a sample that is mostly padding against that of the same sample trimmed.
 
 If a budget leaves room for only a part of the batch, the second comparison takes that part, and then compares two
-partitions of the whole batch with each other. If an audit of the same microbatches follows, that makes it instead.
+partitions of the whole batch with each other. If an audit of the same microbatches follows, that makes the second and
+the third instead.
 
 What the loss is a mean over is not known, so every weighting is tried, and those that match in both are kept. For
 example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches have the shapes (1, 5) and
@@ -81,6 +82,7 @@ class Check:
         self._matcher = Matcher(runs, runs.probe, needs_outputs=needs_outputs)
         self._gradient_samples: list[int] = []
         self._gradient_runs: list[CheckedRun] = []  # unsplit, and then each microbatch
+        self._to_pad: tuple[Rows, float] | None = None  # real samples, and the norm of a gradient of such
         self._loss_samples: tuple[Rows, list[list[int]]] | None = None
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
@@ -132,13 +134,15 @@ class Check:
         self._gradient_runs = [run._replace(gradient={}) for run in (whole, *parts)] if self.runs.limit is None else []
         if self.runs.limit is not None:  # `compare_losses` may lack the room, and a term may have no gradient
             evidence = self._keep_matching_losses(evidence, whole, parts)
-        self._compare_with_more_padding(rows if self.runs.limit is None else few, evidence, norm)
+        self._to_pad = rows if self.runs.limit is None else few, norm
         return evidence
 
-    def _compare_with_more_padding(self, rows: Rows, evidence: Evidence, norm: float) -> None:
-        """Raise if trimming changes the gradient of a sample that is mostly padding; ``norm`` is that of real ones."""
+    def compare_with_more_padding(self, evidence: Evidence) -> None:
+        """After `compare_gradients`, raise if trimming changes the gradient of a sample that is mostly padding."""
         if not evidence.sides:
             return
+        assert self._to_pad is not None
+        rows, norm = self._to_pad
         few = shortest_with_labels(rows, evidence.sides, evidence.min_rows)
         for padded in with_more_padding(rows, few, evidence.sides, may_widen=self.runs.limit is None):
             with self.runs.without_learning():

@@ -284,6 +284,7 @@ def _try_sides(
             is_in_32_bits = check.runs.probe.output_tolerance < TOLERANCE_IN_16_BITS
             if is_in_32_bits and _can_audit_compare_losses(rows, evidence, request):
                 return check.compare_losses_of_few(evidence)
+            check.compare_with_more_padding(evidence)
             return check.compare_losses(rows, evidence, request.checked_groups)
         except Mismatch as error:
             return error.refusal

@@ -5,11 +5,23 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, logits, next_token, texts
+from tests.exchange import ranks
+from tests.support.texts import (
+    Text,
+    assert_close,
+    assert_plain,
+    classify,
+    gradients,
+    logits,
+    next_token,
+    schedule_as_large,
+    texts,
+)
 from wavelet.engine.synchronous.audit import real_run
 from wavelet.waves.microbatches.check import Check
 
 SKIPPING = {"microbatches": 1, "skip": True}
+WITHOUT_KERNELS = dict.fromkeys(("skip", "channels_last", "fast_convolutions", "fast_dropout", "fast_products"), False)
 SIZE = 12
 
 
@@ -30,10 +42,10 @@ def commits(monkeypatch):
 
 @pytest.fixture
 def whole_checks(monkeypatch):
-    """An entry for each check that has run the whole batch."""
+    """An entry for each time that a check has run the whole batch, or samples with more padding."""
     found = []
-    compare_losses = Check.compare_losses
-    monkeypatch.setattr(Check, "compare_losses", lambda *args: found.append(1) or compare_losses(*args))
+    for compare in (Check.compare_losses, Check.compare_with_more_padding):
+        monkeypatch.setattr(Check, compare.__name__, lambda *args, compare=compare: found.append(1) or compare(*args))
     return found
 
 
@@ -93,6 +105,52 @@ def test_a_real_attempt_that_differs_is_undone(commits):
         engine.backward(texts())
     assert_close(gradients(model), wanted)
     assert (commits, calls) == ([False], [1])
+
+
+@pytest.mark.parametrize("hazard", ["edited batch", "earlier gradient", "outside tensor"])
+def test_an_attempt_that_could_not_be_undone_is_not_the_compared_one(hazard, commits, monkeypatch):
+    monkeypatch.setattr(real_run.Baseline, "is_within_tolerance", lambda *_: False)
+    torch.manual_seed(0)
+    is_edited = hazard == "edited batch"
+    model = nn.Sequential(nn.Conv2d(32, 32, 3, padding=1), nn.BatchNorm2d(32), nn.ReLU(), nn.Conv2d(32, 32, 1))
+    outside = nn.Linear(16, 16).requires_grad_(hazard == "outside tensor")
+    both, images = nn.Sequential(model, outside), torch.randn(4, 32, 16, 16)
+
+    def loss(model, images):
+        return outside(model(images.square_() if is_edited else images)).square().mean()
+
+    def gradients_after(backward):
+        if hazard == "earlier gradient":
+            loss(model, images).backward()
+        backward(images.clone())
+        return gradients(both)
+
+    with wavelet.Wavelet(model, None, loss, **(WITHOUT_KERNELS if is_edited else {})) as engine:
+        assert_close(gradients_after(engine.backward), gradients_after(lambda images: loss(model, images).backward()))
+    assert engine.schedule.audit.share == 1
+    assert not commits
+
+
+def test_a_budget_has_no_room_for_the_comparison_beside_a_step(commits):
+    with wavelet.Wavelet(Text(depth=1), None, next_token, budget="1GiB") as engine:
+        engine.backward(texts())
+    assert engine.schedule.audit.share == 1
+    assert not commits
+
+
+def accumulate_on_rank(rank, size):
+    schedule_as_large()
+    model, commits = Text(depth=1), []
+    real_run.commit_if_equal = lambda *_: commits.append(1)
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), next_token, accumulate=2, **SKIPPING) as engine:
+        for seed in range(2):
+            engine.step(texts(seed + rank))
+    return engine.schedule.audit.share, commits
+
+
+@pytest.mark.distributed
+def test_a_rank_repeats_no_real_attempt_whose_collectives_the_others_may_have_met():
+    assert ranks.run(accumulate_on_rank, 2) == 2 * [(1, [])]
 
 
 def test_a_write_that_only_the_sandbox_undoes_happens_once():

@@ -181,10 +181,12 @@ class BatchAudit:
         """
         assert self._comparison is not None
         choice = self._as_compared(choice)
+        # The first audit has compared the program of a routine one, and completing a check includes such samples.
+        needs_more_padding = not (self._is_routine or choice.awaits_whole_batch)
         try:
             with self._auditor.timing(Phase.AUDITING):
                 difference = self._comparison.compare(candidate)
-                if difference.is_rounding and not self._is_routine:  # the first audit has compared the same program
+                if difference.is_rounding and needs_more_padding:
                     difference = self._comparison.fault_with_more_padding(candidate) or difference
         except Inconclusive as inconclusive:
             self._obstacle = str(inconclusive)

@@ -121,7 +121,7 @@ class BatchComparison:
             if awaits_whole_batch:  # the check may know the cause, and a way that passes
                 raise AuditAgain from None
             raise
-        if awaits_whole_batch and not (difference.is_rounding and self._baseline.completes_checks(candidate)):
+        if awaits_whole_batch and not (difference.is_rounding and self._completes_checks(candidate)):
             raise AuditAgain
         if difference.is_rounding:
             self._require_independent_values(candidate, found)
@@ -148,11 +148,16 @@ class BatchComparison:
         return fault_with_more_padding(candidate, context, self._device, norm)
 
     def passes_with_more_padding(self, candidate: Attempt) -> bool:
-        """Ask the same before the candidate has run. Any error is left for `compare` to meet again, and to explain."""
+        """Ask the same where a failure or an error is left for another comparison to meet again, and to explain."""
         try:
             return self.fault_with_more_padding(candidate) is None
         except Exception:
             return False
+
+    def _completes_checks(self, candidate: Attempt) -> bool:
+        """Make the comparisons that a check has left to the audit, and return whether they pass."""
+        assert self._baseline is not None
+        return self.passes_with_more_padding(candidate) and self._baseline.completes_checks(candidate)
 
     @contextmanager
     def _with_more_samples_if_inconclusive(self) -> Iterator[None]:

@@ -37,16 +37,23 @@ def fault_with_more_padding(audited: Attempt, context: BatchContext, device: Dev
         context: of those samples.
         device: the engine's.
         norm: of their gradient.
+
+    Raises:
+        Inconclusive: all such samples were rejected, and the gradient check has relied on this comparison.
     """
     choice = audited.choice
-    if not choice.omits_padding:
+    is_owed_to_check = choice.awaits_whole_batch and bool(choice.split.sides)
+    if not (choice.omits_padding or is_owed_to_check):
         return None
+    was_rejected = False
     for rows in _samples_to_try(choice, context):
         try:
             with inconclusive_if_it_raises():
                 return _first_fault(audited, rows, context, device, norm)
         except Inconclusive:
-            continue
+            was_rejected = True
+    if was_rejected and is_owed_to_check:  # the check does not skip, and so may still be able to compare them
+        raise Inconclusive("samples with more padding are rejected")
     return None
 
 

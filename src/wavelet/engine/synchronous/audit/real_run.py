@@ -25,7 +25,7 @@ def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Refer
     model, conduct = context.model, reference.conduct
     if conduct.has_dropout or conduct.needs_sandbox:
         return False
-    if has_other_ranks() or model.communicates:  # they get the gradient during the backward
+    if has_other_ranks() or model.communicates:  # a collective that they have met cannot be repeated
         return False
     if choice.room is not None:  # a budget has no room for the comparison beside a step
         return False
