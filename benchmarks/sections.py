@@ -23,6 +23,7 @@ LAST_RELEASE = "36e91533"
 _SHORT = "benchmarks/speed/pretrained/run.py DATA --cases"
 _LONG = "benchmarks/speed/pretrained/run.py DATA --json benchmarks/speed/pretrained/long.json --cases"
 _BETWEEN_AUDITS = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
+_START = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --start --rounds 6 --cases"
 _PEERS = "benchmarks/speed/peers/run.py DATA --cases"
 _SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/overhead/audits/run.py DATA --cases"
@@ -54,7 +55,9 @@ SECTIONS = {
     "audits-encoders": f"{_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "audits-decoders": f"{_AUDITS} distilgpt2 lora preference",
     "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
+    "between-audits-multilingual": f"{_BETWEEN_AUDITS} multilingual",
     "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
+    **{f"start-{case}": f"{_START} {case}" for case in ("lora", "qlora", "resnet50", "budget")},
     "images-jobs": "benchmarks/speed/images/run.py",
     "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
@@ -109,7 +112,7 @@ SECTIONS = {
     "gpu": "benchmarks/speed/gpu/run.py",
 }
 """Python's arguments for each section. A section should take at most about ten minutes on two cores."""
-EXTRA_PACKAGES = {"trainers-qlora": Path(sys.prefix, "quantized")}
+EXTRA_PACKAGES = dict.fromkeys(("trainers-qlora", "start-qlora"), Path(sys.prefix, "quantized"))
 """The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
 
 

@@ -33,9 +33,10 @@ from wavelet.tools.bench.turns import speedups, take_turns
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers import by_hand, harness
+from helpers.best_peer import AS_WRITTEN, DEFAULT, over_best
 from helpers.trainer_sides import TrainerSide, run_sides
 
-AS_WRITTEN, SORTED, COMPILED, FLATTENED, DEFAULT = "As written", "Sorted", "Compiled", "Flattened", "Wavelet"
+SORTED, COMPILED, FLATTENED = "Sorted", "Compiled", "Flattened"
 PEERS = SORTED, COMPILED, FLATTENED
 CAUSAL = "distilgpt2", "completion", "lora", "document-lm", "chat"
 CLASSIFIERS = "minilm", "multilingual", "distilbert", "distilbert-unpadded", "documents"
@@ -152,21 +153,21 @@ def ahead_from(ours: dict[str, Any], theirs: dict[str, Any]) -> str:
 
 def report(cases: dict[str, Any]) -> None:
     rows, gains, memories = [], [], []
-    for name, case in cases.items():
+    for name in sorted(cases, key=CASES.index):
+        case = cases[name]
         systems = case["systems"]
         ours, written = systems[DEFAULT], systems[AS_WRITTEN]
         speeds = {
             system: statistics.median(speedups(found["rounds"], over=written["rounds"]))
             for system, found in systems.items()
         }
-        best = systems[max(speeds.keys() - {DEFAULT}, key=speeds.__getitem__)]
-        over_best = speedups(ours["rounds"], over=best["rounds"])
-        gains.append(statistics.median(over_best))
-        memories.append(ours["peak_bytes"] / best["peak_bytes"])
+        best = over_best(systems)
+        gains.append(best.speed)
+        memories.append(best.memory)
         cells = [f"{speeds[system]:.2f}" if system in speeds else "" for system in (*PEERS, DEFAULT)]
-        ahead = f"{ahead_from(ours, written)} / {ahead_from(ours, best)}"
+        ahead = f"{ahead_from(ours, written)} / {ahead_from(ours, systems[best.system])}"
         parts = str(case["by_hand"]["parts"])
-        rows.append([f"`{name}`", parts, *cells, spread(over_best), f"{memories[-1]:.2f}", ahead])
+        rows.append([f"`{name}`", parts, *cells, spread(best.speeds), f"{memories[-1]:.2f}", ahead])
     columns = "Job", "Parts", *PEERS, DEFAULT, "Over the best peer", "Memory", "Ahead of written / peer from step"
     print_markdown("Speed relative to the loop as written", columns, rows)
     if gains:

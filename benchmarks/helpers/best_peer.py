@@ -1,0 +1,38 @@
+"""How Wavelet compares with the fastest other system of a stored job."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from wavelet.tools.bench.turns import speedups
+
+DEFAULT, AS_WRITTEN = "Wavelet", "As written"
+
+Systems = Mapping[str, Mapping[str, Any]]
+"""For each system, the seconds of a step in its ``rounds``, and its ``peak_bytes``."""
+
+
+class Ratio(NamedTuple):
+    """Wavelet's speed in each round and its resident peak, relative to those of another ``system``."""
+
+    system: str
+    speeds: list[float]
+    memory: float
+
+    @property
+    def speed(self) -> float:
+        """The median of the rounds."""
+        return statistics.median(self.speeds)
+
+
+def over(systems: Systems, name: str) -> Ratio:
+    """Compare with one system."""
+    ours, theirs = systems[DEFAULT], systems[name]
+    return Ratio(name, speedups(ours["rounds"], over=theirs["rounds"]), ours["peak_bytes"] / theirs["peak_bytes"])
+
+
+def over_best(systems: Systems) -> Ratio:
+    """Compare with the system over which Wavelet gains least."""
+    return min((over(systems, name) for name in systems if name != DEFAULT), key=lambda ratio: ratio.speed)
