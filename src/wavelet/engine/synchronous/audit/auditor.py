@@ -160,8 +160,9 @@ class BatchAudit:
         compared = self._comparison.for_real_run(choice) if may_try else None
         if compared is None:
             return None
+        needs_more_padding = choice.awaits_whole_batch or not self._is_routine
         with self._auditor.timing(Phase.AUDITING):  # this comes first, since the last call must be the real one
-            if not (self._is_routine or self._comparison.passes_with_more_padding(candidate)):
+            if needs_more_padding and not self._comparison.passes_with_more_padding(candidate):
                 return None
         compared = compared._replace(program=self._record.program, refuses_new_program=self._is_routine)
         real = Attempt(candidate.workspace, compared, self._request, peers, is_repeated=True)
