@@ -15,9 +15,8 @@ Systems = Mapping[str, Mapping[str, Any]]
 
 
 class Ratio(NamedTuple):
-    """Wavelet's speed in each round and its resident peak, relative to those of another ``system``."""
+    """Wavelet's speed in each round and its resident peak, relative to those of another system."""
 
-    system: str
     speeds: list[float]
     memory: float
 
@@ -30,7 +29,7 @@ class Ratio(NamedTuple):
 def over(systems: Systems, name: str) -> Ratio:
     """Compare with one system."""
     ours, theirs = systems[DEFAULT], systems[name]
-    return Ratio(name, speedups(ours["rounds"], over=theirs["rounds"]), ours["peak_bytes"] / theirs["peak_bytes"])
+    return Ratio(speedups(ours["rounds"], over=theirs["rounds"]), ours["peak_bytes"] / theirs["peak_bytes"])
 
 
 def over_best(systems: Systems) -> Ratio:

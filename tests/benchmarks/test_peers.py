@@ -39,7 +39,12 @@ def test_the_step_from_which_we_are_ahead(steps, wanted):
     assert run.ahead_from({"steps": steps, "rounds": steps[1:]}, {"steps": [2, 2, 2], "rounds": [2, 2]}) == wanted
 
 
+def test_a_long_compilation_hides_no_peer_that_starts_at_once():
+    measured = {"Wavelet": [30, 1], "compiled": [500, 2], "sorted": [3, 3]}
+    assert run.ahead_of_all({name: {"steps": steps, "rounds": steps[1:]} for name, steps in measured.items()}) == "15"
+
+
 def test_the_best_peer_gives_both_the_speed_and_the_memory():
     measured = {"Wavelet": ([1, 2], 6), "small": ([4, 8], 1), "fast": ([2, 3], 4)}
     systems = {name: {"rounds": rounds, "peak_bytes": peak} for name, (rounds, peak) in measured.items()}
-    assert best_peer.over_best(systems) == ("fast", [2, 1.5], 1.5)
+    assert best_peer.over_best(systems) == ([2, 1.5], 1.5)

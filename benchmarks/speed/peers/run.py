@@ -45,11 +45,12 @@ COUNTS = 1, 2, 3, 4, 8
 """Of the parts of a sorted batch. One part is the tuned loop."""
 FEWER_COUNTS = {
     **dict.fromkeys(("contrastive", "retrieval"), (1,)),  # they couple their samples
-    "distilbert-unpadded": (1,),
+    "distilbert-unpadded": (1,),  # it has no padding
     **dict.fromkeys(("preference", "document-lm", "chat"), (1, 2)),  # they have two samples
 }
 ROUNDS_FOR_COUNT = 3
 FIRST_STEPS = 2
+NEVER = "never"
 
 Divide = Callable[[by_hand.Batch], by_hand.Parts]
 
@@ -145,10 +146,16 @@ def ahead_from(ours: dict[str, Any], theirs: dict[str, Any]) -> str:
     lags = list(itertools.accumulate(our - their for our, their in zip(ours["steps"], theirs["steps"], strict=True)))
     gain = statistics.median(their - our for our, their in zip(ours["rounds"], theirs["rounds"], strict=True))
     if gain <= 0:
-        return "never"
+        return NEVER
     if lags[-1] > 0:
         return str(len(lags) + math.ceil(lags[-1] / gain))
     return str(1 + max((step for step, lag in enumerate(lags, start=1) if lag > 0), default=0))
+
+
+def ahead_of_all(systems: dict[str, Any]) -> str:
+    """The same for all other systems at once, since the fastest may lag for a long time after its compilation."""
+    steps = [ahead_from(systems[DEFAULT], theirs) for name, theirs in systems.items() if name != DEFAULT]
+    return NEVER if NEVER in steps else max(steps, key=int)
 
 
 def report(cases: dict[str, Any]) -> None:
@@ -165,10 +172,10 @@ def report(cases: dict[str, Any]) -> None:
         gains.append(best.speed)
         memories.append(best.memory)
         cells = [f"{speeds[system]:.2f}" if system in speeds else "" for system in (*PEERS, DEFAULT)]
-        ahead = f"{ahead_from(ours, written)} / {ahead_from(ours, systems[best.system])}"
+        ahead = f"{ahead_from(ours, written)} / {ahead_of_all(systems)}"
         parts = str(case["by_hand"]["parts"])
         rows.append([f"`{name}`", parts, *cells, spread(best.speeds), f"{memories[-1]:.2f}", ahead])
-    columns = "Job", "Parts", *PEERS, DEFAULT, "Over the best peer", "Memory", "Ahead of written / peer from step"
+    columns = "Job", "Parts", *PEERS, DEFAULT, "Over the best peer", "Memory", "Ahead of written / all from step"
     print_markdown("Speed relative to the loop as written", columns, rows)
     if gains:
         speed, memory = map(statistics.geometric_mean, (gains, memories))

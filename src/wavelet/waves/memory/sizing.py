@@ -78,19 +78,19 @@ def most_samples(total: int, fewest: int, room: float, peak_of: Callable[[int], 
         is_roomy = GROWTH * peak * total / size <= room
         if is_roomy or fitting < GROWTH * size:
             break
-        search.limit_next(_rung_above(size, total))
+        search.limit_next(_size_after(size, total))
     return min(total, fitting)
 
 
-def _rung_above(size: int, total: int) -> int:
+def _size_after(size: int, total: int) -> int:
     """Return the next size on a way to ``total`` that ends with full steps, since the last measurement costs most.
 
     For 80 samples, that is 1, 2, 5 and 20 in place of 1, 4, 16 and 64.
     """
-    rung = total
-    while rung > GROWTH * size:
-        rung = math.ceil(rung / GROWTH)
-    return max(rung, 2 * size)  # sizes that are closer give no reliable slope
+    larger = total
+    while larger > GROWTH * size:
+        larger = math.ceil(larger / GROWTH)
+    return max(larger, 2 * size)  # sizes that are closer give no reliable slope
 
 
 def num_fitting(samples: list[int], limit: float, bound: Bound) -> int:
