@@ -39,13 +39,23 @@ def _resting(engine: wavelet.Wavelet) -> tuple[int, int]:
 
 
 def _peak_of(work: Callable[[], Any]) -> int:
-    """The most bytes that memray sees allocated at once during ``work`` and not before it."""
+    """The most bytes that memray sees allocated at once during ``work`` and not before it.
+
+    Memory maps do not count, since they are the arenas of Python's own objects, 1 MiB each. Memray's own summary of
+    the peak cannot tell them apart: it merges an arena with all that the same call has allocated.
+    """
     import memray
 
+    sizes: dict[int, int] = {}  # by address
+    held = peak = 0
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "heap.bin")
         with memray.Tracker(path):
             work()
-        records = memray.FileReader(path).get_high_watermark_allocation_records(merge_threads=True)
-        # Maps are the arenas of Python's own objects, 1 MiB each.
-        return sum(record.size for record in records if record.allocator != memray.AllocatorType.MMAP)
+        for record in memray.FileReader(path).get_allocation_records():
+            if record.allocator in (memray.AllocatorType.MMAP, memray.AllocatorType.MUNMAP):
+                continue
+            held += record.size - sizes.pop(record.address, 0)  # the record of a `free` has no size
+            sizes[record.address] = record.size
+            peak = max(peak, held)
+    return peak

@@ -1,6 +1,7 @@
 """Under `predicted`, memray sees the built-in jobs hold no more than their plans promise."""
 
 import itertools
+import json
 import sys
 from pathlib import Path
 
@@ -13,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 pytest.importorskip("memray")
 
-from helpers.held_memory import most_held
+from helpers.held_memory import _peak_of, most_held
 
 CASES = [("digits-cnn", "1.0x"), ("digits-mobile", "1.25x"), ("char-lstm", "2.0x")]
 
@@ -36,3 +37,9 @@ def test_memray_sees_no_more_than_was_promised(name, budget):
     plan = engine.plan
     assert measured <= plan.resting_bytes + plan.peak_step_bytes
     assert measured - plan.resting_bytes >= 0.5 * plan.one_wave_step_bytes, "or nothing was measured"
+
+
+def test_the_arenas_of_pythons_objects_do_not_count_even_if_the_same_call_allocates():
+    size = 2**16
+    text = json.dumps(["x" * size, 1000 * [50 * [[[[0]]]]]])  # small lists, which fill a dozen arenas
+    assert size < _peak_of(lambda: json.loads(text)) < 2**20
