@@ -38,6 +38,7 @@ from helpers.trainer_cases import CASES
 from helpers.trainer_sides import TrainerSide, run_sides
 
 RUN_STEPS = 300
+FIRST_STEPS = 2
 TRAINERS = "trainer", "sft-lora", "dpo"
 BUDGET = "budget"
 """A case for ``--start``: DistilBERT, with the batch size and the budget of ``benchmarks/memory/budgets``."""
@@ -103,15 +104,27 @@ def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, 
     }
 
 
-def report_start(cases: list[str], sources: dict[str, str | None], data: Path, rounds: int) -> None:
-    """Print the seconds of the first two steps. Each round has new processes."""
-    rows = []
-    for case in cases:
-        turns = 1 if case in CASES else 2  # the last turn of `own_loop` trains nothing
-        runs = [run_sides(train, sources, data, turns, 2, case=case, run_steps=0) for _ in range(rounds)]
-        before, now = ([2 * run[name][0]["seconds"] for run in runs] for name in ("before", "now"))
-        rows.append([f"`{case}`", spread(before), spread(now), spread(speedups(before, over=now))])
-        print(*rows[-1], flush=True)
+def measure_start(case: str, sources: dict[str, str | None], data: Path, rounds: int) -> dict[str, list[float]]:
+    """Return each system's seconds for the first two steps. Each round has new processes."""
+    turns = 1 if case in CASES else 2  # the last turn of `own_loop` trains nothing
+    seconds: dict[str, list[float]] = {name: [] for name in sources}
+    for number in range(rounds):
+        in_turn = dict(reversed(sources.items())) if number % 2 else sources
+        for name, reports in run_sides(train, in_turn, data, turns, FIRST_STEPS, case=case, run_steps=0).items():
+            seconds[name].append(FIRST_STEPS * reports[0]["seconds"])
+        print(f"{case}:", *(f"{name} {times[-1]:.1f} s" for name, times in seconds.items()), flush=True)
+    return seconds
+
+
+def report_start(stored: dict[str, Any], commit: str) -> None:
+    """Print the cases that were compared with this commit."""
+    rows, ratios = [], []
+    for name, case in stored.items():
+        if case["before"] == commit:
+            before, now = case["seconds"]["before"], case["seconds"]["now"]
+            ratios.append(speedups(before, over=now))
+            rows.append([f"`{name}`", spread(before), spread(now), spread(ratios[-1])])
+    rows.append(["Geometric mean", "", "", f"{statistics.geometric_mean(map(statistics.median, ratios)):.2f}"])
     print_markdown("Seconds of the first two steps", ["Case", "Before", "Now", "Now over before"], rows)
 
 
@@ -161,13 +174,13 @@ def main() -> None:
         "--cases", nargs="+", choices=[*suite.JOBS, *CASES, BUDGET], default=[*suite.IN_MEAN, *TRAINERS]
     )
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--json", type=Path, help="by default results.json beside this script")
+    parser.add_argument("--json", type=Path, help="by default results.json or start.json beside this script")
     parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
     parser.add_argument("--start", action="store_true", help="time only the first two steps")
     given = parser.parse_args()
     if BUDGET in given.cases and not given.start:
         parser.error(f"the case {BUDGET} needs --start")
-    path = given.json or Path(__file__).with_name("results.json")
+    path = given.json or Path(__file__).with_name("start.json" if given.start else "results.json")
     with tempfile.TemporaryDirectory() as folder:
         archive = ["git", "archive", "-o", f"{folder}/tree.zip", given.commit, "src"]
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[3])
@@ -176,7 +189,10 @@ def main() -> None:
         search_path = os.pathsep.join(filter(None, [f"{folder}/src", os.environ.get("PYTHONPATH")]))
         sources = {"before": search_path, "now": ""}
         if given.start:
-            report_start(given.cases, sources, given.data, given.rounds)
+            for case in given.cases:
+                seconds = measure_start(case, sources, given.data, given.rounds)
+                store_case(path, case, {"before": given.commit, "seconds": seconds})
+            report_start(read_cases(path), given.commit)
             return
         for case in given.cases:
             found = measure(case, sources, given.data, given.rounds, charges=not given.between_checks)
