@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from wavelet.tools.bench.turns import speedups
@@ -24,6 +24,14 @@ class Ratio(NamedTuple):
     def speed(self) -> float:
         """The median of the rounds."""
         return statistics.median(self.speeds)
+
+
+def systems_in(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> Systems:
+    """Summarize the reports of each system's turns. The first has the audits or the compilation, and is no round."""
+    return {
+        name: {"rounds": [turn["seconds"] for turn in turns[1:]], "peak_bytes": turns[-1]["peak_bytes"]}
+        for name, turns in reports.items()
+    }
 
 
 def over(systems: Systems, name: str) -> Ratio:

@@ -31,12 +31,12 @@ from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers.best_peer import AS_WRITTEN, DEFAULT, over_best, systems_in
 from helpers.harness import read_cases, run_script, store_case
 from helpers.image_jobs import JOBS, Batch, ImageJob, sgd
 from helpers.trainer_sides import TrainerSide, run_sides
 
-TUNED, AS_WRITTEN, LAST, COMPILED = "Tuned", "As written", "Channels-last", "That and compiled"
-DEFAULT = "Wavelet"
+TUNED, LAST, COMPILED = "Tuned", "Channels-last", "That and compiled"
 SYSTEMS = TUNED, AS_WRITTEN, LAST, COMPILED, DEFAULT
 STEPS_PER_TURN = 2
 TRIES_FOR_RATE = 5
@@ -142,10 +142,10 @@ def report(cases: dict[str, Any]) -> None:
     of_speed, of_costs, gains, memories = [], [], [], []
     for name, case in cases.items():
         rounds = case["rounds"]
-        seconds = {system: [turn["seconds"] for turn in turns[1:]] for system, turns in rounds.items()}
+        systems = systems_in(rounds)
+        seconds = {system: found["rounds"] for system, found in systems.items()}
         speeds = {system: speedups(seconds.get(system, ()), over=seconds[TUNED]) for system in SYSTEMS}
-        peer = max(rounds.keys() - {DEFAULT}, key=lambda system: statistics.median(speeds[system]))
-        over_peer = speedups(seconds[DEFAULT], over=seconds[peer])
+        over_peer = over_best(systems).speeds
         of_speed.append([f"`{name}`", *(spread(speeds[system]) for system in SYSTEMS[1:]), spread(over_peer)])
         if name not in JOBS:
             continue
