@@ -1,4 +1,4 @@
-"""The colours and names that the manual's pictures share. overview.svg and benchmarks/speed/accuracy use them too."""
+"""The colours and names that the manual's pictures share. benchmarks/speed/accuracy uses them too."""
 
 FORWARD, BACKWARD = "#0072b2", "#c45a00"
 BASELINE, WAVELET = "#777777", "#00795a"
