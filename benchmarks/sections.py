@@ -22,7 +22,7 @@ LAST_RELEASE = "36e91533"
 
 _SHORT = "benchmarks/speed/pretrained/run.py DATA --cases"
 _LONG = "benchmarks/speed/pretrained/run.py DATA --json benchmarks/speed/pretrained/long.json --cases"
-_BETWEEN_AUDITS = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 6 --cases"
+_BETWEEN_AUDITS = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 20 --cases"
 _START = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --start --rounds 6 --cases"
 _PEERS = "benchmarks/speed/peers/run.py DATA --cases"
 _SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
