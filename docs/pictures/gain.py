@@ -14,11 +14,11 @@ import palette
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
-sys.path.insert(0, str(BENCHMARKS))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 from helpers.best_peer import Ratio, Systems, over_best, systems_in
 
+STORED = Path(__file__).resolve().parents[2] / "benchmarks" / "speed"
 PNG = Path(__file__).with_suffix(".png")
 TITLES = {
     "minilm": "MiniLM classifier",
@@ -48,7 +48,7 @@ FRONT_ENDS = "trainer", "lightning", "ddp"
 def stored_jobs() -> dict[str, dict[str, Systems]]:
     """Return the results of all jobs in both groups."""
     texts, images = (
-        json.loads((BENCHMARKS / "speed" / folder / "results.json").read_text(encoding="utf-8"))["cases"]
+        json.loads((STORED / folder / "results.json").read_text(encoding="utf-8"))["cases"]
         for folder in ("peers", "images")
     )
     jobs = {name: case for name, case in images.items() if name not in FRONT_ENDS}
