@@ -96,10 +96,11 @@ def main() -> None:
     rows = figure.subplots(len(groups), 2, sharex="col", sharey="row", height_ratios=heights, width_ratios=(5, 3))
     for (of_speed, of_memory), (group, jobs) in zip(rows, groups.items(), strict=True):
         draw_group(of_speed, of_memory, group, {name: over_best(systems) for name, systems in jobs.items()})
-    for axes, label in zip(rows[-1], ("Speed, with the range of the rounds", "Peak memory"), strict=True):
+    labels = "Speed: the median and the range of the measurements", "Peak memory"
+    for axes, label in zip(rows[-1], labels, strict=True):
         axes.set_xlabel(label, size=9)
         axes.set_xlim(0, 1.08 * axes.get_xlim()[1])  # room for the labels
-    figure.suptitle("Wavelet relative to the best hand-tuned loop, which is 1", size=11)
+    figure.suptitle("Wavelet relative to the best hand-tuned loop: green is better, gray is worse", size=11)
     figure.savefig(PNG, dpi=130)
 
 

@@ -31,7 +31,7 @@ def test_the_means_leave_out_no_job(chart):
         for jobs in (texts, images)
     )
     assert f"{text_speed:.2f}× the plain loop's speed in {text_memory:.0%} of its memory" in README
-    assert f"convolutional networks at **{image_speed:.2f}× in {image_memory:.0%}**" in README
+    assert f"convolutional networks **{image_speed:.2f}× in {image_memory:.0%}**" in README
 
 
 def test_the_steps_after_which_text_jobs_are_ahead(chart):
@@ -41,7 +41,7 @@ def test_the_steps_after_which_text_jobs_are_ahead(chart):
     steps = {job: int(ahead_from(systems[DEFAULT], systems[AS_WRITTEN])) for job, systems in jobs.items()}
     with_lora = [steps.pop(job) for job in jobs if "LoRA" in chart.TITLES[job]]
     assert f"after {min(steps.values())} to {max(steps.values())} steps" in README
-    assert f"with LoRA only after {min(with_lora)} to {max(with_lora)}." in README
+    assert f"with LoRA after an estimated {min(with_lora)} to {max(with_lora)}." in README
 
 
 def test_the_speed_of_tick_tock():
@@ -51,4 +51,4 @@ def test_the_speed_of_tick_tock():
         rows = (model["rows"][f"{system}, 4 batches per update"] for system in ("plain", "exact tick-tock"))
         rounds = zip(*(row["seconds_per_sample"] for row in rows), strict=True)
         speeds.append(statistics.median(plain / ours for plain, ours in rounds))
-    assert f"By itself it has {statistics.geometric_mean(speeds):.2f}× the plain loop's speed" in README
+    assert f"averages {statistics.geometric_mean(speeds):.2f}× the plain loop's speed" in README
