@@ -23,6 +23,13 @@ MUTANTS = [
         f"{TESTS}::test_a_check_that_leaves_them_to_the_audit_misses_nothing[compared]",
     ),
     Mutant(
+        "padding-in-routine-audit",
+        "engine/synchronous/audit/auditor.py",
+        "choice.awaits_whole_batch or not self._is_routine",
+        "not self._is_routine",
+        f"{TESTS}::test_not_even_a_routine_audit_completes_such_a_check_without_them",
+    ),
+    Mutant(
         "padding-rejected-in-audit",
         AUDIT,
         "was_rejected and is_owed_to_check",

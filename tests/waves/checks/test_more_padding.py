@@ -11,6 +11,8 @@ from torch.nn import functional as F
 import wavelet
 from tests.engine.synchronous.inside.test_guards import contrast
 from tests.support.texts import assert_plain
+from wavelet.engine.synchronous.audit import real_run
+from wavelet.engine.synchronous.audit.auditor import BatchAudit
 from wavelet.engine.synchronous.audit.baseline import Inconclusive
 from wavelet.waves.batch.padding import find_sides
 from wavelet.waves.batch.rows import Rows
@@ -100,20 +102,39 @@ def test_the_audit_finds_that_skipping_changes_a_sum_over_the_padding(precision,
     assert "depends on the padding" in reason and "on samples with more padding" in reason
 
 
+def doubled_if_mostly_padding(model, batch):
+    is_mostly_padding = batch["attention_mask"].float().mean() < 0.5
+    return model(batch, lambda hidden, mask: masked_mean(hidden, mask) * (1 + is_mostly_padding))
+
+
 @pytest.mark.parametrize("is_rejected", [False, True], ids=["compared", "rejected"])
 def test_a_check_that_leaves_them_to_the_audit_misses_nothing(is_rejected, monkeypatch):
     def reject(*_):
         raise Inconclusive("a verification has failed")
 
-    def loss(model, batch):
-        is_mostly_padding = batch["attention_mask"].float().mean() < 0.5
-        return model(batch, lambda hidden, mask: masked_mean(hidden, mask) * (1 + is_mostly_padding))
-
     if is_rejected:
         monkeypatch.setattr("wavelet.engine.synchronous.audit.more_padding._first_fault", reject)
-    with wavelet.Wavelet(model := Tagger(), None, loss, skip=False) as engine:
-        assert_plain(engine, model, loss, texts(NEARLY_FULL), path="split")
+    with wavelet.Wavelet(model := Tagger(), None, doubled_if_mostly_padding, skip=False) as engine:
+        assert_plain(engine, model, doubled_if_mostly_padding, texts(NEARLY_FULL), path="split")
     assert "with the amount of its padding" in engine.schedule.reason
+
+
+def test_not_even_a_routine_audit_completes_such_a_check_without_them(monkeypatch):
+    """No known run has its first check in a routine audit, so this one is declared routine."""
+    commit_real_run, offered, real_attempts = BatchAudit.commit_real_run, [], []
+
+    def as_routine(audit, choice, *others):
+        offered.append(choice.awaits_whole_batch)
+        with monkeypatch.context() as patch:
+            patch.setattr(audit, "_is_routine", True)
+            return commit_real_run(audit, choice, *others)
+
+    monkeypatch.setattr(BatchAudit, "commit_real_run", as_routine)
+    monkeypatch.setattr(real_run, "commit_if_equal", lambda attempt, _: real_attempts.append(attempt))
+    with wavelet.Wavelet(model := Tagger(), None, doubled_if_mostly_padding, skip=False) as engine:
+        assert_plain(engine, model, doubled_if_mostly_padding, texts(NEARLY_FULL), path="split")
+    assert offered[0]
+    assert not real_attempts
 
 
 def test_the_audit_finds_a_dependence_on_the_width_that_begins_after_the_check():
