@@ -3,7 +3,12 @@
     python -m tests.architectures --table
     python -m tests.architectures --only llama t5 --json some.json
 
-docs/benchmarks.md explains the method. The exit status is 1 if the summary lists any violation.
+Each architecture is built from its default configuration, shrunk to about two layers of width 64, with random weights
+and no dropout. It is scheduled as a large model would be, once with its own loss and once with the square of that loss,
+which cannot be split. Nothing is downloaded.
+
+The exit status is 1 if a gradient differs from the plain loop's by more than 5e-4, if an audit's plain loop differs as
+much from a real one, if the engine crashes, or if it misreports the work that it saves or the reason.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ python benchmarks/speed/schedules/run.py DATA [--cases lora t5] [--json FILE]
 
 DATA holds the data files. The engines share one model and take turns on the same batches. A turn is one forward and
 backward, without the update, the checks and the audits. Memory is the peak of the tensors that it allocates.
+On an AMD processor with AVX-512, a further column turns the matrix multiplication kernel off.
 """
 
 from __future__ import annotations
