@@ -155,6 +155,7 @@ class SplitRequest:
         fixed: the samples of each microbatch, where a budget has chosen them.
         can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
         skipping: what that saves; None if the batch cannot skip.
+        skipping_has_failed: whether that is so for a cause other than the batch's size or its lack of padding.
         is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
         batch_number: for warnings.
         resting_bytes: the memory that training takes beside the activations.
@@ -174,6 +175,7 @@ class SplitRequest:
     fixed: list[list[int]] | None = None
     can_repeat: bool = True
     skipping: SkippingCost | None = None
+    skipping_has_failed: bool = False
     is_on_gpu: bool = False
     batch_number: int = 0
     resting_bytes: int = 0
@@ -191,9 +193,10 @@ class SplitRequest:
         threads = 1 if self.is_on_gpu or self.limit is not None else self.threads
         is_large = cost.is_large(elements * measured.per_element, threads)
         if not is_large or measured.max_microbatches(elements, threads) <= 1:
-            may_skip = self.skipping is not None and not self.is_on_gpu and self.limit is None
-            skips = may_skip and measured.pays_to_skip(elements, cost.LEAST_COMPUTED, threads)
-            return NOT_FASTER if skips else TOO_SMALL
+            has_work_to_skip = self.skipping is not None or self.skipping_has_failed
+            may_skip = has_work_to_skip and not self.is_on_gpu and self.limit is None
+            skipping_pays = may_skip and measured.pays_to_skip(elements, cost.LEAST_COMPUTED, threads)
+            return NOT_FASTER if skipping_pays else TOO_SMALL
         is_wanted = self.limit is not None or not cost.MIN_WORK  # by a budget, or by `wavelet.testing.as_large_model`
         if is_wanted or was_split:
             return None

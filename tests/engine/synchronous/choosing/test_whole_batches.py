@@ -13,6 +13,7 @@ from tests.support.texts import (
     classify,
     gradients,
     joined,
+    logits,
     masked_mean,
     next_token,
     path_of,
@@ -102,6 +103,19 @@ def test_the_first_large_batch_skips_although_a_small_one_came_before():
         assert_plain(engine, model, next_token, texts(size=6, longest=10), path="whole")
         assert engine.runtime.chooser.fast_paths.skipper.num_checks == 1
         assert_plain(engine, model, next_token, texts(size=32), path="whole skipping")
+
+
+def test_a_batch_that_only_skipping_could_speed_up_says_why_it_does_not_skip(monkeypatch):
+    def reads_padding(model, batch):
+        return logits(model, batch).square().mean()
+
+    monkeypatch.setattr(cost.Cost, "max_microbatches", lambda *_: 1)
+    model = wide()
+    with wavelet.Wavelet(model, None, reads_padding) as engine:
+        for seed in range(3):
+            assert_plain(engine, model, reads_padding, texts(seed), path="whole")
+            assert "too small" not in engine.schedule.reason
+            assert "activations that would be skipped" in str(engine.schedule)
 
 
 def test_padding_that_is_not_skipped_is_trimmed():

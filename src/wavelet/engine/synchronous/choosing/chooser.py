@@ -211,7 +211,12 @@ class Chooser:
         if (measured := self.fast_paths.check_if_due(context, retry)) and verdict.evidence.cost is None:
             verdict.note_cost(measured)
         is_audited = request.is_audited and not self.fast_paths.has_16_bits(context)
-        request = replace(request, skipping=self.fast_paths.cost_of_skipping(context, retry), is_audited=is_audited)
+        request = replace(
+            request,
+            skipping=self.fast_paths.cost_of_skipping(context, retry),
+            skipping_has_failed=self.fast_paths.has_skipping_failed(context, retry),
+            is_audited=is_audited,
+        )
         with self._model.without_ddp():
             split = self.splitter.split(context.rows, verdict, request)
         if split.is_trimmed and (refusal := retry.refusals.get(Feature.TRIM)):

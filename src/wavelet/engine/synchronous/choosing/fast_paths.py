@@ -94,6 +94,12 @@ class FastPaths:
             prefixes=context.padding.prefixes() if PREFIXES in parts else None,
         )
 
+    def has_skipping_failed(self, context: BatchContext, retry: Retry) -> bool:
+        """Whether this kind of batch has been refused skipping, and not merely for want of a gain."""
+        verdict = self.verdicts.get(context.kind)
+        refusal = retry.refusals.get(TOKENS) or (None if verdict is None else verdict.refusal)
+        return refusal is not None and refusal.code not in (Code.TOO_SMALL, Code.TOO_LITTLE_TO_SKIP)
+
     def check_if_due(self, context: BatchContext, retry: Retry) -> cost.Cost | None:
         """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
         if not self.wants_skipping(context) or self.obstacle(context, retry):
