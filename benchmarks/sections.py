@@ -96,7 +96,8 @@ SECTIONS = {
         "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
         "--json benchmarks/papers/paper/larger.json --force"
     ),
-    "valley": "benchmarks/papers/valley/run.py",
+    "valley-margins": "benchmarks/papers/valley/run.py",
+    "valley-readings": "benchmarks/papers/valley/readings.py DATA",
     "related-timed": f"{_RELATED} gossip biased osdp",
     "related-counted": f"{_RELATED} private ssd-sgd",
     "related-epoch": f"{_RELATED} epoch",

@@ -1,4 +1,4 @@
-"""Five convolutional networks, and real images for them that need no download."""
+"""Five convolutional networks and a vision transformer, and real images for them that need no download."""
 
 from __future__ import annotations
 
@@ -21,6 +21,10 @@ Batch = dict[str, Tensor]
 def pretrained_resnet(depth: int, seed: int = 0) -> nn.Module:
     options = {"num_labels": NUM_CLASSES, "ignore_mismatched_sizes": True}
     return load_model("AutoModelForImageClassification", f"microsoft/resnet-{depth}", seed, **options)
+
+
+def dinov2() -> nn.Module:
+    return load_model("AutoModelForImageClassification", "facebook/dinov2-small", 0, num_labels=NUM_CLASSES)
 
 
 def mobilenet() -> nn.Module:
@@ -105,4 +109,5 @@ JOBS = {
     "vgg16-bn": ImageJob(vgg, 8, 128),
     "mobilenet": ImageJob(mobilenet, 16, 160),
     "unet": ImageJob(UNet, 8, 128, sharpen),
+    "dinov2": ImageJob(dinov2, 16, 112),
 }

@@ -40,6 +40,7 @@ TITLES = {
     "vgg16-bn": "VGG-16",
     "mobilenet": "MobileNetV2",
     "unet": "U-Net",
+    "dinov2": "DINOv2, a vision transformer",
 }
 FRONT_ENDS = "trainer", "lightning", "ddp"
 """These stored cases repeat ResNet-18 without its peers."""
@@ -54,7 +55,7 @@ def stored_jobs() -> dict[str, dict[str, Systems]]:
     jobs = {name: case for name, case in images.items() if name not in FRONT_ENDS}
     return {
         "Text": {name: case["systems"] for name, case in texts.items()},
-        "Convolutional networks": {name: systems_in(case["rounds"]) for name, case in jobs.items()},
+        "Images": {name: systems_in(case["rounds"]) for name, case in jobs.items()},
     }
 
 

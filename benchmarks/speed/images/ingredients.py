@@ -1,4 +1,4 @@
-"""What each kernel adds to the speed of the image jobs, and the memory of their steps between audits.
+"""What each kernel adds to the speed of the convolutional networks, and the memory of their steps between audits.
 
 python benchmarks/speed/images/ingredients.py [--cases resnet50] [--rounds 6]
 
@@ -83,7 +83,7 @@ def measure(case: str, rounds: int) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", nargs="*", choices=JOBS, default=list(JOBS))
+    parser.add_argument("--cases", nargs="*", choices=USED, default=list(USED))
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--json", type=Path, default=Path(__file__).with_suffix(".json"))
     given = parser.parse_args()

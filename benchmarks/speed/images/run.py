@@ -1,4 +1,4 @@
-"""The speed and memory of five convolutional networks, beside the tuned loop and its peers.
+"""The speed and memory of the image jobs, beside the tuned loop and its peers.
 
 python benchmarks/speed/images/run.py [--cases resnet50 unet] [--rounds 6]
 python benchmarks/speed/images/run.py --cases trainer lightning ddp   # ResNet-18 through each
