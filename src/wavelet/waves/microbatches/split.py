@@ -155,7 +155,7 @@ class SplitRequest:
         fixed: the samples of each microbatch, where a budget has chosen them.
         can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
         skipping: what that saves; None if the batch cannot skip.
-        skipping_has_failed: whether that is so for a cause other than the batch's size or its lack of padding.
+        skipping_has_failed: whether that is so for a cause other than a lack of tokens to skip.
         is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
         batch_number: for warnings.
         resting_bytes: the memory that training takes beside the activations.
@@ -193,8 +193,8 @@ class SplitRequest:
         threads = 1 if self.is_on_gpu or self.limit is not None else self.threads
         is_large = cost.is_large(elements * measured.per_element, threads)
         if not is_large or measured.max_microbatches(elements, threads) <= 1:
-            has_work_to_skip = self.skipping is not None or self.skipping_has_failed
-            may_skip = has_work_to_skip and not self.is_on_gpu and self.limit is None
+            is_unbounded_on_cpu = not self.is_on_gpu and self.limit is None
+            may_skip = is_unbounded_on_cpu and (self.skipping is not None or self.skipping_has_failed)
             skipping_pays = may_skip and measured.pays_to_skip(elements, cost.LEAST_COMPUTED, threads)
             return NOT_FASTER if skipping_pays else TOO_SMALL
         is_wanted = self.limit is not None or not cost.MIN_WORK  # by a budget, or by `wavelet.testing.as_large_model`

@@ -118,6 +118,15 @@ def test_a_batch_that_only_skipping_could_speed_up_says_why_it_does_not_skip(mon
             assert "activations that would be skipped" in str(engine.schedule)
 
 
+def test_a_batch_that_is_too_small_to_split_and_has_nothing_to_skip_is_called_too_small(monkeypatch):
+    monkeypatch.setattr(cost.Cost, "max_microbatches", lambda *_: 1)
+    model = wide()
+    with wavelet.Wavelet(model, None, next_token) as engine:
+        for seed in range(3):
+            assert_plain(engine, model, next_token, texts(seed, padding="none"), path="whole")
+            assert "too small" in engine.schedule.reason
+
+
 def test_padding_that_is_not_skipped_is_trimmed():
     model = wide()
     with wavelet.Wavelet(model, None, next_token, skip=False) as engine:

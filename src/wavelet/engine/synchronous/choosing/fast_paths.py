@@ -95,10 +95,10 @@ class FastPaths:
         )
 
     def has_skipping_failed(self, context: BatchContext, retry: Retry) -> bool:
-        """Whether this kind of batch has been refused skipping, and not merely for want of a gain."""
+        """Whether this kind of batch has been refused skipping, and not merely for want of tokens to skip."""
         verdict = self.verdicts.get(context.kind)
         refusal = retry.refusals.get(TOKENS) or (None if verdict is None else verdict.refusal)
-        return refusal is not None and refusal.code not in (Code.TOO_SMALL, Code.TOO_LITTLE_TO_SKIP)
+        return refusal is not None and refusal.code is not Code.TOO_LITTLE_TO_SKIP
 
     def check_if_due(self, context: BatchContext, retry: Retry) -> cost.Cost | None:
         """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
