@@ -22,8 +22,10 @@ LAST_RELEASE = "36e91533"
 
 _SHORT = "benchmarks/speed/pretrained/run.py DATA --cases"
 _LONG = "benchmarks/speed/pretrained/run.py DATA --json benchmarks/speed/pretrained/long.json --cases"
-_BETWEEN_AUDITS = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --between-checks --rounds 20 --cases"
-_START = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA --start --rounds 6 --cases"
+_BESIDE_RELEASE = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA"
+_BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 20 --cases"
+_SLOW_BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 12 --cases"
+_START = f"{_BESIDE_RELEASE} --start --rounds 6 --cases"
 _PEERS = "benchmarks/speed/peers/run.py DATA --cases"
 _SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/overhead/audits/run.py DATA --cases"
@@ -57,6 +59,9 @@ SECTIONS = {
     "between-audits-encoders": f"{_BETWEEN_AUDITS} minilm distilbert distilbert-unpadded masked contrastive resnet50",
     "between-audits-multilingual": f"{_BETWEEN_AUDITS} multilingual",
     "between-audits-decoders": f"{_BETWEEN_AUDITS} distilgpt2 lora preference",
+    "between-audits-completion": f"{_SLOW_BETWEEN_AUDITS} completion",
+    "between-audits-long-encoders": f"{_SLOW_BETWEEN_AUDITS} documents retrieval",
+    "between-audits-long-decoders": f"{_SLOW_BETWEEN_AUDITS} document-lm chat",
     **{f"start-{case}": f"{_START} {case}" for case in ("lora", "qlora", "resnet50", "budget")},
     "images-jobs": "benchmarks/speed/images/run.py",
     "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
