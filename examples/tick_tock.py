@@ -1,4 +1,4 @@
-"""Runs the paper's schedule: each of four accumulated batches has its forward beside the last one's backward.
+"""Runs the paper's schedule: each of eight accumulated batches has its forward beside the last one's backward.
 
 Skipping and the kernels are off, and both loops have the same optimizer. The gain is small on a few cores.
 """
@@ -10,9 +10,10 @@ import torch
 
 import wavelet
 
-ACCUMULATE = 4
+ACCUMULATE = 8
+"""The first forward and the last backward of an update run alone, so more batches overlap for more of the time."""
 
-given = timing.options(__doc__, model="sentence-transformers/all-MiniLM-L6-v2", batch_size=8, steps=20)
+given = timing.options(__doc__, model="sentence-transformers/all-MiniLM-L6-v2", batch_size=16, steps=8)
 model, batches = timing.docstring_classifier(given.model, given.batch_size, ACCUMULATE * given.steps)
 updates = [batches[start : start + ACCUMULATE] for start in range(0, len(batches), ACCUMULATE)]
 twin = copy.deepcopy(model)

@@ -30,7 +30,7 @@ def save_resnet(folder):
 CASES = {
     "text_classifier": (save_encoder, lambda schedule: schedule.computed < 1),
     "image_classifier": (save_resnet, lambda schedule: "fast convolutions" in schedule.rewritten),
-    "tick_tock": (save_encoder, lambda schedule: "tick-tock over 4 batches" in str(schedule)),
+    "tick_tock": (save_encoder, lambda schedule: "tick-tock over 8 batches" in str(schedule)),
 }
 
 
