@@ -23,7 +23,7 @@ def test_the_means_leave_out_no_job(chart):
     texts, images = chart.stored_jobs().values()
     assert (set(texts), set(images)) == (set(CASES), set(image_jobs.JOBS))
     assert set(chart.TITLES) == {*texts, *images}
-    for jobs, name in (texts, "text"), (images, "convolutional networks"):
+    for jobs, name in (texts, "text"), (images, "images"):
         over_best, _ = chart.means({job: best_peer.over_best(systems) for job, systems in jobs.items()})
         assert f"**{over_best:.2f}× on {name}**" in README
     (text_speed, text_memory), (image_speed, image_memory) = (
@@ -31,7 +31,7 @@ def test_the_means_leave_out_no_job(chart):
         for jobs in (texts, images)
     )
     assert f"{text_speed:.2f}× the plain loop's speed in {text_memory:.0%} of its memory" in README
-    assert f"convolutional networks **{image_speed:.2f}× in {image_memory:.0%}**" in README
+    assert f"image models **{image_speed:.2f}× in {image_memory:.0%}**" in README
 
 
 def test_the_steps_after_which_text_jobs_are_ahead(chart):
