@@ -51,6 +51,20 @@ def test_the_result_comes_first(fields, line):
     assert str(wavelet.Schedule(**{"name": "serial", "reason": "microbatches would not be faster", **fields})) == line
 
 
+@pytest.mark.parametrize(("batches", "is_printed"), [(1, True), (4, False)])
+def test_whole_batches_that_the_options_ask_for_are_no_obstacle_once_they_overlap(batches, is_printed):
+    reason = schedule_of(next_token, texts(), microbatches=1).reason
+    assert ("options" in str(wavelet.Schedule("tick-tock", reason=reason, batches=batches))) == is_printed
+
+
+@pytest.mark.parametrize(("microbatches", "is_printed"), [(1, True), (2, False)])
+def test_batch_norm_is_said_to_keep_batches_whole_only_if_they_are(microbatches, is_printed):
+    reason = "BatchNorm in '1' uses the statistics of the whole batch"
+    line = str(wavelet.Schedule("serial", microbatches, reason=reason))
+    assert line.endswith(reason)
+    assert ("stay whole because" in line) == is_printed
+
+
 def test_splitting_does_not_hide_any_of_the_saving():
     batch = texts(padding="fixed")
     whole, split = (schedule_of(next_token, batch, microbatches=count, skip=True) for count in (1, 2))

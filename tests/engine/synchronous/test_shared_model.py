@@ -84,7 +84,8 @@ def test_batch_norm_gets_a_split_backward():
     torch.manual_seed(1)
     with wavelet.Wavelet(model, None, models.loss, fast_dropout=False, channels_last=False) as engine:
         engine.backward(batch)
-    assert "split backward (whole batches, 2 waves): BatchNorm in '1'" in str(engine.schedule)
+    line = str(engine.schedule)
+    assert "split backward (whole batches, 2 waves): batches stay whole because BatchNorm in '1'" in line
     assert_close(gradients(model), gradients(plain))
     assert_same(list(model.buffers()), list(plain.buffers()))
 

@@ -17,6 +17,7 @@ _CONCLUSIONS = {
 
 A difference stays as it is where the user has forced the split, because there it does reach the gradient.
 """
+WHOLE_BY_OPTIONS = "the options ask for whole batches"
 _PASSED = "the gradient check passed"
 _WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped")
 """Beside a gain, these leave the user nothing to do."""
@@ -110,16 +111,26 @@ class Schedule:
         batches = "whole batches" if self.microbatches == 1 else f"{self.microbatches} microbatches"
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
         gains = self._gains()
-        findings = [
-            finding
-            for finding in " ".join(self.reason.split()).split("; ")
-            if not finding.startswith(_PASSED) and not (gains and finding.endswith(_WOULD_NOT_PAY))
-        ]
-        reason = "; ".join(findings)
+        findings = " ".join(self.reason.split()).split("; ")
+        reason = "; ".join(self._with_effect(finding) for finding in findings if self._is_in_the_way(finding))
         for finding, conclusion in _CONCLUSIONS.items():
             reason = re.sub(finding, conclusion, reason)
         result = f"{', '.join(gains) or 'no work saved'} ({batches}, {waves})"
         return f"{result}: {reason}" if reason else result
+
+    def _is_in_the_way(self, finding: str) -> bool:
+        """Whether a part of the reason prevents a larger gain."""
+        if finding.startswith(_PASSED):
+            return False
+        if finding == WHOLE_BY_OPTIONS and self.batches > 1:  # that is how the user asks for the overlap
+            return False
+        return not (self._gains() and finding.endswith(_WOULD_NOT_PAY))
+
+    def _with_effect(self, finding: str) -> str:
+        """Say what BatchNorm prevents. Most convolutional networks print that finding, which alone reads as a fault."""
+        if finding.startswith("BatchNorm") and self.microbatches == 1:
+            return f"batches stay whole because {finding}"
+        return finding
 
     def _gains(self) -> list[str]:
         gains = []

@@ -42,6 +42,7 @@ from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.builders import Tail
+from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.stored import ByKind
 
@@ -50,7 +51,7 @@ FEATURES: list[type[AttemptFeature]] = []
 _EXPLAINED = Feature.SPLIT, Feature.TRIM, Feature.SECOND_WAVE, Feature.TOKENS
 """The reason of a choice says why one of these is off."""
 
-_NOT_WANTED = Refusal(Code.NOT_WANTED, "the options ask for whole batches")
+_NOT_WANTED = Refusal(Code.NOT_WANTED, WHOLE_BY_OPTIONS)
 _ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its kernels stay large")
 _CASTS = Refusal(
     Code.MORE_MEMORY, "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
