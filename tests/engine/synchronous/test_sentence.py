@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+import torch.nn.functional as F
 
 import wavelet
 from tests.compat.decisions import contrastive, engine_of
@@ -10,8 +11,8 @@ from wavelet.testing import as_large_model
 from wavelet.waves.schedules.schedule import Audit
 
 
-def schedule_of(loss, batch, **options):
-    model = Text()
+def schedule_of(loss, batch, model=None, **options):
+    model = model or Text()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     with as_large_model(), wavelet.Wavelet(model, optimizer, loss, **options) as engine:
         engine.step(batch)
@@ -57,12 +58,33 @@ def test_whole_batches_that_the_options_ask_for_are_no_obstacle_once_they_overla
     assert ("options" in str(wavelet.Schedule("tick-tock", reason=reason, batches=batches))) == is_printed
 
 
-@pytest.mark.parametrize(("microbatches", "is_printed"), [(1, True), (2, False)])
-def test_batch_norm_is_said_to_keep_batches_whole_only_if_they_are(microbatches, is_printed):
-    reason = "BatchNorm in '1' uses the statistics of the whole batch"
-    line = str(wavelet.Schedule("serial", microbatches, reason=reason))
-    assert line.endswith(reason)
-    assert ("stay whole because" in line) == is_printed
+def with_a_batch_norm_layer(model, batch):
+    return next_token(model, batch) + model.norm_of_ids(batch["ids"].float().mean(1, keepdim=True)).sum()
+
+
+def with_running_statistics(model, batch):
+    ids = batch["ids"].float().view(-1, 1)
+    F.batch_norm(ids, model.norm_of_ids.running_mean, model.norm_of_ids.running_var, training=True)
+    return next_token(model, batch)
+
+
+@pytest.mark.parametrize(
+    ("loss", "finding"),
+    [(with_a_batch_norm_layer, "BatchNorm in 'norm_of_ids'"), (with_running_statistics, "the forward updates running")],
+)
+def test_batch_statistics_are_printed_with_what_they_prevent(loss, finding):
+    model = Text()
+    model.norm_of_ids = torch.nn.BatchNorm1d(1).train(loss is with_a_batch_norm_layer)
+    assert f"splitting would change the training, since {finding}" in str(schedule_of(loss, texts(), model))
+
+
+def test_batch_statistics_prevent_nothing_where_the_user_has_forced_the_split():
+    model = Text()
+    model.norm_of_ids = torch.nn.BatchNorm1d(1)
+    with pytest.warns(wavelet.ScheduleWarning):
+        line = str(schedule_of(with_a_batch_norm_layer, texts(), model, microbatches=2))
+    assert "although BatchNorm in" in line
+    assert "would change" not in line
 
 
 def test_splitting_does_not_hide_any_of_the_saving():

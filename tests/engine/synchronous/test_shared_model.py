@@ -85,7 +85,9 @@ def test_batch_norm_gets_a_split_backward():
     with wavelet.Wavelet(model, None, models.loss, fast_dropout=False, channels_last=False) as engine:
         engine.backward(batch)
     line = str(engine.schedule)
-    assert "split backward (whole batches, 2 waves): batches stay whole because BatchNorm in '1'" in line
+    assert (
+        "split backward (whole batches, 2 waves): splitting would change the training, since BatchNorm in '1'" in line
+    )
     assert_close(gradients(model), gradients(plain))
     assert_same(list(model.buffers()), list(plain.buffers()))
 

@@ -7,8 +7,12 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 _DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
+_STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics(?=;|$)"
+_NOT_FORCED = r"(?:^|(?<=; ))"
+"""A split that the user has forced begins its reason with the option, so only other findings stand at the start."""
 _CONCLUSIONS = {
-    rf"(?:^|(?<=; )){_DIFFERS}": r"splitting the batch would change the \1",
+    rf"{_NOT_FORCED}{_DIFFERS}": r"splitting the batch would change the \1",
+    rf"{_NOT_FORCED}({_STATISTICS})": r"splitting would change the training, since \1",
     rf"with trimming {_DIFFERS}": r"trimming would change the \1",
     r"microbatches would not be faster": "this batch should be fastest without splitting",
     r"nothing is skipped because": "no further tokens are skipped because",
@@ -112,7 +116,7 @@ class Schedule:
         waves = "1 wave" if self.waves == 1 else f"{self.waves} waves"
         gains = self._gains()
         findings = " ".join(self.reason.split()).split("; ")
-        reason = "; ".join(self._with_effect(finding) for finding in findings if self._is_in_the_way(finding))
+        reason = "; ".join(finding for finding in findings if self._is_in_the_way(finding))
         for finding, conclusion in _CONCLUSIONS.items():
             reason = re.sub(finding, conclusion, reason)
         result = f"{', '.join(gains) or 'no work saved'} ({batches}, {waves})"
@@ -125,12 +129,6 @@ class Schedule:
         if finding == WHOLE_BY_OPTIONS and self.batches > 1:  # that is how the user asks for the overlap
             return False
         return not (self._gains() and finding.endswith(_WOULD_NOT_PAY))
-
-    def _with_effect(self, finding: str) -> str:
-        """Say what BatchNorm prevents. Most convolutional networks print that finding, which alone reads as a fault."""
-        if finding.startswith("BatchNorm") and self.microbatches == 1:
-            return f"batches stay whole because {finding}"
-        return finding
 
     def _gains(self) -> list[str]:
         gains = []

@@ -22,7 +22,7 @@ def test_batch_norm_and_dropout(loss):
     schedules = compare(cnn(dropout=0.3), lambda: loss, UPDATES)
     assert overlaps(schedules) == [[1, 1, 2, 2], [4] * 4, [4] * 4]
     line = str(schedules[-1][-1])
-    assert "tick-tock over 4 batches (whole batches, 2 waves): batches stay whole because BatchNorm" in line
+    assert "tick-tock over 4 batches (whole batches, 2 waves): splitting would change the training, since" in line
 
 
 @pytest.mark.parametrize("frozen", [False, True])
