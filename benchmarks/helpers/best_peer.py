@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -9,6 +11,7 @@ from typing import Any, NamedTuple
 from wavelet.tools.bench.turns import speedups
 
 DEFAULT, AS_WRITTEN = "Wavelet", "As written"
+NEVER = "never"
 
 Systems = Mapping[str, Mapping[str, Any]]
 """For each system, the seconds of a step in its ``rounds``, and its ``peak_bytes``."""
@@ -43,3 +46,14 @@ def over(systems: Systems, name: str) -> Ratio:
 def over_best(systems: Systems) -> Ratio:
     """Compare with the system over which Wavelet gains least."""
     return min((over(systems, name) for name in systems if name != DEFAULT), key=lambda ratio: ratio.speed)
+
+
+def ahead_from(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
+    """Return the step from which our total time stays lower. Beyond the last step, the median gain is extrapolated."""
+    lags = list(itertools.accumulate(our - their for our, their in zip(ours["steps"], theirs["steps"], strict=True)))
+    gain = statistics.median(their - our for our, their in zip(ours["rounds"], theirs["rounds"], strict=True))
+    if gain <= 0:
+        return NEVER
+    if lags[-1] > 0:
+        return str(len(lags) + math.ceil(lags[-1] / gain))
+    return str(1 + max((step for step, lag in enumerate(lags, start=1) if lag > 0), default=0))

@@ -36,7 +36,8 @@ def test_the_parts_have_less_padding_and_the_same_gradient(family, divide):
     ("steps", "wanted"), [([1, 1, 1], "1"), ([3.5, 1, 1], "3"), ([9.5, 1, 1], "9"), ([1, 3, 3], "never")]
 )
 def test_the_step_from_which_we_are_ahead(steps, wanted):
-    assert run.ahead_from({"steps": steps, "rounds": steps[1:]}, {"steps": [2, 2, 2], "rounds": [2, 2]}) == wanted
+    ours, theirs = {"steps": steps, "rounds": steps[1:]}, {"steps": [2, 2, 2], "rounds": [2, 2]}
+    assert best_peer.ahead_from(ours, theirs) == wanted
 
 
 def test_a_long_compilation_hides_no_peer_that_starts_at_once():

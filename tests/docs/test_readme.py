@@ -35,26 +35,21 @@ def test_the_means_leave_out_no_job(chart):
 
 
 def test_the_steps_after_which_text_jobs_are_ahead(chart):
-    from speed.peers.run import AS_WRITTEN, DEFAULT, ahead_from
+    from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from
 
     jobs = chart.stored_jobs()["Text"]
     steps = {job: int(ahead_from(systems[DEFAULT], systems[AS_WRITTEN])) for job, systems in jobs.items()}
     with_lora = [steps.pop(job) for job in jobs if "LoRA" in chart.TITLES[job]]
     assert f"after {min(steps.values())} to {max(steps.values())} steps" in README
-    assert f"LoRA after {min(with_lora)} to {max(with_lora)}." in README
+    assert f"LoRA after an estimated {min(with_lora)} to {max(with_lora)}." in README
 
 
 def test_the_steps_after_which_convolutional_networks_are_ahead(chart):
     from speed.images.ingredients import USED
-    from speed.images.run import AS_WRITTEN, DEFAULT, STEPS_PER_TURN
-    from speed.peers.run import ahead_from
-
-    def timed(turns):
-        seconds = [turn["seconds"] for turn in turns]
-        return {"steps": [each for each in seconds for _ in range(STEPS_PER_TURN)], "rounds": seconds[1:]}
+    from speed.images.run import ahead_of_written
 
     stored = json.loads((chart.STORED / "images" / "results.json").read_text(encoding="utf-8"))["cases"]
-    steps = [int(ahead_from(*(timed(stored[job]["rounds"][name]) for name in (DEFAULT, AS_WRITTEN)))) for job in USED]
+    steps = [int(ahead_of_written(stored[job]["rounds"])) for job in USED]
     assert f"convolutional networks after an estimated {min(steps)} to {max(steps)}," in README
 
 

@@ -31,7 +31,7 @@ from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from helpers.best_peer import AS_WRITTEN, DEFAULT, over_best, systems_in
+from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from, over_best, systems_in
 from helpers.harness import read_cases, run_script, store_case
 from helpers.image_jobs import JOBS, Batch, ImageJob, sgd
 from helpers.trainer_sides import TrainerSide, run_sides
@@ -138,6 +138,16 @@ def measure(case: str, rounds: int) -> dict[str, Any]:
     return {"rounds": reports, "seconds_of_products": ideal}
 
 
+def ahead_of_written(rounds: dict[str, Any]) -> str:
+    """Estimate the step from which Wavelet's total time stays lower. Only the mean step of each turn is stored."""
+
+    def timed(system: str) -> dict[str, list[float]]:
+        turns = [turn["seconds"] for turn in rounds[system]]
+        return {"steps": [seconds for seconds in turns for _ in range(STEPS_PER_TURN)], "rounds": turns[1:]}
+
+    return ahead_from(timed(DEFAULT), timed(AS_WRITTEN))
+
+
 def report(cases: dict[str, Any]) -> None:
     of_speed, of_costs, gains, memories = [], [], [], []
     for name, case in cases.items():
@@ -154,9 +164,11 @@ def report(cases: dict[str, Any]) -> None:
         steps = [statistics.median(seconds[system]) for system in (TUNED, DEFAULT)]
         shares = (f"{case['seconds_of_products'] / step:.0%}" for step in steps)
         starts = (f"{STEPS_PER_TURN * rounds[system][0]['seconds']:.1f} s" for system in (TUNED, DEFAULT))
-        of_costs.append([f"`{name}`", f"{memories[-1]:.2f}", " / ".join(shares), " / ".join(starts)])
+        ahead = ahead_of_written(rounds)
+        of_costs.append([f"`{name}`", f"{memories[-1]:.2f}", " / ".join(shares), " / ".join(starts), ahead])
     print_markdown("Speed relative to the tuned loop", ["Job", *SYSTEMS[1:], "Over the best peer"], of_speed)
-    columns = "Job", "Memory", "Share of the products' rate, tuned / Wavelet", "First two steps, tuned / Wavelet"
+    pairs = "Share of the products' rate, tuned / Wavelet", "First two steps, tuned / Wavelet"
+    columns = "Job", "Memory", *pairs, "Ahead of written from step"
     if gains:
         print_markdown("Memory, arithmetic and the start", columns, of_costs)
         speed, memory = map(statistics.geometric_mean, (gains, memories))

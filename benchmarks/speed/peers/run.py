@@ -33,7 +33,7 @@ from wavelet.tools.bench.turns import speedups, take_turns
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers import by_hand, harness
-from helpers.best_peer import AS_WRITTEN, DEFAULT, over_best
+from helpers.best_peer import AS_WRITTEN, DEFAULT, NEVER, ahead_from, over_best
 from helpers.trainer_sides import TrainerSide, run_sides
 
 SORTED, COMPILED, FLATTENED = "Sorted", "Compiled", "Flattened"
@@ -50,7 +50,6 @@ FEWER_COUNTS = {
 }
 ROUNDS_FOR_COUNT = 3
 FIRST_STEPS = 2
-NEVER = "never"
 
 Divide = Callable[[by_hand.Batch], by_hand.Parts]
 
@@ -139,17 +138,6 @@ def summary_of(steps: list[Any], per_round: int) -> dict[str, Any]:
         "rounds": [statistics.fmean(later[start : start + per_round]) for start in range(0, len(later), per_round)],
         "peak_bytes": steps[-1]["peak_bytes"],
     }
-
-
-def ahead_from(ours: dict[str, Any], theirs: dict[str, Any]) -> str:
-    """Return the step from which our total time stays lower. Beyond the last step, the median gain is extrapolated."""
-    lags = list(itertools.accumulate(our - their for our, their in zip(ours["steps"], theirs["steps"], strict=True)))
-    gain = statistics.median(their - our for our, their in zip(ours["rounds"], theirs["rounds"], strict=True))
-    if gain <= 0:
-        return NEVER
-    if lags[-1] > 0:
-        return str(len(lags) + math.ceil(lags[-1] / gain))
-    return str(1 + max((step for step, lag in enumerate(lags, start=1) if lag > 0), default=0))
 
 
 def ahead_of_all(systems: dict[str, Any]) -> str:
