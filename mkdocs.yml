@@ -3,6 +3,7 @@ site_description: Train a PyTorch model faster and in less memory, with the plai
 docs_dir: docs
 site_dir: site
 strict: true
+use_directory_urls: false # or benchmarks/README.md would overwrite the page of docs/benchmarks.md
 
 nav:
 - Getting started:
@@ -74,6 +75,7 @@ extra_css:
 exclude_docs: |
   outside.py
   /pictures/*.py
+  __pycache__/
 
 not_in_nav: |
   /benchmarks/

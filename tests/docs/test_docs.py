@@ -203,3 +203,10 @@ def test_the_picture_shows_the_schedule(monkeypatch):
         _, tops = picture.stacked(batches, num_waves)
         assert sum(batch.done <= picture.END for batch in batches) == num_done
         assert round(max(tops[-1]), 1) == peak
+
+
+def test_no_page_of_the_site_overwrites_another():
+    """With directory URLs, mkdocs silently writes both NAME.md and NAME/README.md to NAME/index.html."""
+    has_directory_urls = "use_directory_urls: false" not in (ROOT / "mkdocs.yml").read_text(encoding="utf-8")
+    namesakes = [page.name for page in (ROOT / "docs").glob("*.md") if (ROOT / page.stem / "README.md").exists()]
+    assert not (has_directory_urls and namesakes)
