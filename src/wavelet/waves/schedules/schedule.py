@@ -8,8 +8,10 @@ from typing import Literal, NamedTuple
 
 _DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
 _STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics(?=;|$)"
+"""The findings that prevent a split. A longer one that begins like the second prevents only the image kernels."""
 _NOT_FORCED = r"(?:^|(?<=; ))"
-"""A split that the user has forced begins its reason with the option, so only other findings stand at the start."""
+"""Excludes the finding of a split that the user has forced, which begins with the option. That split has been made, so
+the finding stays as it is."""
 _CONCLUSIONS = {
     rf"{_NOT_FORCED}{_DIFFERS}": r"splitting the batch would change the \1",
     rf"{_NOT_FORCED}({_STATISTICS})": r"splitting would change the training, since \1",
@@ -17,10 +19,8 @@ _CONCLUSIONS = {
     r"microbatches would not be faster": "this batch should be fastest without splitting",
     r"nothing is skipped because": "no further tokens are skipped because",
 }
-"""What a check has found, and what follows for the user. Saved states hold the findings, so only printing rewords them.
-
-A difference stays as it is where the user has forced the split, because there it does reach the gradient.
-"""
+"""What a check has found, and what follows for the user. Saved states hold the findings, so only printing rewords
+them."""
 WHOLE_BY_OPTIONS = "the options ask for whole batches"
 _PASSED = "the gradient check passed"
 _WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped")

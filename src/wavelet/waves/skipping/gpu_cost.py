@@ -18,7 +18,8 @@ LAUNCH = 10e-6
 """The host's seconds for calling an operator and launching its kernel. This is assumed: a launch alone takes some
 microseconds (https://modal.com/gpu-glossary/host-software/cuda-graph), and torch's dispatch adds as much."""
 REWRITTEN = 30e-6
-"""The host's further seconds for each operator of a forward that skips, from benchmarks/overhead/host_time."""
+"""The host's further seconds for each operator of a forward that skips, from benchmarks/overhead/host_time on an AMD
+EPYC. An Intel Xeon at 2 GHz takes twice as long or more."""
 MORE_LAUNCHES = 1.5
 """How many times as many kernels skipping launches at most. benchmarks/speed/gpu counts 1.1 to 1.4."""
 STALL = 2e-3

@@ -23,6 +23,7 @@ def test_batch_norm_and_dropout(loss):
     assert overlaps(schedules) == [[1, 1, 2, 2], [4] * 4, [4] * 4]
     line = str(schedules[-1][-1])
     assert "tick-tock over 4 batches (whole batches, 2 waves): splitting would change the training, since" in line
+    assert "since BatchNorm" in line
 
 
 @pytest.mark.parametrize("frozen", [False, True])
