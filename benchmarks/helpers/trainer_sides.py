@@ -61,7 +61,7 @@ class TrainerSide:
             report = {"seconds": seconds, "loss": loss, "peak_bytes": peak_resident_bytes()}
             if engine is not None:
                 report |= {"schedule": str(engine.schedule), "checks": engine.runtime.num_checks}
-                report |= {"check_seconds": engine.runtime.check_seconds, "audit": str(engine.schedule.audit)}
+                report |= {"check_seconds": engine.runtime.check_seconds, "audit": engine.schedule.audit}
             self.wait(report)
 
     def rows(self, name: str) -> list[Any]:

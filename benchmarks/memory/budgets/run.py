@@ -108,7 +108,7 @@ class BudgetedJob:
                 plan = self.engine.plan
                 found = {
                     "schedule": str(self.engine.schedule),
-                    "audit": str(self.engine.schedule.audit),
+                    "audit": self.engine.schedule.audit,
                     "planning_seconds": planning,
                     "promised_mib": (plan.baseline_bytes + plan.budget_bytes) // MIB,
                     "predicted_seconds": count / plan.samples_per_second,

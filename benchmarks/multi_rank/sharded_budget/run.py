@@ -185,7 +185,7 @@ def measure(folder: str, path: str, rate: str | None, rounds: int, batch_size: i
     systems["1F1B"], about["pipeline_trials"] = fastest_pipeline(both, targets, needed // 2)
     rows = take_turns(systems, rounds, lambda name, number: step(systems[name]))
     about |= {"check_seconds": engine.runtime.check_seconds, "schedule": str(engine.schedule)}
-    about["audit"] = str(engine.schedule.audit)
+    about["audit"] = engine.schedule.audit
     harness.store_case(path, rate or "unlimited link", {**harness.conditions(), **about, "rows": rows})
     engine.close()
 
