@@ -90,11 +90,15 @@ def report(cases: dict[str, Any]) -> None:
     rows = []
     for case, found in cases.items():
         peer = PEERS.get(case, "")
-        for title, row in ((found["title"], found), (f"`{peer}` in place of Wavelet", found.get(peer, {}))):
-            if "speed" in row:
-                speed, first, memory = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
-                rows.append([title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, memory])
-    columns = "Case", "Speed", "Range", "First round", "Memory"
+        sides = [("wavelet", found["title"], found)]
+        if peer in found:
+            sides.append((peer, f"`{peer}` in place of Wavelet", found[peer]))
+        seconds = {side: sum(each["seconds"] for each in reports) for side, reports in found["rounds"].items()}
+        for side, title, row in sides:
+            speed, first, memory = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
+            whole_run = f"{seconds['unmodified'] / seconds[side]:.2f}"
+            rows.append([title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, whole_run, memory])
+    columns = "Case", "Speed", "Range", "First round", "Whole run", "Memory"
     scripts.print_markdown("With Wavelet, relative to the unmodified tool", columns, rows)
 
 
