@@ -21,7 +21,7 @@ import transformers
 from torch import Tensor, nn
 
 import wavelet
-from wavelet.engine.synchronous.audit import comparison
+from wavelet.engine.synchronous.audit import baseline
 from wavelet.tools.bench.provenance import provenance
 
 sys.path.insert(0, str(Path(__file__).parents[3]))
@@ -103,7 +103,7 @@ def study(job: GpuJob) -> dict[str, Any]:
         value.backward()
 
     found = {"job": job.name, "plain": counted(model, plain)}
-    passing = mock.patch.object(comparison, "differences", return_value={"gradient": 0.0})  # there are no values
+    passing = mock.patch.object(baseline, "differences", return_value={"gradient": 0.0})  # there are no values
     with passing, wavelet.Wavelet(model, None, loss, autocast=job.autocast) as engine:
         found["first"] = counted(model, lambda: engine.backward(batch))
         found["default"] = counted(model, lambda: engine.backward(batch))
