@@ -87,11 +87,6 @@ def test_batch_statistics_prevent_nothing_where_the_user_has_forced_the_split():
     assert "would change" not in line
 
 
-def test_statistics_that_prevent_only_the_image_kernels_are_not_said_to_prevent_a_split():
-    finding = "the forward updates running statistics that it has used in evaluation mode"
-    assert str(wavelet.Schedule("serial", reason=finding)) == f"no work saved (whole batches, 1 wave): {finding}"
-
-
 def test_splitting_does_not_hide_any_of_the_saving():
     batch = texts(padding="fixed")
     whole, split = (schedule_of(next_token, batch, microbatches=count, skip=True) for count in (1, 2))

@@ -7,14 +7,13 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 _DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
-_STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics(?=;|$)"
-"""The findings that prevent a split. A longer one that begins like the second prevents only the image kernels."""
-_NOT_FORCED = r"(?:^|(?<=; ))"
-"""Excludes the finding of a split that the user has forced, which begins with the option. That split has been made, so
-the finding stays as it is."""
+_STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics"
+_AT_START = r"(?:^|(?<=; ))"
+"""Excludes a finding that has not prevented a split. It follows the option with which the user has forced the split, or
+the name of another feature that it prevents."""
 _CONCLUSIONS = {
-    rf"{_NOT_FORCED}{_DIFFERS}": r"splitting the batch would change the \1",
-    rf"{_NOT_FORCED}({_STATISTICS})": r"splitting would change the training, since \1",
+    rf"{_AT_START}{_DIFFERS}": r"splitting the batch would change the \1",
+    rf"{_AT_START}({_STATISTICS})": r"splitting would change the training, since \1",
     rf"with trimming {_DIFFERS}": r"trimming would change the \1",
     r"microbatches would not be faster": "this batch should be fastest without splitting",
     r"nothing is skipped because": "no further tokens are skipped because",

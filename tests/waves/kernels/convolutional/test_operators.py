@@ -203,6 +203,7 @@ def test_a_forward_that_would_notice_them_runs_in_torch(case):
     schedule = assert_trains_plainly(Network(between), **ALONE)
     assert schedule.rewritten == ("channels-last",)
     assert f"fast convolutions is off because {cause}" in schedule.reason
+    assert f"fast convolutions is off because {cause}" in str(schedule)
 
 
 @pytest.mark.parametrize("cause", ["fast_convolutions", "channels_last", "no compiler", "a module's hook", "float64"])
