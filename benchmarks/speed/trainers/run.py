@@ -52,12 +52,12 @@ def measure(case: str, data: Path, rounds: int) -> dict[str, Any]:
 def relative(plain: list[Any], other: list[Any]) -> dict[str, Any]:
     first, *speeds = speedups((each["seconds"] for each in other), over=(each["seconds"] for each in plain))
     speed = Spread.of(speeds)
-    plain_start, other_start = (sum(each["seconds"] for each in side[:2]) for side in (plain, other))
+    plain_seconds, other_seconds = (sum(each["seconds"] for each in side) for side in (plain, other))
     return {
         "speed": speed.median,
         "speed_range": [speed.lowest, speed.highest],
         "first_round_speed": first,
-        "first_two_rounds_time": other_start / plain_start,
+        "whole_run_speed": plain_seconds / other_seconds,
         "memory": other[-1]["peak_bytes"] / plain[-1]["peak_bytes"],
     }
 
@@ -90,14 +90,12 @@ def report(cases: dict[str, Any]) -> None:
     rows = []
     for case, found in cases.items():
         peer = PEERS.get(case, "")
-        sides = [("wavelet", found["title"], found)]
+        sides = [(found["title"], found)]
         if peer in found:
-            sides.append((peer, f"`{peer}` in place of Wavelet", found[peer]))
-        seconds = {side: sum(each["seconds"] for each in reports) for side, reports in found["rounds"].items()}
-        for side, title, row in sides:
-            speed, first, memory = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "memory"))
-            whole_run = f"{seconds['unmodified'] / seconds[side]:.2f}"
-            rows.append([title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), first, whole_run, memory])
+            sides.append((f"`{peer}` in place of Wavelet", found[peer]))
+        for title, row in sides:
+            speed, *others = (f"{row[key]:.2f}" for key in ("speed", "first_round_speed", "whole_run_speed", "memory"))
+            rows.append([title, speed, "{:.2f}–{:.2f}".format(*row["speed_range"]), *others])
     columns = "Case", "Speed", "Range", "First round", "Whole run", "Memory"
     scripts.print_markdown("With Wavelet, relative to the unmodified tool", columns, rows)
 
