@@ -13,7 +13,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -120,6 +120,8 @@ SECTIONS = {
 """Python's arguments for each section. A section should take at most about ten minutes on two cores."""
 EXTRA_PACKAGES = dict.fromkeys(("trainers-qlora", "start-qlora"), Path(sys.prefix, "quantized"))
 """The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
+NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model"), "torchvision")
+"""Without its package, such a section would leave out some models, and replace the stored result with a part of it."""
 
 
 def select(names: Sequence[str]) -> list[str]:
@@ -137,6 +139,12 @@ def log_of(section: str) -> Path:
     return LOGS / f"{section}.log"
 
 
+def can_import(package: str, environment: Mapping[str, str]) -> bool:
+    """Try the import in another process, since a package that was built for another torch is found, but raises."""
+    command = [sys.executable, "-c", f"import {package}"]
+    return subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode == 0
+
+
 def run(section: str, data: Path) -> None:
     """Run a section and show its output. Write its log only if it succeeds."""
     arguments = [str(data) if word == "DATA" else word for word in SECTIONS[section].split()]
@@ -145,6 +153,10 @@ def run(section: str, data: Path) -> None:
         paths = os.environ.get("PYTHONPATH"), str(EXTRA_PACKAGES[section])
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     print(f"\n{section}: python {SECTIONS[section]}", flush=True)
+    needed = NEEDED_PACKAGES.get(section)
+    if needed and not can_import(needed, environment):
+        print(f"{section} cannot run. Install the {needed} that matches this torch.", flush=True)
+        return
     command, started, lines = [sys.executable, *arguments], time.monotonic(), []
     with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, encoding="utf-8") as process:
         for line in process.stdout:

@@ -74,3 +74,22 @@ def test_only_unfinished_or_repeated_sections_run(tmp_path, monkeypatch):
     assert ran() == ["a-1", "a-2"]
     with pytest.raises(SystemExit, match="There is no section b"):
         sections.main([str(data), "b"])
+
+
+def test_a_section_runs_only_once_the_package_that_it_needs_imports(tmp_path, monkeypatch, capsys):
+    assert set(sections.NEEDED_PACKAGES) <= set(sections.SECTIONS)
+    monkeypatch.setattr(sections, "ROOT", tmp_path)
+    monkeypatch.setattr(sections, "LOGS", tmp_path / "logs")
+    monkeypatch.setattr(sections, "SECTIONS", {name: f"script.py DATA {name}" for name in ("a", "b")})
+    monkeypatch.setattr(sections, "NEEDED_PACKAGES", {"a": "pictures"})
+    (tmp_path / "script.py").write_text(SCRIPT)
+
+    (tmp_path / "pictures.py").write_text("raise RuntimeError('built for another torch')")
+    with pytest.raises(SystemExit, match=r"failed: a\."):
+        sections.main([str(tmp_path)])
+    assert "a cannot run. Install the pictures" in capsys.readouterr().out
+    assert (tmp_path / "ran").read_text().split() == ["b"]
+
+    (tmp_path / "pictures.py").write_text("")
+    sections.main([str(tmp_path)])
+    assert (tmp_path / "ran").read_text().split() == ["b", "a"]
