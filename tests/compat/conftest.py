@@ -13,6 +13,7 @@ RELEASES = {
     "0.2.0": "78ecc17",
     "0.3.0": "65ef36a",
     "0.4.0": "36e91533",
+    "0.5.0": "58ef0df6",
 }
 """The commit of each version, which names the folder in its archive. Two versions were released twice."""
 

@@ -12,12 +12,14 @@ from wavelet.tools.bench.paper import models
 from wavelet.tools.cli import bench_paper
 from wavelet.tools.cli.app import run
 
-from .programs import JOB
+from .programs import CLUSTER, JOB
 
 _BRIEFLY = ["--steps", "3", "--rounds", "1"]
 _ONE_ALLOCATOR = ["--allocators", "glibc"]
 COMMANDS = {
     "jobs": ["jobs"],
+    "train-budget": ["train", JOB, "--steps", "12", "--budget", "1GiB"],
+    "simulate-job": ["simulate", CLUSTER, JOB],
     "doctor": ["doctor"],
     "doctor-speed": ["doctor", "--speed", "--job", JOB],
     "advise": ["advise", JOB, "--seconds", "0.1"],

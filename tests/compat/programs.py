@@ -2,7 +2,7 @@
 
 import contextlib
 import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import torch
@@ -10,6 +10,7 @@ import torch
 import wavelet
 
 from . import job
+from .conftest import RELEASES
 
 JOB = job.__file__
 CLUSTER = str(Path(__file__).with_name("cluster.toml"))
@@ -26,10 +27,24 @@ class Program:
     scaler: bool = False
     scheduler: bool = False
     flush: bool = False
-    only: tuple = ()  # the releases that can run it, if not all
+    only: tuple = ()  # the releases that have recorded it, if not all
 
 
-WITH_MICROBATCHES = ("0.2.0.early", "0.2.0", "0.3.0", "0.4.0")
+def since(version):
+    releases = tuple(RELEASES)
+    return releases[releases.index(version) :]
+
+
+def under_asynchronous_rules(programs):
+    return {
+        f"{rule}-{name}": replace(program, options={**program.options, "update": rule}, only=since("0.5.0"))
+        for rule in ASYNCHRONOUS_RULES
+        for name, program in programs.items()
+    }
+
+
+ASYNCHRONOUS_RULES = ("predicted", "neighbour", "delayed")
+WITH_MICROBATCHES = since("0.2.0.early")
 SYNCHRONOUS = {"update": "synchronous"}
 ONE_RANK = {
     "default": Program(),
@@ -47,6 +62,18 @@ ONE_RANK = {
     "synchronous-batch-norm": Program(SYNCHRONOUS, batch_norm=True),
     "microbatches": Program({"microbatches": 3}, only=WITH_MICROBATCHES),
     "microbatches-predicted": Program({"microbatches": 2, "update": "predicted"}, only=WITH_MICROBATCHES),
+    "predicted": Program({"update": "predicted"}, only=since("0.5.0")),
+    "predicted-undivided": Program({"update": "predicted", "divide": False, "accumulate": 2}, only=since("0.5.0")),
+    "neighbour-resync": Program({"update": "neighbour", "resync": 2}, only=since("0.5.0")),
+    **under_asynchronous_rules(
+        {
+            "accumulate-2": Program({"accumulate": 2, "clip_grad_norm": 0.3}, scheduler=True),
+            "three-waves": Program({"waves": 3}),
+            "scaler": Program(scaler=True),
+            "batch-norm": Program(batch_norm=True),
+            "flushed": Program({"microbatches": 2}, flush=True),
+        }
+    ),
 }
 TWO_RANKS = {
     "all-reduce": Program({}, ("AllReduce", {})),
@@ -65,9 +92,16 @@ TWO_RANKS = {
     "celgc": Program({}, ("CELGC", {"period": 3, "max_norm": 0.005}), plain_sgd=True),
     "biased": Program({}, ("BiasedLocalSGD", {"period": 3, "periods": [3, 3]})),
     "dream-ddp": Program({}, ("DreamDDP", {"period": 3, "measure": False})),
-    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=("0.1.0", *WITH_MICROBATCHES)),
+    "diloco": Program({}, ("DiLoCo", {"period": 3}), only=since("0.1.0")),
+    **under_asynchronous_rules(
+        {
+            "all-reduce": Program({}, ("AllReduce", {})),
+            "bf16-accumulate-2": Program({"accumulate": 2}, ("AllReduce", {"compress": "bf16"})),
+            "local-sgd": Program({}, ("LocalSGD", {"period": 3}), batch_norm=True),
+        }
+    ),
 }
-TRAIN_FLAGS = {"default": [], "synchronous": ["--update", "synchronous"]}
+TRAIN_FLAGS = {"default": [], **{rule: ["--update", rule] for rule in ("synchronous", *ASYNCHRONOUS_RULES)}}
 JSON_COMMANDS = {
     "train": [JOB, "--steps", "12"],
     "profile": [JOB],
@@ -78,6 +112,10 @@ JSON_COMMANDS = {
 
 def names(programs, release):
     return [name for name, program in programs.items() if not program.only or release in program.only]
+
+
+def train_names(release):
+    return [name for name in TRAIN_FLAGS if name not in ASYNCHRONOUS_RULES or release in since("0.5.0")]
 
 
 def train_command(name, folder, steps):

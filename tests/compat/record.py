@@ -61,7 +61,7 @@ def record(version, root):
     torch.multiprocessing.start_processes(record_rank, (version, root), 2, start_method="fork")
     for name in programs.names(programs.ONE_RANK, version):
         record_program(programs.ONE_RANK[name], out / "one-rank" / name)
-    for name in programs.TRAIN_FLAGS:
+    for name in programs.train_names(version):
         assert run(programs.train_command(name, out / "train" / name, 7)) == 0
         copy = shutil.copytree(out / "train" / name, root / name)
         assert run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0

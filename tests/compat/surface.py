@@ -68,4 +68,5 @@ def commands():
 
 def _literal(value):
     value = getattr(value, "value", value)
-    return repr(value) if value is None or isinstance(value, (str, int, float, tuple)) else "object"
+    is_literal = value is None or isinstance(value, (str, int, float, tuple))
+    return repr(value) if is_literal and " at 0x" not in repr(value) else "object"  # a tuple may hold functions

@@ -10,6 +10,7 @@ from tests.exchange import ranks
 from wavelet.tools.cli.app import run
 
 from . import job, json_keys, programs
+from .conftest import RELEASES
 from .json_keys import keys
 
 
@@ -25,8 +26,11 @@ def assert_contains(new, old):
             assert new[key] == value, key
 
 
-@pytest.mark.parametrize("name", programs.TRAIN_FLAGS)
-def test_a_saved_run_resumes_twice(release, name, tmp_path):
+@pytest.mark.parametrize(
+    ("version", "name"), [(version, name) for version in RELEASES for name in programs.train_names(version)]
+)
+def test_a_saved_run_resumes_twice(recordings, version, name, tmp_path):
+    release = recordings / version
     folder = shutil.copytree(release / "train" / name, tmp_path / "run")
     expected, losses = read(release / "train" / f"{name}.json"), []
     for steps in (11, 16):
@@ -48,9 +52,14 @@ def test_no_json_key_is_gone(recordings, command, tmp_path):
 @pytest.mark.ci_cases("jobs", "doctor", "advise", "plan-ranks", "bench-paired", "bench-paper")
 @pytest.mark.parametrize("command", json_keys.COMMANDS)
 def test_no_key_of_a_measurement_is_gone(recordings, command, forked_workers):
-    recorded = {key for file in recordings.glob("*/keys.json") for key in read(file)[command]}
+    recorded = {key for file in recordings.glob("*/keys.json") for key in read(file).get(command, ())}
     assert recorded
     assert not recorded.difference(json_keys.written_by(command))
+
+
+def test_the_keys_of_every_released_command_are_recorded(release):
+    recorded = {*programs.JSON_COMMANDS, *(arguments[0] for arguments in json_keys.COMMANDS.values())}
+    assert recorded >= read(release / "surface.json")["commands"].keys()
 
 
 @pytest.mark.parametrize("kind", [wavelet.Profile, wavelet.Plan])

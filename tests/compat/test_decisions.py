@@ -35,8 +35,9 @@ def test_a_run_continues_with_the_schedules_and_checks_of_the_release(recorded, 
 
 
 @pytest.mark.parametrize("name", decisions.PROGRAMS)
-def test_a_run_continues_from_the_verdicts_and_audits_of_version_0_4(name):
-    state, expected = torch.load(Path(__file__).with_name("releases") / "0.4.0-decisions.pt")[name]
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_a_run_continues_from_the_verdicts_and_audits_of_a_release(version, name):
+    state, expected = torch.load(Path(__file__).with_name("releases") / f"{version}-decisions.pt")[name]
     assert state["version"] == 8
     assert decisions.resume(name, state) == expected
 

@@ -1,6 +1,7 @@
 """What a release saved opens whole under the same program, and continues as it did in that release."""
 
 import warnings
+from itertools import product
 
 import pytest
 import torch
@@ -52,10 +53,14 @@ def test_a_state_dict_continues_and_survives_another_save(recordings, version, n
     assert_continues(folder, seen[0], seen[-1])
 
 
-@pytest.mark.ci_cases("0.1.0.early-None", "0.2.0-*", "0.4.0-*")
+@pytest.mark.ci_cases("0.1.0.early-None", "0.2.0-*", "0.4.0-*", "0.5.0-*")
 @pytest.mark.distributed
-@pytest.mark.parametrize("rule", ["synchronous", None])
-def test_checkpoints_of_two_ranks_continue(release, rule):
+@pytest.mark.parametrize(
+    ("version", "rule"),
+    [*product(RELEASES, ["synchronous", None]), *product(programs.since("0.5.0"), programs.ASYNCHRONOUS_RULES)],
+)
+def test_checkpoints_of_two_ranks_continue(recordings, version, rule):
+    release = recordings / version
     names = programs.names(programs.TWO_RANKS, release.name)
     cases = [(programs.TWO_RANKS[name], release / "two-ranks" / name) for name in names]
     cases = [(program, folder) for program, folder in cases if program.options.get("update") == rule]
