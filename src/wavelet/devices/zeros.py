@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
+import sys
+import weakref
 from contextlib import suppress
 
 import torch
@@ -10,6 +13,7 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from wavelet._utils._torch.tensors import is_only_user_of_storage
+from wavelet.devices.allocator import pool_in_use
 
 _spare_gradients = WeakIdKeyDictionary()
 """By their weights. They are all zero, and nothing else refers to their memory."""
@@ -21,6 +25,29 @@ def unwritten_zeros_like(tensor: Tensor) -> Tensor:
     with suppress(AttributeError, OSError):  # the system may have no huge pages, of which one row would fill 2 MiB
         pages.madvise(mmap.MADV_NOHUGEPAGE)
     return torch.frombuffer(pages, dtype=tensor.dtype).view(tensor.shape).data  # which is no view
+
+
+def resizable_zeros_like(tensor: Tensor) -> Tensor:
+    """Return such zeros for the user to keep. Torch can only resize memory that its own allocator has given."""
+    zeros = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    first = -zeros.data_ptr() % mmap.PAGESIZE  # other tensors may share the pages at both ends
+    length = (zeros.nbytes - first) // mmap.PAGESIZE * mmap.PAGESIZE
+    if sys.platform != "linux" or length <= 0:
+        return zeros.zero_()
+
+    madvise = ctypes.CDLL(None).madvise
+    pages = ctypes.c_void_p(zeros.data_ptr() + first), ctypes.c_size_t(length)
+    madvise(*pages, mmap.MADV_NOHUGEPAGE)
+    madvise(*pages, mmap.MADV_DONTNEED)
+    if pool_in_use():  # which will use these addresses for activations
+        weakref.finalize(zeros.untyped_storage(), madvise, *pages, mmap.MADV_HUGEPAGE)
+
+    as_bytes = zeros.view(-1).view(torch.uint8)
+    as_bytes[:first] = 0
+    as_bytes[first + length :] = 0
+    if as_bytes.amax():  # the system keeps the contents of locked and of shared pages
+        zeros.zero_()
+    return zeros
 
 
 def zero_gradient_for(weight: Tensor) -> Tensor:

@@ -135,6 +135,20 @@ MUTANTS = [
         f"{USED_ROWS}::test_it_has_the_same_bits_or_is_dense[coupled-decay]",
     ),
     Mutant(
+        "used-rows-full-counter",
+        "engine/synchronous/update/used_rows.py",
+        "has_finished or ",
+        "",
+        f"{USED_ROWS}::test_a_table_learns_after_its_step_counter_has_stopped_growing",
+    ),
+    Mutant(
+        "used-rows-kept-pages",
+        "devices/zeros.py",
+        "if as_bytes.amax():",
+        "if False:",
+        f"{USED_ROWS}::test_new_moments_are_zero_whatever_their_memory_held_and_spare_its_neighbours[True]",
+    ),
+    Mutant(
         "used-rows-held-gradient",
         "devices/zeros.py",
         " or not is_only_user_of_storage(gradient)",

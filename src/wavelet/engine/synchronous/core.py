@@ -98,7 +98,7 @@ class EngineCore:
         self._forgotten.detach()
         self.hooks.close()
         self.runner.close()
-        self.updater.close()
+        self.updater.drop_spare_gradients()
         if error is None:
             self.exchange.close()
         else:
@@ -205,6 +205,8 @@ class EngineCore:
     def note_backward(self) -> None:
         """Note that the user's loop makes them."""
         self.uses_backward = True
+        if self.has_stepped:  # the user will hold this gradient, and could not resize a spare one
+            self.updater.drop_spare_gradients()
 
     def simulate_overlap(self, overlapped_bytes: int) -> None:
         """Describe batches as if ranks sent so many bytes during each last backward."""

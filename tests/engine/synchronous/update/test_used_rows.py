@@ -2,7 +2,10 @@
 
 import copy
 import io
+import mmap
+import sys
 from functools import partial, wraps
+from pathlib import Path
 
 import pytest
 import torch
@@ -12,6 +15,7 @@ from torch.nn import functional as F
 import wavelet
 from tests.exchange import ranks
 from tests.support.texts import Text, assert_close, classify, texts
+from wavelet.devices.zeros import resizable_zeros_like
 from wavelet.engine.synchronous.update import used_rows
 
 NUM_ROWS, WIDTH, UNUSED = 4096, 32, 4001
@@ -152,6 +156,49 @@ def test_a_state_that_is_edited_unseen_by_torch_is_respected(moment, updated):
     assert len(updated) == 4
 
 
+def test_a_table_learns_after_its_step_counter_has_stopped_growing(updated):
+    runs = Run(), Run(is_plain=True)
+    for run in runs:
+        run.train(range(2))
+        run.optimizer.state[run.table]["step"].fill_(2**24 - 1)
+        run.train(range(2, 5))
+    assert_same(*runs)
+    assert len(updated) == 5
+
+
+def test_the_moments_grow_in_place_with_their_table(updated):
+    runs = [Run(partial(ADAMW, amsgrad=True), is_plain=is_plain) for is_plain in (False, True)]
+    for run in runs:
+        run.train(range(2))
+        run.table.data = F.pad(run.table.data, (0, 0, 0, 100))
+        for moment in ("exp_avg", "exp_avg_sq", "max_exp_avg_sq"):
+            run.optimizer.state[run.table][moment].resize_(run.table.shape)[NUM_ROWS:] = 0
+        run.train(range(2, 4))
+    assert_same(*runs)
+    assert len(updated) == 4
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_new_moments_are_zero_whatever_their_memory_held_and_spare_its_neighbours(is_shared, monkeypatch):
+    memory = torch.ones(100_000)
+    if is_shared:
+        memory.share_memory_()
+    monkeypatch.setattr(torch, "empty", lambda *_, **__: memory[3:-3])
+    assert not resizable_zeros_like(memory[3:-3]).any()
+    assert memory.sum() == 6
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares a page of zeros")
+def test_new_moments_take_no_memory():
+    def resident_bytes():
+        return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+    before = resident_bytes()
+    moment = resizable_zeros_like(torch.empty(2**20, 64, device="meta"))
+    moment[::1000] = 1
+    assert resident_bytes() - before < moment.nbytes / 2
+
+
 @pytest.mark.parametrize("way", ["hook", "wrapper"])
 def test_code_inside_the_step_sees_the_whole_table(way):
     run, shapes = Run(), []
@@ -215,6 +262,12 @@ def test_the_memory_of_the_gradient_is_used_again_unless_others_know_it(holder, 
     assert is_spare[-1] == (holder != "after_update")
     assert_close([ours.optimizer.state[ours.table]["exp_avg"]], [plain.optimizer.state[plain.table]["exp_avg"]], 1e-4)
     assert all(torch.equal(*pair) for pair in gradients)
+
+
+def test_a_backward_after_a_step_leaves_a_gradient_that_can_be_resized():
+    run = Run(model=Classifier, loss=classify, microbatches=1, skip=True).train(range(4), texts)
+    run.engine.backward(texts(3))
+    assert run.table.grad.untyped_storage().resizable()
 
 
 def train_on_rank(rank, size):

@@ -107,7 +107,7 @@ class Updater:
             with torch.no_grad():
                 self._options.after_update(self._model.module)
 
-    def close(self) -> None:
+    def drop_spare_gradients(self) -> None:
         """Free what was kept for the next update."""
         for parameter in self._model.parameters:
             drop_spare_gradient(parameter)

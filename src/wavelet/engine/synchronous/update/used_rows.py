@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.optimizers import has_observed_step
 from wavelet._utils._torch.tensors import is_plain_memory, storage_id
-from wavelet.devices.zeros import unwritten_zeros_like
+from wavelet.devices.zeros import resizable_zeros_like
 from wavelet.engine.optimizers import members
 from wavelet.engine.synchronous.update.optimizer_step import FUSED, is_fused
 
@@ -56,14 +56,17 @@ class UsedRowsOfTable(NamedTuple):
         state = self.optimizer.state[self.table]
         num_steps = float(state.get("step", 0))
         of_copy = {name: self._select(value) if name in _MOMENTS else value for name, value in state.items()}
+        has_finished = False
         try:
             self.optimizer.state[copied] = of_copy
             self.group["params"][self.position] = copied
             yield
+            has_finished = True
         finally:
             self.group["params"][self.position] = self.table
             self.optimizer.state.pop(copied, None)
-            if float(of_copy.get("step", 0)) > num_steps:
+            # The counter shows a step that an error has followed. It is a float32, and stops growing at 2**24.
+            if has_finished or float(of_copy.get("step", 0)) > num_steps:
                 self._write_back(copied, of_copy)
 
     def _select(self, tensor: Tensor) -> Tensor:
@@ -80,7 +83,7 @@ class UsedRowsOfTable(NamedTuple):
         state = self.optimizer.state[self.table]
         for name, value in of_copy.items():
             if name not in state:
-                state[name] = unwritten_zeros_like(self.table) if name in _MOMENTS else value
+                state[name] = resizable_zeros_like(self.table) if name in _MOMENTS else value
             if name in _MOMENTS:
                 state[name].index_copy_(0, self.rows, value)
 
