@@ -63,12 +63,18 @@ mutants-sample: .venv/ready  ## the twelve mutants that CI runs, drawn with a fi
 	$(BIN)/python -m tests.mutants --sample 12 --seed 0
 
 # Python is not built with the sanitizers, so their runtime is preloaded. It finds leaks in Python and torch themselves.
+SANITIZED_PYTEST = CXX="g++ -g1 -fsanitize=address,undefined -fno-sanitize-recover=all" ASAN_OPTIONS=detect_leaks=0 \
+	LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
+	$(BIN)/python -m pytest --capture=sys
+KERNEL_TESTS := tests/devices/test_attention.py tests/devices/test_products.py tests/devices/test_convolutional.py
+
 .PHONY: sanitizers
 sanitizers: .venv/ready  ## the C++ kernels' tests under AddressSanitizer and UBSan; needs g++
-	CXX="g++ -g -fsanitize=address,undefined -fno-sanitize-recover=all" ASAN_OPTIONS=detect_leaks=0 \
-		LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
-		$(BIN)/python -m pytest --capture=sys tests/devices/test_attention.py tests/devices/test_products.py \
-		tests/devices/test_convolutional.py -k "not portable and not zig"
+	$(SANITIZED_PYTEST) $(KERNEL_TESTS) -k "not portable and not zig"
+
+.PHONY: sanitizers-sample
+sanitizers-sample: .venv/ready  ## those that CI runs: each kernel on many shapes, with this processor's instructions
+	$(SANITIZED_PYTEST) -p tests.devices.sanitized --tier=both $(KERNEL_TESTS)
 
 TORCH_VERSIONS ?= 2.8.0 2.16.0
 VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/_utils

@@ -29,6 +29,7 @@ SOURCE = """
 #endif
 extern "C" int answer() { return ANSWER; }
 extern "C" long answer_workspace() { return 0; }
+extern "C" long answer_call_size() { return 16; }
 """
 
 
@@ -186,12 +187,24 @@ def test_the_folder_of_another_user_is_neither_used_nor_changed(load, home, tmp_
     assert stat.S_IMODE(home.stat().st_mode) == 0o755
 
 
+class Call(ctypes.Structure):
+    _fields_ = (("flag", ctypes.c_int8), ("size", ctypes.c_int64))
+
+
+def test_a_kernel_whose_structure_has_another_size_is_never_called(monkeypatch, tmp_path):
+    monkeypatch.setattr(building, "packaged_compilers", list)
+    source = tmp_path / "packed.cpp"
+    source.write_text(SOURCE.replace("return 16", "return 9"))
+    with pytest.raises(BuildFailed, match=r"9 bytes in C\+\+ and 16 in Python"):
+        building.load_kernel(source, "answer", Call, lambda _: pytest.fail("the trial has run"))
+
+
 def load_answer_as_kernel(folder, wanted):
     def trial(kernel):
         kernel.run.restype = ctypes.c_int
         return [(torch.tensor(float(kernel.run())), torch.tensor(wanted))]
 
-    return building.load_kernel(folder / "answer.cpp", "answer", trial)
+    return building.load_kernel(folder / "answer.cpp", "answer", Call, trial)
 
 
 def test_the_next_compiler_replaces_one_whose_kernel_differs_from_torch(monkeypatch, tmp_path):

@@ -50,9 +50,16 @@ def obstacle_to_kernels() -> str:
 
 
 def load_kernel(
-    source: Path, name: str, trial: Trial, flags: Sequence[str] = (), headers: Sequence[Path] = ()
+    source: Path,
+    name: str,
+    structure: type[ctypes.Structure],
+    trial: Trial,
+    flags: Sequence[str] = (),
+    headers: Sequence[Path] = (),
 ) -> LoadedKernel:
     """Load the functions ``name`` and ``name_workspace`` of a source, built for this processor and compared with torch.
+
+    ``structure`` is Python's copy of their argument. With those nested in it, it must have ``name_call_size()`` bytes.
 
     Raises:
         BuildFailed: it cannot be had on this machine.
@@ -64,6 +71,7 @@ def load_kernel(
 
     def load(path: Path) -> LoadedKernel:
         library = ctypes.CDLL(str(path))
+        _compare_sizes(library, name, structure)
         run, workspace_size = library[name], library[f"{name}_workspace"]
         run.restype = None
         workspace_size.restype = ctypes.c_int64
@@ -137,6 +145,17 @@ def _fingerprint(flags: Sequence[str], sources: Sequence[Path]) -> str:
     except OSError as error:
         raise BuildFailed(f"its source cannot be read: {error}") from error
     return library_cache.digest_of(repr([torch.__version__, platform.machine(), flags, texts]).encode())
+
+
+def _compare_sizes(library: ctypes.CDLL, name: str, structure: type[ctypes.Structure]) -> None:
+    """This comes before the trial, in which a kernel that misreads its pointers would crash the process."""
+    call_size = library[f"{name}_call_size"]
+    call_size.restype = ctypes.c_int64
+    if call_size() != ctypes.sizeof(structure):
+        raise BuildFailed(
+            f"its arguments take {call_size()} bytes in C++ and {ctypes.sizeof(structure)} in Python, so set CXX to "
+            "another compiler or install Wavelet again"
+        )
 
 
 def _compare_with_torch(kernel: LoadedKernel, trial: Trial) -> None:

@@ -685,6 +685,9 @@ void work(void* argument) {
 
 }  // namespace
 
+// The loader compares this with the size of Python's copy of the structure.
+extern "C" int64_t wavelet_attention_call_size() { return sizeof(Call); }
+
 // Returns how many floats each thread of a call needs.
 extern "C" int64_t wavelet_attention_workspace(const Call* call) { return Workspace(*call, nullptr).num_floats; }
 

@@ -64,7 +64,7 @@ class NativeAttention:
 
     def __init__(self, flags: Sequence[str] = (), *, max_keys_per_part: int = _MAX_KEYS_PER_PART) -> None:
         self._max_keys_per_part = max_keys_per_part
-        self._kernel = load_kernel(_SOURCE, "wavelet_attention", self._try, flags)
+        self._kernel = load_kernel(_SOURCE, "wavelet_attention", _Call, self._try, flags)
 
     def forward(self, problem: Problem) -> Output:
         """Return the output. The backward needs it too, if no task sees all keys."""

@@ -46,7 +46,7 @@ class ImageLibrary(ABC):
 
     def __init__(self) -> None:
         source, headers = _FOLDER / f"{self.name}.cpp", sorted(_FOLDER.glob("*.hpp"))
-        self._kernel = load_kernel(source, f"wavelet_{self.name}", self._try, _FLAGS, headers)
+        self._kernel = load_kernel(source, f"wavelet_{self.name}", self.structure, self._try, _FLAGS, headers)
 
     @abstractmethod
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:

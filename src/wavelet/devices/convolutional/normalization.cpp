@@ -266,6 +266,9 @@ void differentiate(const Call& call) {
 
 }  // namespace
 
+// The loader compares this with the size of Python's copy of the structure.
+extern "C" int64_t wavelet_normalization_call_size() { return sizeof(Call); }
+
 // Returns how many floats a call needs.
 extern "C" int64_t wavelet_normalization_workspace(const Call* call) {
   return num_sums(*call) * (sizeof(double) / sizeof(float)) + call->segments * kNumCoefficients * call->channels;

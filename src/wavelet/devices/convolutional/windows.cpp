@@ -216,6 +216,9 @@ void fold(const Call& call, int64_t image) {
 
 }  // namespace
 
+// The loader compares this with the size of Python's copy of the structure.
+extern "C" int64_t wavelet_windows_call_size() { return sizeof(Call); }
+
 // Returns how many floats a call needs.
 extern "C" int64_t wavelet_windows_workspace(const Call* call) {
   return call->weight ? offset_of_share(*call, call->team.num_threads) : 0;

@@ -430,6 +430,9 @@ class WeightGradient {
 
 }  // namespace
 
+// The loader compares this with the size of Python's copy of the structure.
+extern "C" int64_t wavelet_winograd_call_size() { return sizeof(Call); }
+
 // Returns how many floats a call needs.
 extern "C" int64_t wavelet_winograd_workspace(Call* call) {
   if (call->operation == kWeightGradient) return WeightGradient(*call).workspace_size();

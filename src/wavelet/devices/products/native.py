@@ -37,7 +37,7 @@ class NativeProduct:
     """
 
     def __init__(self) -> None:
-        self._kernel = load_kernel(_SOURCE, "wavelet_product", self._try)
+        self._kernel = load_kernel(_SOURCE, "wavelet_product", _Call, self._try)
 
     def multiply(self, left: Tensor, right: Tensor, bias: Tensor | None = None) -> Tensor:
         """Return ``left @ right + bias`` without a graph, for float32 matrices in main memory that are not empty."""

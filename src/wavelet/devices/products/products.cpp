@@ -245,6 +245,9 @@ void work(void* argument) {
 
 }  // namespace
 
+// The loader compares this with the size of Python's copy of the structure.
+extern "C" int64_t wavelet_product_call_size() { return sizeof(Call); }
+
 // Returns how many floats each thread needs.
 extern "C" int64_t wavelet_product_workspace(const Call* call) { return workspace_size(call->is_left_transposed); }
 
