@@ -2,21 +2,54 @@
 
 from __future__ import annotations
 
+import threading
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 GROWTH_TRACKER = "_growth_tracker"
 """The key under which a GradScaler saves its count of finite steps."""
 
+StepListener = Callable[[Optimizer, bool], None]
+"""Is told which optimizer is about to step, and whether that was given a closure. It must change nothing."""
+_LISTENING_HOOK = -1
+"""The key of the one hook that serves all listeners. Torch numbers its own hooks from zero."""
+_listeners: list[StepListener] = []
+_listeners_lock = threading.RLock()  # the garbage collector may remove a listener while another is being added
+
+
+def add_step_listener(listener: StepListener) -> None:
+    """Call it before each uncompiled step of any optimizer."""
+    with _listeners_lock:
+        _listeners.append(listener)
+        _global_optimizer_pre_hooks[_LISTENING_HOOK] = _tell_listeners
+
+
+def remove_step_listener(listener: StepListener) -> None:
+    """Undo `add_step_listener`."""
+    with _listeners_lock:
+        _listeners.remove(listener)
+        if not _listeners:
+            _global_optimizer_pre_hooks.pop(_LISTENING_HOOK, None)
+
+
+def _tell_listeners(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    if torch.compiler.is_compiling():  # a listener would break the graph
+        return
+    has_closure = any(map(callable, (*args[1:], *kwargs.values())))
+    for listener in tuple(_listeners):
+        listener(optimizer, has_closure)
+
 
 def step_hook_tables(optimizer: Optimizer) -> tuple[dict[int, Any], ...]:
-    """Return the dicts of hooks around a step: the optimizer's own and the global ones."""
+    """Return the dicts of hooks around a step: the optimizer's own and the global ones, without the listeners."""
     return (
         optimizer._optimizer_step_pre_hooks,
         optimizer._optimizer_step_post_hooks,
-        _global_optimizer_pre_hooks,
+        {key: hook for key, hook in list(_global_optimizer_pre_hooks.items()) if key != _LISTENING_HOOK},
         _global_optimizer_post_hooks,
     )
 

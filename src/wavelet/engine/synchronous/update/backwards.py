@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.optimizers import add_step_listener, remove_step_listener
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import members
 from wavelet.engine.synchronous.attempts.shares import GradientRequest
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.update import optimizer_step
+from wavelet.engine.synchronous.update.lost_gradients import LostGradients
 from wavelet.exchange import Share
 
 
@@ -34,7 +37,7 @@ class BackwardCalls:
         """Run one batch, given how many of its update may overlap."""
         with self._core.call(), self._core.copying(batch), ExitStack() as stack:
             self._core.note_backward()
-            has_gradients = any(parameter.grad is not None for parameter in self._model.parameters)
+            has_gradients = self._has_gradients()
             context = self._core.context(
                 batch, is_last=True, accumulates=has_gradients, sends=sync, overlap=num_overlapping
             )
@@ -47,7 +50,9 @@ class BackwardCalls:
             shares = self._core.runner.run(context, request, peers)
             if self._ranks is not None and reduces:
                 self._core.updater.divide(self._ranks.finish())
-            return self._core.finished(shares, None, self._core.runner.schedule)
+            step = self._core.finished(shares, None, self._core.runner.schedule)
+        self._lost_gradients.note_backward(self._model.parameters, had_gradients=has_gradients)
+        return step
 
     def backward_many(self, batches: Sequence[Any], scales: Sequence[float | Tensor], *, sync: bool) -> list[Step]:
         """Run several, of which only the last may synchronize the ranks."""
@@ -64,10 +69,25 @@ class BackwardCalls:
         self, batches: Sequence[Any], scales: Sequence[float | Tensor], indexes: range
     ) -> list[Step]:
         self._core.note_backward()
+        has_gradients = self._has_gradients()
         requests = [self._request_for(scales[index]) for index in indexes]
         begin = partial(self._begin_backward, reduces=False)
         results = self._many.overlap(self._many.contexts(batches, indexes), requests, begin)
-        return [self._core.finished(shares, None, schedule) for shares, schedule in results]
+        steps = [self._core.finished(shares, None, schedule) for shares, schedule in results]
+        if steps:
+            self._lost_gradients.note_backward(self._model.parameters, had_gradients=has_gradients)
+        return steps
+
+    def _has_gradients(self) -> bool:
+        return any(parameter.grad is not None for parameter in self._model.parameters)
+
+    @cached_property
+    def _lost_gradients(self) -> LostGradients:
+        """It listens from the first backward until the engine is closed or collected."""
+        lost = LostGradients()
+        add_step_listener(lost.note_step)
+        self._core.hooks.callback(weakref.finalize(self, remove_step_listener, lost.note_step))
+        return lost
 
     def _begin_backward(self, *, reduces: bool) -> None:
         if self._ranks is None:
