@@ -121,6 +121,36 @@ def test_a_function_that_the_trainers_own_loss_calls_is_reached(kind, tmp_path):
     assert path_of(made.last_schedule) == "whole skipping"
 
 
+class StepsItsScheduler(Module):
+    def training_step(self, batch, index):
+        self.lr_schedulers().step()
+        return super().training_step(batch, index)
+
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
+def test_a_scheduler_that_lightning_holds_steps_once_for_each_batch(tmp_path):
+    assert path_of(compare(through_lightning, tmp_path, kind=StepsItsScheduler)) == "whole skipping"
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+def test_so_does_one_that_accelerate_has_wrapped():
+    def loss(model, batch):
+        scheduler.step()
+        return F.cross_entropy(pooled(model, batch), batch["classes"])
+
+    accelerator, model = Accelerator(cpu=True), Text(depth=1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    model, optimizer, scheduler = accelerator.prepare(model, optimizer, scheduler)
+    with Waves(accelerator, model, optimizer, loss=loss) as waves:
+        for seed in range(STEPS):
+            waves.backward(texts(seed))
+    assert scheduler.get_last_lr() == [optimizer.param_groups[0]["lr"]] == [0.5**STEPS]
+
+
 class Measures(Module):
     def training_step(self, batch, index):
         scores = pooled(self.model, batch)

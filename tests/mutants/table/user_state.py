@@ -8,6 +8,7 @@ GRADIENT, STEPS = "integrations/gradient.py", "integrations/trainer_steps.py"
 FOUND = "tests/waves/checks/test_reach.py"
 FURTHER = f"{FOUND}::test_further_state_changes_once_for_each_batch"
 LAYERS = f"{FOUND}::test_a_layer_in_a_list_counts_each_sample_once"
+SCHEDULER = f"{FOUND}::test_a_scheduler_inside_the_loss_steps_once_for_each_batch[exponential]"
 TOOLS = "tests/integrations/test_user_state.py"
 HELPER = f"{TOOLS}::test_a_helper_object_advances_once_for_each_batch_which_still_skips"
 READS_METRIC = f"{TOOLS}::test_a_step_that_reads_the_state_of_a_metric_finds_its_update_there"
@@ -28,6 +29,29 @@ MUTANTS = [
         ' or definition.__globals__.get("__name__") in self._installed',
         "",
         f"{FOUND}::test_an_installed_loss_and_its_owner_count_as_the_users",
+    ),
+    Mutant("reach-scheduler", REACH, " or self._is_scheduler(value)", "", SCHEDULER),
+    Mutant("reach-scheduler-rate", REACH, "self._add_settings(named)", "pass", SCHEDULER),
+    Mutant(
+        "reach-operator-methods",
+        REACH,
+        "_OPERATOR_METHODS | {",
+        "{",
+        f"{FOUND}::test_an_operator_method_changes_its_object_once_for_each_batch[ior]",
+    ),
+    Mutant(
+        "reach-operator-computes-names",
+        REACH,
+        "self._computes_names[id(kind)] or ",
+        "",
+        f"{FOUND}::test_items_that_an_object_keeps_as_attributes_change_once_for_each_batch",
+    ),
+    Mutant(
+        "reach-large-array",
+        "waves/checks/rehearsal.py",
+        "reporting_writes(loss_state, model), ",
+        "",
+        "tests/waves/checks/test_large_data.py::test_a_write_is_reported_once[item]",
     ),
     Mutant(
         "reach-wrapped-container",

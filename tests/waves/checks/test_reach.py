@@ -2,6 +2,7 @@
 
 import array
 import collections
+import operator
 import queue
 import threading
 import tracemalloc
@@ -11,6 +12,7 @@ import numpy
 import pytest
 import torch
 from torch import nn
+from torch.optim import lr_scheduler
 
 import wavelet
 from tests.support.texts import Text, assert_close, classify, gradients, path_of, texts
@@ -155,6 +157,98 @@ def long_history(kind):
     ],
 )
 def test_further_state_changes_once_for_each_batch(make):
+    assert_as_in_plain_loop(make)
+
+
+class Halving(lr_scheduler.LRScheduler):
+    def get_lr(self):
+        return [rate / 2**self.last_epoch for rate in self.base_lrs]
+
+
+class HandWritten:
+    def __init__(self, optimizer):
+        self.inner, self.last_epoch = [optimizer], 0
+
+    def step(self):
+        self.last_epoch += 1
+        self.inner[0].param_groups[0]["lr"] *= 0.5
+
+
+SCHEDULERS = {
+    "exponential": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.5),
+    "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda epoch: 1 / (1 + epoch)),
+    "with momentum": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 1.0, STEPS + 2),
+    "nested": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), Halving(optimizer)], [2]
+    ),
+    "plateau": lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, patience=1),
+    "tensor": lambda optimizer: lr_scheduler.ExponentialLR(optimizer, 0.5),
+    "subclass": Halving,
+    "hand-written": HandWritten,
+}
+
+
+@pytest.mark.parametrize("case", SCHEDULERS)
+def test_a_scheduler_inside_the_loss_steps_once_for_each_batch(case):
+    def make():
+        def effect(features):
+            scheduler.step(*metrics)
+            return 1
+
+        rate = torch.tensor(1.0) if case == "tensor" else 1.0
+        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], rate, momentum=0.9)
+        scheduler, group = SCHEDULERS[case](optimizer), optimizer.param_groups[0]
+        optimizer.step()
+        return effect, lambda: [scheduler.last_epoch, group["lr"], group["momentum"]]
+
+    metrics = [1.0] if case == "plateau" else []
+    assert_as_in_plain_loop(make)
+
+
+OPERATORS = {
+    "itruediv": lambda meter: operator.itruediv(meter, 2),
+    "ior": lambda meter: operator.ior(meter, 2),
+    "add": lambda meter: operator.iadd(meter, 2),
+    "rmul": lambda meter: 2 * meter,
+    "lshift": lambda meter: meter << 2,
+    "lt": lambda meter: meter < 2,
+    "contains": lambda meter: 2 in meter,
+    "neg": operator.neg,
+    "float": float,
+}
+
+
+@pytest.mark.parametrize("method", OPERATORS)
+def test_an_operator_method_changes_its_object_once_for_each_batch(method):
+    def count(self, *_):
+        self.count += 1
+        return 1 / self.count
+
+    def make():
+        meter = type("Counting", (Meter,), {f"__{method}__": count})()
+        return lambda features: OPERATORS[method](meter), lambda: meter.count
+
+    assert path_of(assert_as_in_plain_loop(make)[-1]) == "whole skipping"
+
+
+def test_items_that_an_object_keeps_as_attributes_change_once_for_each_batch():
+    class Statistics:
+        def __getitem__(self, key):
+            return getattr(self, key, 0)
+
+        def __setitem__(self, key, value):
+            self.__dict__[key] = value
+
+    def make():
+        def effect(features):
+            statistics["seen"] += 1
+            statistics["sizes"].append(len(features))
+            return 1 / statistics["seen"]
+
+        statistics = Statistics()
+        statistics["sizes"] = []
+        return effect, lambda: vars(statistics)
+
     assert_as_in_plain_loop(make)
 
 

@@ -6,7 +6,7 @@ So all that `Reach` finds is restored together:
 
 1. Variables of closures, globals and attributes get their earlier objects back.
 2. Lists, dicts, sets and deques get their items back. One that is too large to copy loses what was appended.
-3. Arrays get their values back, from the smallest on, as long as `MAX_BYTES` allows.
+3. Arrays get their values back, from the smallest on, as long as `MAX_BYTES` allows. `large_data` has the rest.
 4. The generators of Python, NumPy and torch get their states back.
 5. Tensors get their graphs back, but their values are not copied beforehand. Whoever watches the operators asks
    `LossState.holds` whether to log a write.
@@ -47,6 +47,7 @@ class LossState:
 
     Attributes:
         modules: those outside the model that it reaches.
+        large_arrays: those that it does not restore.
     """
 
     def __init__(self, loss: Any, model: nn.Module | ModuleTree) -> None:
@@ -56,16 +57,25 @@ class LossState:
         self._attributes = [(owner, dict(own_attributes(owner.value))) for owner in reach.owners]
         reached_modules = (value for _, value in reach.values if issubclass(type(value), nn.Module))
         self.modules = [module for module in reached_modules if id(module) not in self._tree.by_id]
+        arrays, self.large_arrays = _arrays_within_and_beyond_bound(reach.values)
+        self._large_containers = reach.large_containers
+        self._shards = reach.shards
         with without_modes():
             tensors = [named for named in reach.values if places.is_plain_tensor(named.value)]
             self._tensors = {storage_id(named.value): named for named in tensors}
-            self._saved = [(place, place.read()) for place in _places_in(reach, tensors)]
+            self._saved = [(place, place.read()) for place in _places_in(reach, arrays, tensors)]
 
     def __enter__(self) -> LossState:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.restore()
+
+    @property
+    def large_containers(self) -> list[Named]:
+        """Those of which it restores only the end."""
+        shards = [Named(name, shard) for name, group in self._shards for shard in group]
+        return [*self._large_containers, *shards]
 
     def holds(self, storage: int | None) -> bool:
         """Whether the storage with this id is that of a reached tensor."""
@@ -107,35 +117,47 @@ def iterator_reached_by(loss: Any, model: nn.Module | ModuleTree) -> str:
     return ""
 
 
-def _places_in(reach: Reach, tensors: list[Named]) -> Iterator[Place]:
+def _places_in(reach: Reach, arrays: list[Named], tensors: list[Named]) -> Iterator[Place]:
     yield from (places.of_cell(*cell) for cell in reach.cells)
     yield from (places.of_global(*variable) for variable in reach.global_names)
     yield from (places.of_container(*container) for container in reach.containers)
     yield from (places.of_large_container(*container) for container in reach.large_containers)
     yield from (places.of_shards(*shards) for shards in reach.shards)
-    yield from (places.of_array(*array) for array in _arrays_within_bound(reach.values))
+    yield from (places.of_array(*array) for array in arrays)
     yield from filter(None, (places.of_generator(*named) for named in reach.values))
     for tensor in tensors:
         yield from places.of_tensor(*tensor)
 
 
-def _arrays_within_bound(values: list[Named]) -> Iterator[Named]:
+def _writable_arrays(values: list[Named]) -> Iterator[Named]:
+    for name, value in values:
+        if type(value) in FLAT_ARRAYS:
+            yield Named(name, value)
+        elif issubclass(type(value), numpy.ndarray):
+            array = numpy.asarray(value)  # the memory of a subclass, such as a mapped file, without its methods
+            if array.flags.writeable:
+                yield Named(name, array)
+
+
+def _arrays_within_and_beyond_bound(values: list[Named]) -> tuple[list[Named], list[Named]]:
     """The arrays in one container count together, so that no part of a dataset is copied."""
     by_container: dict[str, list[Named]] = defaultdict(list)
-    for named in values:
-        kind = type(named.value)
-        if kind in FLAT_ARRAYS or (kind is numpy.ndarray and named.value.flags.writeable):
-            by_container[named.name.partition("[")[0]].append(named)
+    for named in _writable_arrays(values):
+        by_container[named.name.partition("[")[0]].append(named)
+    within: list[Named] = []
+    beyond: list[Named] = []
     bytes_left = MAX_BYTES
-    for arrays in sorted(by_container.values(), key=_bytes_of):
+    for container, arrays in sorted(by_container.items(), key=lambda entry: _bytes_of(entry[1])):
         bytes_left -= _bytes_of(arrays)
-        if bytes_left < 0:
-            return
-        yield from arrays
+        if bytes_left >= 0:
+            within += arrays
+        else:
+            beyond += [Named(container, array) for _, array in arrays]
+    return within, beyond
 
 
 def _bytes_of(arrays: list[Named]) -> int:
-    return sum((memoryview(array) if type(array) in FLAT_ARRAYS else array).nbytes for _, array in arrays)
+    return sum(places.bytes_of(array) for _, array in arrays)
 
 
 def _changed_attributes(owner: Owner, saved: dict[str, Any]) -> Iterator[tuple[Place, Any]]:

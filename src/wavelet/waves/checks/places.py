@@ -128,6 +128,25 @@ def is_plain_tensor(value: Any) -> bool:
     return type(value) is Tensor and value.layout == torch.strided and not value.is_nested and has_storage(value)
 
 
+def bytes_of(array: Any) -> int:
+    """Return the size of an array of NumPy or of the standard library."""
+    return int((memoryview(array) if type(array) in FLAT_ARRAYS else array).nbytes)
+
+
+def length_of(container: Any) -> int:
+    """Return the number of a container's items."""
+    return int(_library_class(container).__len__(container))
+
+
+def warn_of_unrestored(name: str) -> None:
+    """Say that a call of the loss which does not count has left a change."""
+    warn(
+        f"the loss changes {name!r}, which is too large to restore, so it has changed more often than in the plain "
+        "loop. Change it outside the loss, or pass microbatches=1.",
+        ScheduleWarning,
+    )
+
+
 def _write_cell(cell: CellType, value: Any) -> None:
     if value is UNSET:
         del cell.cell_contents
@@ -205,11 +224,7 @@ def _shorten(name: str, container: Any, end: _End) -> None:
         for _ in range(num_added):
             remove_last(container)
         return
-    warn(
-        f"the loss changes {name!r}, which is too large to restore, so it has changed more often than in the plain "
-        "loop. Change it outside the loss, or pass microbatches=1.",
-        ScheduleWarning,
-    )
+    warn_of_unrestored(name)
 
 
 def _reattach(tensor: Tensor, with_old_graph: Tensor | None) -> None:

@@ -12,6 +12,8 @@
 6. Code names no layer of a list. So the user's classes of layers are reached wherever they are, and so is each layer
    that holds more than a `Snapshot` restores. Following all layers would slow every batch.
 7. Containers are opened from the smallest to the largest, as long as `MAX_ITEMS` allows. The others are data.
+8. A library's learning-rate scheduler reaches all of its attributes, and an optimizer the settings of its groups.
+9. An object whose operators compute names, as when ``stats["seen"] += 1`` calls ``setattr``, reaches all attributes.
 
 For example, ``self.meter.add(loss)`` reaches ``self.meter``, the method ``add`` of its class, and the list
 ``self.values`` that this appends to.
@@ -44,9 +46,17 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from wavelet._utils._torch.modules import child_table, parameter_table
-from wavelet.waves.checks.user_code import AttributeNames, CodeNames, UserCode, UsersModules, names_in
+from wavelet.waves.checks.user_code import (
+    AllAttributeNames,
+    AttributeNames,
+    CodeNames,
+    UserCode,
+    UsersModules,
+    names_in,
+)
 from wavelet.waves.module_tree import ModuleTree
 
 CONTAINERS = (dict, list, set, deque)
@@ -74,11 +84,30 @@ _HOLD_STATE = (*_ARRAYS_AND_GENERATORS, *FLAT_ARRAYS, *_NAMESPACES, *_WRAP_CONTA
 """What a layer's forward may change, and a `Snapshot` does not look into."""
 _SAMPLED_ITEMS, _SAMPLED_DEPTH = 4, 3
 """How much of a library's containers is looked at to tell whether they hold only values. Their items are all alike."""
-_CALLED_WITHOUT_NAME = (
-    *("forward", "__call__", "__next__", "__enter__", "__exit__", "__getattr__", "__setattr__"),
-    *("__getitem__", "__setitem__", "__delitem__", "__missing__", "__iadd__", "__isub__", "__imul__"),
+_BINARY_OPERATORS = (
+    *("add", "sub", "mul", "matmul", "truediv", "floordiv", "mod", "divmod", "pow"),
+    *("lshift", "rshift", "and", "or", "xor"),
 )
-"""The methods that code runs without naming them."""
+_OPERATOR_METHODS = frozenset(
+    {
+        *(f"__{form}{operator}__" for operator in _BINARY_OPERATORS for form in ("", "r", "i")),
+        *("__neg__", "__pos__", "__abs__", "__invert__", "__lt__", "__le__", "__gt__", "__ge__", "__eq__", "__ne__"),
+        *("__getitem__", "__setitem__", "__delitem__", "__missing__", "__contains__"),
+    }
+)
+_CALLED_WITHOUT_NAME = _OPERATOR_METHODS | {
+    *("forward", "__call__", "__enter__", "__exit__", "__len__", "__iter__", "__reversed__", "__next__"),
+    *("__getattr__", "__getattribute__", "__setattr__", "__delattr__", "__get__", "__set__", "__delete__"),
+    *("__bool__", "__int__", "__index__", "__float__", "__complex__", "__array__"),
+    *("__round__", "__trunc__", "__floor__", "__ceil__"),
+}
+"""The methods that code runs without naming them. Those that make, copy or print an object would name all it holds."""
+_COMPUTE_NAMES = frozenset({"getattr", "setattr", "delattr", "vars", "__dict__", "__setattr__"})
+"""With these an operator method turns its argument into the name of an attribute."""
+_ALL_ATTRIBUTES = AllAttributeNames()
+_LIGHTNING_ACCESSORS = frozenset({"lr_schedulers", "lr_scheduler_configs"})
+_LIGHTNING_PATH = "_trainer", "_accelerator_connector", "strategy", "lr_scheduler_configs"
+"""Where those find the schedulers of a module. They are a library's code, which is not read."""
 
 
 class Named(NamedTuple):
@@ -126,6 +155,7 @@ class Reach:
         self._names = CodeNames(attributes=AttributeNames({*_CALLED_WITHOUT_NAME}))
         self._seen: dict[int, Any] = {}  # holding the values keeps their ids unique
         self._is_users: dict[int, bool] = {}  # by the id of a class
+        self._computes_names: dict[int, bool] = {}  # likewise, whether rule 9 applies
         self._unopened: list[tuple[int, int, Named]] = []  # a heap by length, and then by the order of finding
         self._items_left = MAX_ITEMS
         self._with_any_name: list[Named] = []  # the objects of rule 2, and in the next those of rule 4
@@ -174,6 +204,7 @@ class Reach:
         else:
             self.values.append(named)
 
+        self._add_unnamed_state(named)
         if kind is FunctionType:
             self._follow_function(value)
         elif issubclass(kind, (ModuleType, type)):
@@ -192,6 +223,40 @@ class Reach:
         elif not is_container:
             self._add_object_of_library(named)
 
+    def _add_unnamed_state(self, named: Named) -> None:
+        """Apply rules 8 and 9."""
+        if issubclass(type(named.value), Optimizer):
+            self._add_settings(named)
+        elif self._reaches_all_attributes(named.value):
+            self.owners.append(Owner(*named, _ALL_ATTRIBUTES))
+            self._follow_attributes(named, _ALL_ATTRIBUTES)
+
+    def _reaches_all_attributes(self, value: Any) -> bool:
+        """Whether it is a scheduler of rule 8, or an object of rule 9."""
+        kind = type(value)
+        if issubclass(kind, (FunctionType, type, Tensor, nn.Module)) or value is self._code.owner:
+            return False
+        if id(kind) not in self._computes_names:
+            users_bases = filter(self._is_users_class, kind.__mro__)
+            self._computes_names[id(kind)] = any(map(_has_operator_that_computes_names, users_bases))
+        return self._computes_names[id(kind)] or self._is_scheduler(value)
+
+    def _is_scheduler(self, value: Any) -> bool:
+        """Those of torch, timm and Accelerate share no base class. Each has a ``step``, and holds its optimizers."""
+        stepping = [base for base in type(value).__mro__ if "step" in vars(base)]
+        if all(self._is_users_class(base) or base.__module__.startswith("wavelet.") for base in stepping):
+            return False
+        return not own_attributes(value).keys().isdisjoint({"optimizer", "optimizers"})
+
+    def _add_settings(self, optimizer: Named) -> None:
+        """Apply rule 8 without opening the lists of parameters, which would slow every batch."""
+        held = own_attributes(optimizer.value)
+        self._pending.append(Named(f"{optimizer.name}.optimizer", held.get("optimizer")))  # the one inside a wrapper
+        for index, group in enumerate(held.get("param_groups", ())):
+            name = f"{optimizer.name}.param_groups[{index}]"
+            self.containers.append(Named(name, group))
+            self._pending.extend(Named(f"{name}[{key!r}]", value) for key, value in group.items() if key != "params")
+
     def _follow_function(self, function: FunctionType) -> None:
         if wrapped := vars(function).get("__wrapped__"):  # as under ``@torch.no_grad()``
             self._pending.append(Named(function.__name__, wrapped))
@@ -204,6 +269,8 @@ class Reach:
         self._names.update(names)
         self._has_new_names |= len(self._names.attributes) + len(self._names.pairs) > num_known
         self._pending.extend(_imported_modules(names.imports, function))
+        if not _LIGHTNING_ACCESSORS.isdisjoint(names.attributes.whole):
+            self._pending.extend(_schedulers_of_lightning(self._code.owner))
         for name in sorted(names.globals):
             self.global_names.append(Named(name, function.__globals__))
             self._pending.append(Named(name, function.__globals__.get(name)))
@@ -333,6 +400,20 @@ def _value_in(slot: MemberDescriptorType, owner: Any) -> Any:
         return slot.__get__(owner)
     except AttributeError:
         return UNSET
+
+
+def _has_operator_that_computes_names(kind: type) -> bool:
+    methods = (vars(kind)[name] for name in _OPERATOR_METHODS.intersection(vars(kind)))
+    return any(
+        _COMPUTE_NAMES.intersection(method.__code__.co_names) for method in methods if type(method) is FunctionType
+    )
+
+
+def _schedulers_of_lightning(module: Any) -> Iterator[Named]:
+    found = module
+    for attribute in _LIGHTNING_PATH:
+        found = own_attributes(found).get(attribute)
+    return (Named("self.lr_schedulers()", config.scheduler) for config in found or ())
 
 
 def _are_shards(items: list[Any]) -> bool:

@@ -14,6 +14,7 @@ from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
 from wavelet.devices.device import Device, RandomState
 from wavelet.devices.gradients import give_gradients, take_gradients
+from wavelet.waves.checks.large_data import reporting_writes
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
 
@@ -34,7 +35,8 @@ def rehearsal(
     The modules are the model's, the ``others`` and, if it ``watches``, any that were called.
     """
     parameters = list(model.parameters())
-    with LossState(loss, model) as loss_state:
+    loss_state = LossState(loss, model)
+    with reporting_writes(loss_state, model), loss_state:
         modules = ModuleChanges(model, list(others))
         random_state = RandomState(device)
         gradients = take_gradients(parameters)

@@ -142,6 +142,14 @@ class AttributeNames:
         self.affixes |= other.affixes
 
 
+class AllAttributeNames(AttributeNames):
+    """Every name that an object has or will get."""
+
+    def among(self, names: Collection[str]) -> set[str]:
+        """Return all that are strings, since a ``__dict__`` can be given any key."""
+        return {name for name in names if isinstance(name, str)}
+
+
 @dataclass
 class CodeNames:
     """What some code names. Python's own names, such as ``__class__``, are left out.
