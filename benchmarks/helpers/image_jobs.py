@@ -1,7 +1,8 @@
-"""Five convolutional networks and a vision transformer, and real images for them that need no download."""
+"""Convolutional networks and a vision transformer, and real images for them that need no download."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
@@ -31,6 +32,23 @@ def mobilenet() -> nn.Module:
     """It pads as torchvision's does."""
     config = transformers.MobileNetV2Config(num_labels=NUM_CLASSES, tf_padding=False)
     return transformers.MobileNetV2ForImageClassification(config)
+
+
+def convnext() -> nn.Module:
+    """The tiny one. Each of its blocks permutes the channels to the end and back."""
+    return transformers.ConvNextForImageClassification(transformers.ConvNextConfig(num_labels=NUM_CLASSES))
+
+
+def yolo() -> nn.Module:
+    """YOLO11n, whose blocks split and join their channels. It needs ultralytics and torchvision."""
+    os.environ["YOLO_OFFLINE"] = "true"
+    os.environ.setdefault("OMP_NUM_THREADS", str(torch.get_num_threads()))  # or the import sets one thread
+    from ultralytics.cfg import get_cfg
+    from ultralytics.nn.tasks import DetectionModel
+
+    model = DetectionModel("yolo11n.yaml", nc=NUM_CLASSES, verbose=False)
+    model.args = get_cfg()
+    return model
 
 
 def vgg() -> nn.Module:
@@ -83,6 +101,14 @@ def sharpen(model: nn.Module, batch: Batch) -> Tensor:
     return F.mse_loss(model(F.interpolate(images[..., ::4, ::4], scale_factor=4)), images)
 
 
+def detect(model: nn.Module, batch: Batch) -> Tensor:
+    """Return YOLO's own loss, for one box in the middle of each image."""
+    count = len(batch["labels"])
+    boxes = {"batch_idx": torch.arange(count), "cls": batch["labels"], "bboxes": torch.full((count, 4), 0.5)}
+    terms, _ = model({"img": batch["pixel_values"], **boxes})
+    return terms.sum() / count
+
+
 class ImageJob(NamedTuple):
     build: Callable[[], nn.Module]
     batch_size: int
@@ -111,3 +137,5 @@ JOBS = {
     "unet": ImageJob(UNet, 8, 128, sharpen),
     "dinov2": ImageJob(dinov2, 16, 112),
 }
+WITH_VIEWS = {"convnext": ImageJob(convnext, 8, 128), "yolo": ImageJob(yolo, 8, 320, detect)}
+"""These take views of their activations, for which those must have the plain loop's layout."""

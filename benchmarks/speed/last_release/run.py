@@ -2,10 +2,11 @@
 
 python benchmarks/speed/last_release/run.py COMMIT DATA [--cases minilm dpo] [--between-checks] [--json FILE]
 python benchmarks/speed/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with checks
+python benchmarks/speed/last_release/run.py COMMIT . --between-checks --cases resnet18 yolo  # images need no data
 
 DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
 checks and audits is taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs,
-they are made on 300 batches of the job's data. For the trainers, the last that ran is counted again for batch 64.
+they are made on 300 batches of the job's data. For the others, the last that ran is counted again for batch 64.
 Memory is the resident peak up to the last round, which includes the first checks and audits.
 """
 
@@ -33,6 +34,7 @@ from wavelet.tools.bench.turns import speedups
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from helpers import image_jobs
 from helpers.harness import read_cases, run_script, store_case
 from helpers.trainer_cases import CASES
 from helpers.trainer_sides import TrainerSide, run_sides
@@ -40,6 +42,7 @@ from helpers.trainer_sides import TrainerSide, run_sides
 RUN_STEPS = 300
 FIRST_STEPS = 2
 TRAINERS = "trainer", "sft-lora", "dpo"
+IMAGE_JOBS = image_jobs.JOBS | image_jobs.WITH_VIEWS
 BUDGET = "budget"
 """A case for ``--start``: DistilBERT, with the batch size and the budget of ``benchmarks/memory/budgets``."""
 
@@ -61,6 +64,15 @@ def own_loop(name: str, side: TrainerSide, run_steps: int, batch_size: int | Non
         side.stepped(0.0, engine)
 
 
+def on_images(job: image_jobs.ImageJob, side: TrainerSide) -> None:
+    torch.set_flush_denormal(True)
+    model, batches = job.build(), list(job.batches(side.steps))
+    with wavelet.Wavelet(model, image_jobs.sgd(model), job.loss) as engine:
+        side.wait()
+        for batch in batches:
+            side.stepped(engine.step(batch).loss, engine)
+
+
 def check_without_training(runtime: Any, batch: Any) -> None:
     if hasattr(runtime, "check_without_training"):
         runtime.check_without_training(batch)
@@ -72,6 +84,8 @@ def train(side: dict[str, Any], case: str, run_steps: int) -> None:
     """The worker of one system."""
     if case in suite.JOBS:
         own_loop(case, TrainerSide.begin(side), run_steps)
+    elif case in IMAGE_JOBS:
+        on_images(IMAGE_JOBS[case], TrainerSide.begin(side))
     elif case == BUDGET:
         own_loop("distilbert", TrainerSide.begin(side), run_steps, batch_size=320, budget="1.3GiB")
     else:
@@ -90,9 +104,15 @@ def summary_of(reports: list[Any], per_round: int, *, is_job: bool, charges: boo
     return {"steps": steps, "check_share": per_step / statistics.fmean(steps), "peak_bytes": last_report["peak_bytes"]}
 
 
+def steps_per_round(case: str) -> int:
+    if case in IMAGE_JOBS:
+        return FIRST_STEPS  # so that the first turn, which is no round, has both audits
+    return suite.JOBS[case].steps if case in suite.JOBS else CASES[case][2]
+
+
 def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, *, charges: bool) -> dict[str, Any]:
     is_job = case in suite.JOBS
-    per_round = suite.JOBS[case].steps if is_job else CASES[case][2]
+    per_round = steps_per_round(case)
     run_steps = RUN_STEPS if charges else 0
     reports = run_sides(train, sources, data, rounds + 1 + is_job, per_round, case=case, run_steps=run_steps)
     before, now = (summary_of(reports[name], per_round, is_job=is_job, charges=charges) for name in ("before", "now"))
@@ -106,7 +126,7 @@ def measure(case: str, sources: dict[str, str | None], data: Path, rounds: int, 
 
 def measure_start(case: str, sources: dict[str, str | None], data: Path, rounds: int) -> dict[str, list[float]]:
     """Return each system's seconds for the first two steps. Each round has new processes."""
-    turns = 1 if case in CASES else 2  # the last turn of `own_loop` trains nothing
+    turns = 1 if case in (*CASES, *IMAGE_JOBS) else 2  # the last turn of `own_loop` trains nothing
     seconds: dict[str, list[float]] = {name: [] for name in sources}
     for number in range(rounds):
         in_turn = dict(reversed(sources.items())) if number % 2 else sources
@@ -171,7 +191,7 @@ def main() -> None:
     parser.add_argument("commit")
     parser.add_argument("data", type=Path)
     parser.add_argument(
-        "--cases", nargs="+", choices=[*suite.JOBS, *CASES, BUDGET], default=[*suite.IN_MEAN, *TRAINERS]
+        "--cases", nargs="+", choices=[*suite.JOBS, *CASES, *IMAGE_JOBS, BUDGET], default=[*suite.IN_MEAN, *TRAINERS]
     )
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--json", type=Path, help="by default results.json or start.json beside this script")
