@@ -9,6 +9,7 @@ from torch.utils import checkpoint
 import wavelet
 from tests.support.texts import Text, assert_plain, next_token, texts
 from tests.support.torch_versions import IS_OLDEST
+from tests.waves.kernels.convolutional.networks import Network, assert_trains_plainly
 from wavelet._utils._torch import interception, self_tests, tensors
 from wavelet._utils._torch.patches import Patch, wrap_attribute
 from wavelet.tools.cli import diagnoses
@@ -71,6 +72,21 @@ def test_a_feature_stays_off_if_its_interface_has_changed(change, purpose, path,
     assert found["microbatches"].status == ("missing" if path == "whole" else "good")
 
 
+@pytest.mark.parametrize(
+    ("owner", "name", "changed", "purpose"),
+    [
+        (torch._C, "ScriptFunction", type("Unused", (), {"__call__": None}), "notice calls of TorchScript"),
+        (torch.Tensor, "_use_count", lambda _: 1, "see which activations a forward keeps"),
+    ],
+)
+def test_channels_last_stays_off_if_its_interface_has_changed(owner, name, changed, purpose, monkeypatch):
+    assert self_tests._sees_held_tensors()  # which measures the real torch, once for all tests
+    monkeypatch.setattr(owner, name, changed)
+    schedule = assert_trains_plainly(Network())
+    assert not schedule.rewritten
+    assert f"channels-last is off because {VERSION} {purpose}" in schedule.reason
+
+
 def test_asynchronous_waves_are_refused_if_a_recomputation_would_go_unnoticed(monkeypatch):
     monkeypatch.setattr(checkpoint.CheckpointFunction, "backward", staticmethod(lambda _, slope: (None, None, slope)))
     model = Text()
@@ -81,7 +97,9 @@ def test_asynchronous_waves_are_refused_if_a_recomputation_would_go_unnoticed(mo
 def test_this_torch_passes_under_any_modes_and_keeps_its_random_state():
     state = torch.get_rng_state()
     with torch.inference_mode(), torch.autocast("cpu"), torch.device("meta"), torch.compiler.set_stance("force_eager"):
-        assert self_tests.obstacle(self_tests.FAST_PATH + self_tests.ASYNCHRONOUS_WAVES) == ""
+        assert (
+            self_tests.obstacle(self_tests.FAST_PATH + self_tests.CHANNELS_LAST + self_tests.ASYNCHRONOUS_WAVES) == ""
+        )
         assert bool(self_tests.obstacle(self_tests.SECOND_WAVE)) == IS_OLDEST
     assert torch.equal(torch.get_rng_state(), state)
 

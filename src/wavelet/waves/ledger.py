@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from wavelet.devices.host import Alarms
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused
+from wavelet.waves.uncounted_writes import UncountedWrites
 
 TOKENS = Feature.TOKENS
 """Skipping as such. The next six parts need it."""
@@ -74,6 +75,8 @@ class Ledger:
         padding_uses: the names of the uses of padding that an audit must have seen, by the name of that padding.
         read_paddings: the names of those paddings that the loss has been found to read.
         wrong_results: in an audit, the name and the error of each kernel's first result that differs from torch's.
+        is_in_our_layout: whether the running operator has images whose layout is not the plain loop's.
+        uncounted_writes: to the activations that kernels rely on.
         failure: why the result cannot be used, if it cannot. Its feature is the part to do without.
         alarms: the failures that tensors show. Those on a GPU count once they are read, before the last `verify`.
     """
@@ -107,6 +110,8 @@ class Ledger:
         self.padding_uses: dict[str, set[str]] = {}
         self.read_paddings: set[str] = set()
         self.wrong_results: dict[Feature, tuple[str, float]] = {}
+        self.is_in_our_layout = False
+        self.uncounted_writes = UncountedWrites()
         self.failure: Refusal | None = None
         self.alarms = Alarms()
 
@@ -175,6 +180,10 @@ class Ledger:
         """Record those of a forward."""
         for padding, uses in by_padding.items():
             self.padding_uses.setdefault(padding, set()).update(uses)
+
+    def note_layout(self, *, is_ours: bool) -> None:
+        """Record that an operator on images in our layout begins or ends."""
+        self.is_in_our_layout = is_ours
 
     def note_wrong_result(self, kernel: Feature, name: str, error: float) -> None:
         """Record one that fails the audit."""

@@ -8,6 +8,7 @@ ALGORITHMS = "devices/convolutional/algorithms.py"
 TESTS = "tests/waves/kernels/convolutional/test_operators.py"
 FUSED = f"{TESTS}::test_only_what_is_unchanged_becomes_one_node"
 NOTICED = f"{TESTS}::test_a_forward_that_would_notice_them_runs_in_torch"
+EARLY = f"{TESTS}::test_a_hook_or_a_write_before_a_fusion_only_prevents_that"
 KERNEL_TESTS = "tests/devices/test_convolutional.py"
 WRONG = "tests/waves/kernels/test_own_results.py::test_a_wrong_kernel_is_named_and_costs_only_its_feature"
 
@@ -28,6 +29,33 @@ MUTANTS = [
         f"{FUSED}[a residual without an activation]",
     ),
     Mutant("images-direct-access", OPERATORS, "self._ledger.note(Code.HOOK", "(Code.HOOK", f"{NOTICED}[a hook]"),
+    Mutant("images-hooked-node", OPERATORS, "if shows_fused_node or ", "if ", f"{NOTICED}[a hook on the node]"),
+    Mutant(
+        "images-hooked-summand",
+        OPERATORS,
+        "if total is not normalized:",
+        "if False:",
+        f"{NOTICED}[a hook behind a sum]",
+    ),
+    Mutant(
+        "images-early-hook",
+        OPERATORS,
+        "self._origins.clear()\n        shows",
+        "shows",
+        f"{EARLY}[with_an_early_hook-the user's]",
+    ),
+    Mutant(
+        "images-early-write",
+        OPERATORS,
+        "self._origins.clear()\n        self._ledger",
+        "self._ledger",
+        f"{EARLY}[rounded_through_data-the user's]",
+    ),
+    Mutant("images-written-activation", OPERATORS, "(_FEATURE, output)", "(_FEATURE)", f"{NOTICED}[data]"),
+    Mutant("images-assigned-values", OPERATORS, "(_FEATURE, values)", "(_FEATURE)", f"{NOTICED}[assigned data]"),
+    Mutant(
+        "images-written-input", OPERATORS, "(_FEATURE, images, ", "(_FEATURE, ", f"{NOTICED}[data behind a convolution]"
+    ),
     Mutant(
         "images-own-gradient",
         OPERATORS,

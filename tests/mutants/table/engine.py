@@ -11,9 +11,8 @@ CORRECTION = "engine/synchronous/ranks/correction.py"
 RECOVERY = "engine/synchronous/attempts/recovery.py"
 SHARES = "engine/synchronous/attempts/shares.py"
 VERIFIER = "engine/synchronous/attempts/attempt_verifier.py"
-CHANNELS = "waves/kernels/channels_last.py"
 
-CHANNELS_LAST_TESTS = "tests/waves/kernels/test_channels_last.py"
+
 ENGINE_GUARDS = "tests/engine/synchronous/choosing/test_guards.py"
 FAULTS_TESTS = "tests/engine/synchronous/attempts/test_own_faults.py"
 RECHECK_GUARDS = "tests/waves/microbatches/test_recheck_guards.py"
@@ -122,13 +121,6 @@ MUTANTS = [
         "self._model.batch_norm() is None",
         "True",
         f"{SKIPPING_GUARDS}::test_batch_norm_keeps_all_tokens_even_before_it_is_used",
-    ),
-    Mutant(
-        "fast-paths-forward-hooks",
-        CHANNELS,
-        " and not any(map(has_forward_hooks, modules))",
-        "",
-        f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[a hook]",
     ),
     Mutant(
         "gradient-shared-casts",

@@ -7,7 +7,7 @@ LUCKY_MATCHES = "tests/waves/microbatches/test_lucky_matches.py"
 READS_TESTS = "tests/waves/skipping/test_reads.py"
 NO_TRACE = "tests/waves/skipping/test_no_trace.py"
 BUDGET_KEPT = "tests/engine/synchronous/budget/test_kept.py"
-CHANNELS_TESTS = "tests/waves/kernels/test_channels_last.py"
+
 
 MUTANTS = [
     Mutant(
@@ -268,26 +268,5 @@ MUTANTS = [
         "clear_cached_weights()  # a backward",
         "pass  # a backward",
         f"{NO_TRACE}::test_cached_parametrizations_do_not_outlive_an_abandoned_attempt",
-    ),
-    Mutant(
-        "channels-one-image",
-        "waves/kernels/channels_last.py",
-        "if outputs.grad_fn is not None:",
-        "if False:",
-        f"{CHANNELS_TESTS}::test_a_backward_gets_its_usual_layout[instance norm of one image]",
-    ),
-    Mutant(
-        "channels-custom-backward",
-        "engine/synchronous/features/rewritten.py",
-        "protect_custom_backwards(forward.loss, self.ledger)",
-        "pass",
-        f"{CHANNELS_TESTS}::test_a_backward_gets_its_usual_layout[a custom backward that views its gradient]",
-    ),
-    Mutant(
-        "channels-recomputed-backward",
-        "waves/skipping/mode.py",
-        "protect_custom_backwards(outputs, self.ledger)",
-        "pass",
-        f"{CHANNELS_TESTS}::test_a_backward_gets_its_usual_layout[that in a reentrant checkpoint]",
     ),
 ]

@@ -13,11 +13,10 @@ LAYOUTS = "waves/batch/layouts.py"
 FUSED = "waves/skipping/fused.py"
 HEADS = "waves/skipping/heads.py"
 DROPOUT = "waves/kernels/dropout.py"
-CHANNELS = "waves/kernels/channels_last.py"
 MIRROR = "waves/skipping/mirror.py"
 TENSORS = "_utils/_torch/tensors.py"
 
-CHANNELS_LAST_TESTS = "tests/waves/kernels/test_channels_last.py"
+
 GPU_TESTS = "tests/engine/synchronous/test_gpu.py"
 OPERATOR_GUARDS = "tests/waves/skipping/test_operator_guards.py"
 OUTSIDE_CODE_TESTS = "tests/waves/skipping/test_outside_code.py"
@@ -90,13 +89,6 @@ MUTANTS = [
         "self.mark(output, Descent(layout.unshared or layout, placement))",
         "self.mark(output, Descent(layout, placement))",
         f"{PREFIX_GUARDS}::test_samples_that_begin_to_differ_get_their_own_gradient[custom function]",
-    ),
-    Mutant(
-        "mode-custom-function-on-images",
-        MODE,
-        "tuple(map(kernel.as_plain, args))",
-        "args",
-        f"{SKIPPING_GUARDS}::test_a_custom_function_gets_images_in_the_layout_of_the_plain_loop",
     ),
     Mutant(
         "mode-deferring-under-hooks",
@@ -454,20 +446,6 @@ MUTANTS = [
         "any(others.values())",
         "False",
         f"{OPERATOR_GUARDS}::test_attention_with_grouped_queries_is_left_to_torch",
-    ),
-    Mutant(
-        "channels-written-reshape",
-        CHANNELS,
-        "self._ledger.note(\n",
-        "(\n",
-        f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[written through a view]",
-    ),
-    Mutant(
-        "channels-raw-memory",
-        CHANNELS,
-        'self._ledger.note(Code.HIDDEN_CODE, "the forward reads the memory of a',
-        '(Code.HIDDEN_CODE, "the forward reads the memory of a',
-        f"{CHANNELS_LAST_TESTS}::test_the_results_are_the_plain_loops[strides]",
     ),
     Mutant(
         "mirror-stale-copy",

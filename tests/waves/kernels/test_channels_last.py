@@ -44,12 +44,12 @@ CASES = {
     "a view": (lambda maps: maps.view(len(maps), -1), {}, True),
     "turned off": (lambda maps: maps.flatten(1), {"channels_last": False}, False),
     "one wave": (lambda maps: maps.flatten(1), {"waves": 1}, False),
-    "a hook": (lambda maps: maps.flatten(1), {}, False),
-    "written through a view": (written_through_a_view, {}, False),
-    "written as a copy": (written_as_a_copy, {}, False),
+    "a hook": (lambda maps: maps.flatten(1), {}, True),
+    "written through a view": (written_through_a_view, {}, True),
+    "written as a copy": (written_as_a_copy, {}, True),
     "a backward of its own": (with_own_backward, {}, False),
     "narrow": (lambda maps: maps.flatten(1), {}, False),
-    "strides": (lambda maps: maps.as_strided((len(maps), 64), (64, 1)), {}, False),
+    "strides": (lambda maps: maps.as_strided((len(maps), 64), (64, 1)), {}, True),
 }
 
 

@@ -16,6 +16,7 @@ from wavelet._utils._torch.patches import Patch, wrap_attribute
 from wavelet._utils.blame import delegate
 
 without_modes = torch._C.DisableTorchFunction
+outside_transforms = torch._C._DisableFuncTorch
 saved_tensor_hooks: Callable[[], Any] = partial(torch._C._autograd._top_saved_tensors_default_hooks, True)
 """Returns the innermost hooks of this thread, or None."""
 
@@ -76,6 +77,16 @@ def is_in_checkpoint() -> bool:
     """Whether this thread runs a block that is checkpointed with ``use_reentrant=False``."""
     hooks = saved_tensor_hooks()
     return hooks is not None and getattr(hooks[0], "__module__", None) == "torch.utils.checkpoint"
+
+
+def has_users_saved_tensor_hooks() -> bool:
+    """Whether code other than torch's checkpointing gets the tensors that this thread's operators save."""
+    return saved_tensor_hooks() is not None and not is_in_checkpoint()
+
+
+def has_forward_derivatives() -> bool:
+    """Whether tensors may carry the tangents of ``torch.autograd.forward_ad``."""
+    return forward_ad._current_level >= 0
 
 
 def is_out_of_reach() -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -46,6 +46,11 @@ def buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
 def parameter_table(module: nn.Module) -> dict[str, nn.Parameter | None]:
     """Return the dict that holds the module's own parameters."""
     return module._parameters
+
+
+def own_parameter(module: nn.Module, name: str) -> nn.Parameter | None:
+    """Return one of them, or None. The table of a TorchScript module has no ``get``."""
+    return module._parameters[name] if name in module._parameters else None  # noqa: SIM401
 
 
 def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
@@ -90,3 +95,19 @@ _PATCH = Patch("module calls", _install)
 def has_backward_hooks(module: nn.Module) -> bool:
     """Return whether a hook runs before or after the module's backward."""
     return bool(module._backward_hooks or module._backward_pre_hooks)
+
+
+def has_node_hooks(module: nn.Module) -> bool:
+    """Return whether it has hooks of the older ``register_backward_hook``, which see the last node of its forward."""
+    return bool(module._backward_hooks) and not module._is_full_backward_hook
+
+
+@contextmanager
+def without_backward_hooks(modules: Iterable[nn.Module]) -> Iterator[None]:
+    """Take those off the modules for a while."""
+    with ExitStack() as stack:
+        for module in filter(has_backward_hooks, modules):
+            for table in (module._backward_hooks, module._backward_pre_hooks):
+                stack.callback(table.update, dict(table))
+                table.clear()
+        yield

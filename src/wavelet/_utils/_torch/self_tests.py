@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import warnings
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -23,7 +24,9 @@ from wavelet._utils._torch.compiler import noticing_compiled_calls
 from wavelet._utils._torch.interception import intercepting, is_out_of_reach, saved_tensor_hooks, without_modes
 from wavelet._utils._torch.modules import watching_modules
 from wavelet._utils._torch.recomputation import guarding_recomputation
+from wavelet._utils._torch.references import held_by_python
 from wavelet._utils._torch.replays import noticing_replays
+from wavelet._utils._torch.scripts import noticing_scripts
 from wavelet._utils._torch.tensors import noticing_resizes, storage_id, wrapper_of
 
 
@@ -190,6 +193,22 @@ def _sees_collectives() -> bool:
     return bool(calls)
 
 
+def _sees_scripts() -> bool:
+    calls: list[Any] = []
+    script = torch.jit.CompilationUnit("def same(number: int):\n    return number\n")
+    with noticing_scripts(calls.append):
+        script.same(3)
+    return calls == [(3,)]
+
+
+def _sees_held_tensors() -> bool:
+    """A product saves both factors, of which Python keeps one."""
+    factors = [_three().clone(), _three().clone()]
+    references = list(map(weakref.ref, factors))
+    _product = factors[0] * factors.pop()
+    return list(map(id, held_by_python(references))) == [id(factors[0])]
+
+
 def _sees_saved_tensor_hooks() -> bool:
     three = _three()
     plain = torch.mul(three, three).grad_fn
@@ -223,6 +242,10 @@ FAST_PATH = (
     Interface("intercept activation checkpointing", _sees_checkpointed_blocks),
     Interface("notice calls of compiled functions", _sees_compiled_calls),
     Interface("keep extensions from reading a tensor that is not computed yet", _guards_deferred_memory),
+)
+CHANNELS_LAST = (
+    Interface("notice calls of TorchScript", _sees_scripts),
+    Interface("see which activations a forward keeps", _sees_held_tensors),
 )
 SECOND_WAVE = (Interface("see whether a backward recomputes activations", _sees_saved_tensor_hooks),)
 ASYNCHRONOUS_WAVES = (Interface("notice when a recomputation begins", _sees_recomputation_begin),)

@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.autograd import has_gradient_hooks
-from wavelet._utils._torch.modules import BatchNorm, has_backward_hooks
+from wavelet._utils._torch.modules import BatchNorm, has_backward_hooks, has_forward_hooks, has_node_hooks
 from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_ddp
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
@@ -28,6 +28,7 @@ from wavelet.waves.compiling import are_any_compiled, compiled_forward
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.refusal import Code, NeedForOneCall, Refusal
 
+_BACKWARD_HOOK = Refusal(Code.HOOK, "a module has a backward hook, which expects the whole batch")
 _MOSTLY_FROZEN = 0.25
 """With less than this part of the weights trained, their gradients are too little work to keep a wave busy."""
 _COPIES_IF_TRAINED = 4
@@ -179,8 +180,18 @@ class Model:
         if any(map(has_gradient_hooks, self.parameters)):
             return Refusal(Code.HOOK, "a parameter has a gradient hook, which expects the whole gradient")
         if any(map(has_backward_hooks, self.modules)):
-            return Refusal(Code.HOOK, "a module has a backward hook, which expects the whole batch")
+            return _BACKWARD_HOOK
         return None
+
+    def has_only_detachable_hooks(self) -> bool:
+        """Whether only backward hooks of modules need the plain backward, and an audit can run without them.
+
+        One beside a forward hook may count on a backward for each forward, as those for per-sample gradients do.
+        """
+        if self.needs_plain_backward() is not _BACKWARD_HOOK:
+            return False
+        hooked = filter(has_backward_hooks, self.modules)
+        return not any(has_forward_hooks(module) or has_node_hooks(module) for module in hooked)
 
     def batch_norm(self) -> Refusal | None:
         """Return a refusal that names a BatchNorm layer in training mode, if there is one."""

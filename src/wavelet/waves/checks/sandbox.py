@@ -8,6 +8,7 @@ The sandbox is a dispatch mode, so it sees each operator before that runs. Its r
 3. Dropout is off, but the modules stay in training mode, so what a loss does only in training is checked too.
 4. A refusal is raised again at the end, since the loss function may catch the exception.
 5. A processor without 16-bit units may multiply in float32, which rounds alike in a tenth of the time.
+6. BatchNorm's backward gets no strides that torch would misread, so that a right kernel does not differ from it.
 
 For example, ``self.queue[:8] = keys`` dispatches ``copy_`` on a view of a buffer. Its storage was not allocated here,
 so its eight rows are saved and later restored, and the check fails with "the forward writes to 'queue'".
@@ -215,6 +216,8 @@ class Sandbox(EagerDispatchMode):
         for name in _dropout_rates_in(operator, arguments):
             self.has_dropout = True
             arguments[name] = 0.0
+        if operator.name == "native_batch_norm_backward":
+            arguments |= {name: _with_telling_strides(arguments[name]) for name in ("grad_out", "input")}
         positional = list(arguments.values())[: len(args)]
         if self._widens and can_be_widened(operator.name, args):
             result = delegate(run_widened, func, args, kwargs)
@@ -387,6 +390,12 @@ def _updates_running_statistics(operator: _Operator, arguments: dict[str, Any]) 
     if "batch_norm" not in operator.name or arguments.get("running_mean") is None:
         return False
     return bool(arguments.get("training", "with_update" in operator.name))
+
+
+def _with_telling_strides(images: Tensor) -> Tensor:
+    """On a CPU, torch may take channels-last images with an unusual stride for a size of one for contiguous ones."""
+    may_be_misread = images.is_cpu and 1 in images.shape and not images.is_contiguous()
+    return images.contiguous() if may_be_misread else images
 
 
 def _is_in_fsdp() -> bool:

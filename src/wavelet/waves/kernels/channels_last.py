@@ -1,12 +1,23 @@
 """Convolutions on channels-last activations, which spares the CPU's kernels two reorderings each.
 
-The weights keep their layout. Other operators give the same values in any layout up to rounding, but a reshape may copy
-where it would have made a view, or the other way round. That shows only if one of the two is written afterwards.
+No code meets that layout unless it is known to be safe with it:
+
+1. A large convolution or normalization converts a copy of its input. Its result is *private*: it has our layout,
+   and not the plain loop's.
+2. The result of a safe operator on private images is private too. `layout/safe.py` lists those.
+3. Before any other code gets a private tensor, that is restored: its memory is replaced by a copy with the usual
+   strides. So is each one that is still held where a checkpointed block begins or ends, and where the forward ends.
+4. Gradients get the usual strides where they leave the nodes of safe operators.
+5. A C++ extension or another thread may get a private tensor unseen. If the graph shows that, the batch is repeated.
+
+For example, in ``conv(conv(x).relu().flip(3))`` the ReLU's result is restored for ``flip``, and the outer convolution
+converts its input again. Weights keep their layout, and images that the user has made channels-last are not private.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -14,32 +25,29 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from wavelet._utils._torch.modules import has_forward_hooks
-from wavelet._utils._torch.tensors import base_of, version_of
+from wavelet._utils._torch import self_tests
+from wavelet._utils._torch.autograd import next_node_number
+from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks
+from wavelet._utils._torch.scripts import noticing_scripts
 from wavelet._utils.blame import delegate
 from wavelet.waves.batch import cost
-from wavelet.waves.kernels.interface import Handler, Kernel, give_plain_gradients
+from wavelet.waves.graph import Graph
+from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.kernels.layout.nodes import Gradients, PrivateNodes
+from wavelet.waves.kernels.layout.safe import COMBINING, SUMS, is_safe_call
+from wavelet.waves.kernels.layout.strides import has_usual_order, is_channels_last, with_usual_strides
+from wavelet.waves.kernels.layout.tensors import PrivateTensors
 from wavelet.waves.kernels.own_results import OwnResults
 from wavelet.waves.ledger import CHANNELS_LAST, Ledger
-from wavelet.waves.refusal import Code
+from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 
-_RESHAPES = (Tensor.view, Tensor.view_as, Tensor.reshape, Tensor.reshape_as, Tensor.flatten, Tensor.ravel)
-_COPIES = (torch.reshape, torch.flatten, torch.ravel, Tensor.contiguous)
-_RAW = (Tensor.as_strided, torch.as_strided, Tensor.data_ptr, Tensor.untyped_storage, Tensor.numpy, Tensor.resize_)
-"""These expose the order of the elements in memory."""
-_NORMS = (F.instance_norm, F.batch_norm, F.group_norm, torch.instance_norm, torch.batch_norm, torch.group_norm)
-_DRAWS = (
-    *(torch.rand_like, torch.randn_like, torch.randint_like, torch.bernoulli, Tensor.bernoulli, torch.normal),
-    *(torch.poisson, F.dropout, F.alpha_dropout, F.rrelu, F.gumbel_softmax),
-    *(getattr(Tensor, f"{name}_") for name in ("normal", "uniform", "bernoulli", "exponential", "random")),
-)
-"""These draw their random numbers in the order of memory."""
-_SUMS = (
-    *(torch.conv2d, torch.conv_transpose2d, *_NORMS, F.avg_pool2d, F.adaptive_avg_pool2d, F.interpolate),
-    *(getattr(owner, name) for owner in (torch, Tensor) for name in ("mean", "sum", "var", "std")),
-)
-"""Their rounding depends on the layout. For any other such operator, an audit measures what rounding can explain."""
-_RESHAPE_FOR_VIEW: dict[Any, Any] = {Tensor.view: Tensor.reshape, Tensor.view_as: Tensor.reshape_as}
+GET_NODE = Tensor.grad_fn.__get__  # type: ignore[union-attr]
+GRADIENT_ACCESS = frozenset({Tensor.register_hook, Tensor.retain_grad, GET_NODE})
+"""The ways in which a forward can arrange to see the gradient of an activation."""
+_CONVERTING = frozenset({torch.conv2d, F.batch_norm, F.group_norm})
+_SETTINGS = frozenset({int, float, bool, str, type(None)})
+"""The types of most arguments. ``isinstance`` is slow to find that a value is no tensor."""
 _MIN_WORK = 100
 """The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
 MIN_CHANNELS = 32
@@ -47,138 +55,169 @@ MIN_CHANNELS = 32
 
 
 class ChannelsLast(Kernel):
-    """Handles the operators for which the layout matters, in one forward."""
+    """Keeps the layout of one forward. Unlike other kernels it sees every operator, through `call`."""
 
     feature = CHANNELS_LAST
     option = "channels_last"
+    interfaces = self_tests.CHANNELS_LAST
     runs_beside_skipping = False  # the check for skipping would fail for its coarser rounding
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)
-        self._reshaped: list[tuple[Tensor, int]] = []  # both sides of each reshape, with their versions then
+        self._nodes = PrivateNodes()
+        self._private = PrivateTensors(self._nodes, ledger.uncounted_writes)
 
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
-        """One convolution alone would not pay for its conversions, and a hook would see the other strides."""
+        """One convolution alone would not pay for its conversions."""
         wide = [module for module in modules if isinstance(module, nn.Conv2d) and module.out_channels >= MIN_CHANNELS]
-        return len(wide) > 1 and not any(map(has_forward_hooks, modules))
+        return len(wide) > 1
 
-    @staticmethod
-    def as_plain(value: Any) -> Any:
-        """Return a channels-last tensor in the usual layout, and anything else as it is."""
-        is_image = type(value) is Tensor and value.layout == torch.strided and value.dim() == 4 and not value.is_nested
-        return value.contiguous() if is_image and value.stride(1) == 1 else value
+    def call(self, run: Handler, func: Any, args: Any, kwargs: Any, *, is_in_reach: bool) -> Any:
+        """Prepare the operands of any operator, and ``run`` it. Only code that ``is_in_reach`` gets our layout."""
+        operands = _tensors_in((*args, *kwargs.values()))
+        public = self._private.others_among(operands)
+        may_have_layout = len(public) < len(operands) or func in _CONVERTING
+        if may_have_layout and is_in_reach and args and _is_safe(func, kwargs, public):
+            first_node = next_node_number()
+            if func in _CONVERTING and self._gains_from_conversion(func, operands):
+                args = self._converted(args[0]), *args[1:]
+            if func in COMBINING or args[0] in self._private:
+                return self._run_privately(partial(run, func, args, kwargs), first_node)
+        self._private.restore(operands)
+        self._before_other_operator(func, operands)
+        return run(func, args, kwargs)
+
+    def restore(self, arguments: Iterable[Any]) -> None:
+        """Prepare the arguments of a call whose operators may be hidden."""
+        self._private.restore(_tensors_in(arguments))
 
     def handlers(self) -> dict[Any, Handler]:
+        """These get the safe operators that no faster kernel has taken."""
         handlers: dict[Any, Handler] = {
-            torch.conv2d: self._convolution,
-            **dict.fromkeys(_NORMS, self._normalization),
-            **dict.fromkeys((*_RESHAPES, *_COPIES), self._reshape),
-            **dict.fromkeys(_DRAWS, self._draw),
-            **dict.fromkeys(_RAW, self._refuse_raw_access),
+            F.batch_norm: self._normalization,
+            F.group_norm: self._normalization,
+            F.dropout: self._dropout,
         }
-        if audit := OwnResults.in_audit(self._ledger, CHANNELS_LAST):
-            handlers |= {func: partial(self._compared, audit, handlers.get(func)) for func in _SUMS}
+        if self._ledger.stand_ins is not None:
+            handlers |= {func: partial(self._compared, handlers.get(func)) for func in SUMS}
         return handlers
 
-    def finish(self) -> None:
-        """End the forward, and fail if a write may have shown whether a reshape has copied."""
-        if any(version_of(tensor) != version for tensor, version in self._reshaped):
-            self._ledger.note(
-                Code.WRITES_IN_PLACE, "the forward writes to a tensor that it has reshaped", CHANNELS_LAST
-            )
-        self._reshaped.clear()
+    def replacing_modules(self, is_in_reach: Callable[[], bool]) -> AbstractContextManager[Any]:
+        return noticing_scripts(self.restore)
+
+    def release(self, *, is_in_block: bool) -> None:
+        self._private.restore_held(is_in_block=is_in_block)
+
+    def before_backward(self, graph: Callable[[], Graph]) -> None:
+        if name := self._nodes.unseen_reader(graph()):
+            text = f"the forward passes an activation to code that Wavelet cannot see ({name})"
+            self._ledger.stop(Code.HIDDEN_CODE, text, CHANNELS_LAST)
+        self._nodes.enclose(graph())
+
+    def _run_privately(self, run: Callable[[], Any], first_node: int) -> Any:
+        self._ledger.note_layout(is_ours=True)
+        try:
+            result = run()
+        finally:
+            self._ledger.note_layout(is_ours=False)
+        if result is NotImplemented:  # Python goes on to ask the other operand
+            return result
+        self._nodes.add(first_node, result)
+        self._private.add(result)
+        if result.dim() != 4 or not result.is_cpu:
+            self._private.restore([result])
+        return result
+
+    def _gains_from_conversion(self, func: Any, operands: list[Tensor]) -> bool:
+        images = operands[0]
+        if images.dim() != 4 or is_channels_last(images) or images.dtype != torch.float32 or not images.numel():
+            return False
+        if func is torch.conv2d:
+            weight_shape = operands[1].shape
+        elif Feature.FAST_CONVOLUTIONS in self._ledger.parts:
+            # A normalization gets its kernel, for a conversion that a convolution like this would make next anyway.
+            weight_shape = torch.Size((images.size(1), images.size(1), 3, 3))
+        else:
+            return False
+        num_pixels = images.numel() // images.size(1)
+        work = 2 * num_pixels * weight_shape.numel()  # a multiplication and an addition for each pixel and weight
+        return len(weight_shape) == 4 and weight_shape[0] >= MIN_CHANNELS and work >= _MIN_WORK * cost.MIN_WORK
+
+    def _converted(self, images: Tensor) -> Tensor:
+        self._ledger.used.add(CHANNELS_LAST)
+        self._ledger.uncounted_writes.rely_on(CHANNELS_LAST, images)  # the backward reads the copy
+        converted = images.clone(memory_format=torch.channels_last)
+        self._private.add(converted)
+        return converted
+
+    def _before_other_operator(self, func: Any, operands: list[Tensor]) -> None:
+        """Handle those that reach beyond their operands, into the backward."""
+        if func in UNCOUNTED_ACCESS:
+            self._ledger.uncounted_writes.watch(func, operands[0])
+        elif func in GRADIENT_ACCESS:
+            self._nodes.note_hook(operands[0], is_on_node=func == GET_NODE)
+        elif func is torch.autograd.grad and any(node in self._nodes for node in Graph(*operands).nodes):
+            # Neither second derivatives nor the gradients of only some operands are known to be safe.
+            self._ledger.stop(Code.OWN_BACKWARD, "the loss function takes a gradient of its own", CHANNELS_LAST)
 
     def _normalization(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Give the normalization of one image its gradient in the usual layout.
+        """Avoid two faults of torch's backwards.
 
-        A view of one image's channels-last gradient has strides that fit both layouts, which torch's kernels misread.
+        That of GroupNorm crashes on channels-last images that need no gradient. That of BatchNorm misreads images or a
+        gradient with an unusual stride for a size of one.
         """
-        if len(args[0]) != 1 and args[0].dim() > 3:
+        images = args[0]
+        if images not in self._private:
             return None
-        outputs = func(*args, **kwargs)
-        if outputs.grad_fn is not None:
-            give_plain_gradients(outputs.grad_fn, [type(self)], self._ledger)
-        return outputs
+        may_crash = func is F.group_norm and torch.is_grad_enabled() and not images.requires_grad
+        if may_crash or not is_channels_last(images):
+            self._private.restore([images])
+        result = delegate(func, *args, **kwargs)
+        if 1 in images.shape and result.grad_fn is not None:
+            result.grad_fn.register_prehook(_all_with_usual_strides)
+        return result
 
-    def _convolution(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Convert the input of a large convolution. Its output is then channels-last too, and so are the later ones."""
-        if len(args) < 2:
-            return None
-        images = converted(self._ledger, *args[:2])
-        return None if images is args[0] else func(images, *args[1:], **kwargs)
+    def _dropout(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Unlike the fast dropout, torch's draws its mask in the order of memory."""
+        self._private.restore(args)
 
-    def _compared(self, audit: OwnResults, handler: Handler | None, func: Any, args: Any, kwargs: Any) -> Any:
+    def _compared(self, handler: Handler | None, func: Any, args: Any, kwargs: Any) -> Any:
         """In an audit, give an operator that adds in another order the values that it has in the usual layout."""
-        result = None if handler is None else handler(func, args, kwargs)
-        if result is None and self._may_have_other_strides(args[0]):
-            result = delegate(func, *args, **kwargs)
+        audit = OwnResults.in_audit(self._ledger, CHANNELS_LAST)
+        if audit is None or args[0] not in self._private:
+            return None
+        result = delegate(func, *args, **kwargs) if handler is None else handler(func, args, kwargs)
 
         def in_torch(*operands: Any) -> Any:
             return func(*operands[: len(args)], **dict(zip(kwargs, operands[len(args) :], strict=True)))
 
-        if type(result) is Tensor and result.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
+        if result.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
             audit.replace(f"result of {func.__name__}", result, in_torch, *args, *kwargs.values())
         return result
 
-    def _draw(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Give each element the random number that it gets in the usual layout."""
-        values = args[0]
-        if not self._may_have_other_strides(values) or (plain := self.as_plain(values)) is values:
-            return None
-        version = version_of(plain)
-        result = delegate(func, plain, *args[1:], **kwargs)
-        if version_of(plain) != version:
-            values.copy_(plain)
-        return values if result is plain else result
 
-    def _reshape(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Reshape an activation, with a copy if its new strides allow no view, and watch both sides for writes."""
-        if not self._may_have_other_strides(args[0]):
-            return None
-        try:
-            result = func(*args, **kwargs)
-        except RuntimeError:
-            if func not in _RESHAPE_FOR_VIEW:
-                raise
-            result = _RESHAPE_FOR_VIEW[func](*args, **kwargs)
-        for tensor in (args[0], result):
-            write_counter = tensor.detach()
-            write_counter.data = tensor.new_empty(0)  # it still shares the version, and holds no memory
-            self._reshaped.append((write_counter, version_of(tensor)))
-        return result
-
-    def _refuse_raw_access(self, func: Any, args: Any, kwargs: Any) -> None:
-        if self._may_have_other_strides(args[0]):
-            self._ledger.note(Code.HIDDEN_CODE, "the forward reads the memory of an activation directly", CHANNELS_LAST)
-
-    def _may_have_other_strides(self, value: Any) -> bool:
-        """Whether a value may lie in memory in another order than in the plain loop."""
-        if CHANNELS_LAST not in self._ledger.used:
-            return False
-        is_activation = type(value) is Tensor and value.is_floating_point() and value.layout == torch.strided
-        if not is_activation or value.dim() <= 2 or value.is_nested:
-            return False
-        is_pooled = value.shape[2:] == (1, 1) and base_of(value) is None  # one pixel lies alike in both layouts
-        return not is_pooled
+def _is_safe(func: Any, kwargs: dict[str, Any], public: list[Tensor]) -> bool:
+    """Whether a call shows our layout to no other code, and has a result with the usual strides in the plain loop."""
+    if has_users_saved_tensor_hooks() or has_forward_derivatives():
+        return False
+    return is_safe_call(func, kwargs) and all(map(has_usual_order, public))
 
 
-def is_channels_last(tensor: Tensor) -> bool:
-    """Whether a tensor has that layout without gaps, and has strides that the usual layout could not have."""
-    return tensor.is_contiguous(memory_format=torch.channels_last) and tensor.stride(1) == 1 and tensor.stride(2) > 1
+def _tensors_in(values: Iterable[Any]) -> list[Tensor]:
+    """This runs for every operator, so it does not use torch's slower pytrees."""
+    tensors = []
+    for value in values:
+        if type(value) in _SETTINGS:
+            continue
+        if isinstance(value, Tensor):
+            tensors.append(value)
+        elif isinstance(value, (tuple, list)):
+            tensors += _tensors_in(value)
+        elif isinstance(value, dict):
+            tensors += _tensors_in(value.values())
+    return tensors
 
 
-def converted(ledger: Ledger, images: Tensor, weight: Tensor) -> Tensor:
-    """Return a convolution's input as channels-last if that pays, and otherwise as it is."""
-    if CHANNELS_LAST not in ledger.parts or type(images) is not Tensor or images.dim() != 4 or not images.is_cpu:
-        return images
-    if len(weight) < MIN_CHANNELS or images.dtype != torch.float32 or not images.is_contiguous():
-        return images
-    if is_channels_last(images) or is_channels_last(weight):  # the plain loop has that layout too
-        return images
-    num_pixels = images[:, 0].numel()
-    work = 2 * num_pixels * weight.numel()  # a multiplication and an addition for each pixel and weight
-    if work < _MIN_WORK * cost.MIN_WORK:
-        return images
-    ledger.used.add(CHANNELS_LAST)
-    return images.to(memory_format=torch.channels_last)
+def _all_with_usual_strides(gradients: Gradients) -> Gradients:
+    return tuple(None if gradient is None else with_usual_strides(gradient) for gradient in gradients)

@@ -9,6 +9,8 @@ from typing import Any, ClassVar
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.self_tests import Interface
+from wavelet.waves.graph import Graph
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
@@ -25,6 +27,7 @@ class Kernel(ABC):
     Attributes:
         feature: names it in ``engine.schedule.rewritten`` and in refusals.
         option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
+        interfaces: the private ones of torch that it needs, beyond those of the whole fast path.
         runs_beside_skipping: whether it is also used in forwards that skip tokens.
         needs_16_bits: whether only a forward that computes in 16 bits can gain from it.
         added_operators: the class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
@@ -33,6 +36,7 @@ class Kernel(ABC):
 
     feature: ClassVar[Feature]
     option: ClassVar[str | None] = None
+    interfaces: ClassVar[tuple[Interface, ...]] = ()
     runs_beside_skipping: ClassVar[bool] = True
     needs_16_bits: ClassVar[bool] = False
     added_operators: ClassVar[frozenset[str]] = frozenset()
@@ -64,22 +68,12 @@ class Kernel(ABC):
     def finish(self) -> None:  # noqa: B027
         """End the forward."""
 
-    @staticmethod
-    def as_plain(value: Any) -> Any:
-        """Return a value as torch would have made it.
+    def release(self, *, is_in_block: bool) -> None:  # noqa: B027
+        """Let go of all tensors, so that the code that follows does not depend on what came before.
 
-        That is an output of the loss function, or what a custom autograd function gets in its forward or backward.
+        That is at each edge of a checkpointed block, and where the forward returns or raises. ``is_in_block`` says
+        whether the code that follows is checkpointed.
         """
-        return value
 
-
-def give_plain_gradients(node: Any, kernels: Sequence[type[Kernel]], ledger: Ledger) -> None:
-    """Make an autograd node get its gradients as it would without those of these kernels that the forward uses."""
-
-    def as_plain(gradients: tuple[Any, ...]) -> tuple[Any, ...]:
-        for kernel in kernels:
-            if kernel.feature in ledger.used:
-                gradients = tuple(map(kernel.as_plain, gradients))
-        return gradients
-
-    node.register_prehook(as_plain)
+    def before_backward(self, graph: Callable[[], Graph]) -> None:  # noqa: B027
+        """Prepare the graph of a forward that has used the kernel, or of a block with ``use_reentrant=True``."""

@@ -17,7 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from wavelet.waves.ledger import CHANNELS_LAST, Ledger
+from wavelet.waves.kernels.layout.strides import is_channels_last, with_usual_strides
+from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Feature
 
 TOLERANCE = 1e-4
@@ -30,11 +31,12 @@ Results = Sequence[Tensor | None]
 
 
 class OwnResults:
-    """Compares the results of one ``feature``, and notes a fault in the ledger."""
+    """Compares the results of one call of a ``feature``, and notes a fault in the ledger."""
 
     def __init__(self, ledger: Ledger, feature: Feature) -> None:
         self._ledger = ledger
         self._feature = feature
+        self._is_in_our_layout = ledger.is_in_our_layout
 
     @classmethod
     def in_audit(cls, ledger: Ledger, feature: Feature) -> OwnResults | None:
@@ -66,8 +68,8 @@ class OwnResults:
             return operand
         if operand.dim() == 1:
             return operand.clone()
-        was_converted = CHANNELS_LAST in self._ledger.used and operand.dim() == 4
-        return operand.to(memory_format=torch.contiguous_format) if was_converted else operand
+        is_users_layout = operand.dim() != 4 or (is_channels_last(operand) and not self._is_in_our_layout)
+        return operand if is_users_layout else with_usual_strides(operand)
 
 
 def _laid_out_like(found: Tensor | None, wanted: Tensor | None) -> Tensor | None:

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from wavelet._utils._torch.autograd import runs_unknown_code
-from wavelet.devices import tensors_in
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.activations import FusedGelu
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.convolutional.kernel import FastConvolutions
-from wavelet.waves.kernels.interface import Kernel, give_plain_gradients
+from wavelet.waves.kernels.interface import Kernel
 from wavelet.waves.kernels.products import FastProducts, WidenedProducts
 from wavelet.waves.ledger import Ledger
+from wavelet.waves.refusal import Code
 
 KERNELS: list[type[Kernel]] = [FastConvolutions, ChannelsLast, FastAttention, FastProducts, WidenedProducts, FusedGelu]
-"""If two handle the same operator, the earlier one is asked first."""
+"""If two handle the same operator, the earlier one is asked first. It also lets go of its tensors first."""
 
 
 def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -28,14 +27,11 @@ def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, A
     return func(*args, **kwargs)
 
 
-def protect_custom_backwards(outputs: Any, ledger: Ledger) -> None:
-    """Give the custom autograd functions below some tensors their gradients with the plain loop's strides.
-
-    They are found in the graph, since a call through an alias of ``apply`` is not intercepted.
-    """
-    changes_layouts = (kernel for kernel in KERNELS if kernel.as_plain is not Kernel.as_plain)
-    if not any(kernel.feature in ledger.used for kernel in changes_layouts):
-        return
-    for node in Graph(*tensors_in(outputs)).nodes:
-        if runs_unknown_code(type(node)):
-            give_plain_gradients(node, KERNELS, ledger)
+def prepare_backward(kernels: Sequence[Kernel], ledger: Ledger, graph: Callable[[], Graph]) -> None:
+    """Let the kernels of a forward see its graph. Raises `Refused` if the backward of one would be wrong."""
+    if spoiled := ledger.uncounted_writes.spoiled_kernel():
+        text = "the forward writes through .data or NumPy to an activation that the backward reads"
+        ledger.stop(Code.WRITES_IN_PLACE, text, spoiled)
+    for kernel in kernels:
+        if kernel.feature in ledger.used:
+            kernel.before_backward(graph)

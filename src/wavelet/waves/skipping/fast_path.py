@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +18,8 @@ from wavelet.waves.checks.history import operators_of, require_checked_operators
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
-from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.kernels.interface import Kernel
+from wavelet.waves.kernels.registry import KERNELS, prepare_backward
 from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
@@ -86,6 +87,7 @@ class FastPath:
             is_lenient=bool(self.sharded) or not self.verifies,
             has_dropout=self.has_dropout,
         )
+        self._kernels: Sequence[Kernel] = ()  # of the last forward
 
     @property
     def is_compared(self) -> bool:
@@ -124,6 +126,7 @@ class FastPath:
         A forward that is ``measuring`` packs and computes every token, which takes the most memory.
         """
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
+        self._kernels = mode.kernels
         if isinstance(mode, Skipping) and self.skips_floats:
             mode.adopt_features()
         reading_masks: AbstractContextManager[None] = nullcontext()
@@ -162,6 +165,11 @@ class FastPath:
             yield
         except Refused as error:
             self.ledger.stop(error.refusal.code, error.refusal.text)
+
+    def prepare_kernels(self, graph: Callable[[], Graph]) -> None:
+        """Prepare the backward of the kernels that the last forward has used."""
+        kernels, self._kernels = self._kernels, ()
+        prepare_backward(kernels, self.ledger, graph)
 
     def before_backward(self, graph: Graph, *, is_whole: bool = True, added: Set[str] = frozenset()) -> None:
         """Verify that the graph reaches the model and, for a whole batch, has only checked and ``added`` nodes."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -38,15 +38,18 @@ from wavelet._utils._torch.replays import REPLAYS, noticing_replays
 from wavelet._utils._torch.tensors import tree_leaves, tree_map_only, without_subclass_overrides
 from wavelet._utils._torch.wrappers import may_return_lazily
 from wavelet._utils.blame import delegate
+from wavelet.devices import tensors_in
 from wavelet.devices.quantized import is_quantized_operator
 from wavelet.waves import operator_observer
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.faults import is_own_fault
+from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.dropout import Mask, attention
 from wavelet.waves.kernels.interface import Handler
-from wavelet.waves.kernels.registry import KERNELS, protect_custom_backwards
+from wavelet.waves.kernels.registry import KERNELS, prepare_backward
 from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature
 from wavelet.waves.skipping.arranged import LAZY_TYPES, Arranged
@@ -77,8 +80,9 @@ class Rewriting(TorchFunctionMode):
     def __init__(self, ledger: Ledger) -> None:
         super().__init__()
         self.ledger = ledger
-        self._kernels = [kernel(ledger) for kernel in KERNELS if kernel.feature in ledger.parts]
-        self._fast_attention = next((kernel for kernel in self._kernels if isinstance(kernel, FastAttention)), None)
+        self.kernels = [kernel(ledger) for kernel in KERNELS if kernel.feature in ledger.parts]
+        self._fast_attention = next((kernel for kernel in self.kernels if isinstance(kernel, FastAttention)), None)
+        self._channels_last = next((kernel for kernel in self.kernels if isinstance(kernel, ChannelsLast)), None)
         self._root = BlockScope()
         self._scope = self._root
         self._has_blocks = False  # whether a checkpointed block has run, so that there are several scopes
@@ -104,17 +108,26 @@ class Rewriting(TorchFunctionMode):
         """Surround the forward, given the modules whose weights FSDP gathers and those before which a budget waits."""
         self._sharded = sharded
         self._gates = gates
-        for kernel in self._kernels:
+        for kernel in self.kernels:
             for func, handler in kernel.handlers().items():
                 self._handlers[func] = partial(self._with_kernel, self._handlers.get(func), handler)
         # A loss that restores the random state expects torch's own masks again, which the fast dropout does not draw.
         with self._entered(), noticing_replays(partial(self.ledger.forgo, Code.RANDOM_NUMBERS, REPLAYS, DROPOUT)):
-            yield
+            try:
+                yield
+            finally:
+                self._release()
         self._finish()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         operator_observer.report(func, args, kwargs)
+        if self._channels_last is None or func in METADATA:
+            return self._dispatch(types, func, args, kwargs)
+        is_in_reach = _KNOWN_TYPES.issuperset(types) and self._is_in_reach()
+        return self._channels_last.call(partial(self._dispatch, types), func, args, kwargs, is_in_reach=is_in_reach)
+
+    def _dispatch(self, types: Any, func: Any, args: Any, kwargs: Any) -> Any:
         if not self.lineage.has_tokens and func not in self._handlers:
             return self._call(func, args, kwargs)
         if not _KNOWN_TYPES.issuperset(types):  # another subclass, such as a sharded weight
@@ -185,15 +198,15 @@ class Rewriting(TorchFunctionMode):
             def run_block(*inputs: Any) -> Any:
                 with within_reach(), self._block(inputs, descents[_NUM_CHECKPOINT_OPTIONS:], set()):
                     outputs = self._plain(delegate(block, *inputs))
-                protect_custom_backwards(outputs, self.ledger)  # a recomputation has a graph of its own
+                if torch.is_grad_enabled():  # a recomputation has a graph of its own
+                    with without_modes():
+                        prepare_backward(self.kernels, self.ledger, cache(lambda: Graph(*tensors_in(outputs))))
                 return outputs
 
             args = (run_block, *args[1:])
         args, kwargs = self._plain((args, kwargs))
-        for kernel in self._kernels:
-            if kernel.feature in self.ledger.used:  # the function may assume the strides that it gets in the plain loop
-                with without_modes():
-                    args = tuple(map(kernel.as_plain, args))
+        if self._channels_last is not None:
+            self._channels_last.restore((args, kwargs))
         result = call(*args, **kwargs)
         if operands := [(arg, descent) for arg, descent in zip(args, descents, strict=True) if descent is not None]:
             with without_modes():
@@ -227,6 +240,8 @@ class Rewriting(TorchFunctionMode):
         result = None if first is None else first(func, args, kwargs)
         if result is not None:
             return result
+        if TOKENS not in self.ledger.parts:  # so nothing is deferred, counted or followed
+            return of_kernel(func, args, kwargs)
         result = of_kernel(func, *computed((args, kwargs)))
         if result is None:
             return None
@@ -235,10 +250,14 @@ class Rewriting(TorchFunctionMode):
 
     def _finish(self) -> None:
         """End the forward. Deferred tensors that hooks have kept are computed now, before the weights change."""
-        for kernel in self._kernels:
+        for kernel in self.kernels:
             kernel.finish()
         with self.ledger.not_counting():  # what is still alive may depend on the garbage collector
             self._scope.flush()
+
+    def _release(self) -> None:
+        for kernel in self.kernels:
+            kernel.release(is_in_block=self.is_in_block)
 
     @contextmanager
     def _block(self, inputs: Sequence[Any], descents: Sequence[Descent | None], kept: set[int]) -> Iterator[None]:
@@ -246,6 +265,7 @@ class Rewriting(TorchFunctionMode):
         outer = self._scope
         self._scope = BlockScope(kept)
         self._has_blocks = True
+        self._release()
         for block_input, descent in zip(inputs, descents, strict=True):
             self.lineage.mark(block_input, descent)  # a recomputation may get other tensor objects than the first run
         try:
@@ -256,6 +276,7 @@ class Rewriting(TorchFunctionMode):
         finally:
             self._scope.clear()
             self._scope = outer
+            self._release()
 
     @contextmanager
     def _entered(self) -> Iterator[None]:
@@ -264,7 +285,7 @@ class Rewriting(TorchFunctionMode):
             was_entered = self._is_entered
             if not was_entered:
                 self._hook_units(stack)
-                for kernel in self._kernels:
+                for kernel in self.kernels:
                     stack.enter_context(kernel.replacing_modules(self._is_in_reach))
                 # The compiler would trace this mode, and a recomputation must match its forward.
                 stack.enter_context(noticing_compiled_calls(self.ledger.note_compiled_call))

@@ -38,7 +38,9 @@ def of_images(model, images):
 def test_a_fault_that_shows_only_in_a_buffer_is_caught():
     def loss(model, images):
         maps = model(images)
-        model.stride.fill_(maps.stride(1))  # which channels-last changes
+        with torch._C.DisableTorchFunction():  # as an extension would, it sees the stride that channels-last changes
+            stride = maps.stride(1)
+        model.stride.fill_(stride)
         return maps.square().mean()
 
     model = convolutions()
@@ -123,7 +125,7 @@ FAULTS = {  # what is trained, where the fault is planted, and the path that is 
     "fused heads": ((causal, of_fused_head, answers), fused.FusedCall, "result", scaled, "whole skipping"),
     "fast dropout": (TEXT, dropout.Mask, "apply", scaled, "split skipping"),
     "fast attention": (ATTENDING, attention.FastAttention, "attend", scaled, "split skipping"),
-    "channels-last": (IMAGES, channels_last.ChannelsLast, "_convolution", scaled, "whole"),
+    "channels-last": (IMAGES, channels_last.ChannelsLast, "_run_privately", scaled, "whole"),
     "trimming": (TEXT, split, "needed_widths", trimming_too_much, "split skipping"),
     "a second wave": (TEXT, Backward, "__init__", with_a_wrong_wave, "split skipping"),
     "microbatches inside modules": (LARGE_AND_WHOLE, InsideModules, "_second_pass", with_wrong_gradients, WHOLE),
@@ -200,13 +202,13 @@ def test_a_budget_that_needs_a_wrong_recomputation_is_refused(monkeypatch):
 def test_channels_last_has_no_tolerance_of_its_own_even_if_it_was_asked_for():
     def rewritten(factor, **options):
         with (
-            mock.patch.object(channels_last.ChannelsLast, "_convolution", scaled(original, factor)),
+            mock.patch.object(channels_last.ChannelsLast, "_run_privately", scaled(original, factor)),
             wavelet.Wavelet(convolutions(), None, of_images, fast_convolutions=False, **options) as engine,
         ):
             engine.backward(torch.randn(4, 3, 8, 8))
         return engine.schedule.rewritten
 
-    original = channels_last.ChannelsLast._convolution
+    original = channels_last.ChannelsLast._run_privately
     assert rewritten(1) == ("channels-last",)
     assert not rewritten(1.001, channels_last=True)
     assert not rewritten(1.001)

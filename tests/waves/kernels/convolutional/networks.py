@@ -1,10 +1,18 @@
-"""A small network with each operator that the kernels take."""
+"""A small network with each operator that the kernels take, and its comparison with the plain loop."""
 
+import copy
+
+import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
 
+import wavelet
+from tests.support.texts import assert_close, gradients
+
 WITH_KERNELS = "channels-last", "fast convolutions"
+ALONE = {"microbatches": 1, "fast_convolutions": True, "audit": None}
+"""No audit may make up for a missing guard."""
 
 
 class Network(nn.Module):
@@ -35,3 +43,17 @@ def images(seed=0, count=3):
 
 def classify(model, batch):
     return model(**batch)["loss"]
+
+
+def assert_trains_plainly(model, batch=None, loss=classify, **options):
+    """Return the schedule."""
+    plain, batch = copy.deepcopy(model), batch or images()
+    with torch.random.fork_rng():
+        wanted = loss(plain, batch)
+    wanted.backward()
+    with wavelet.Wavelet(model, None, loss, **options) as engine:
+        assert not engine.checking  # which keeps the audit's run, with torch's values in its forward, from counting
+        assert engine.backward(batch).loss == pytest.approx(wanted.item(), rel=1e-5)
+    assert_close(gradients(model), gradients(plain))
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-5, atol=1e-6)
+    return engine.schedule

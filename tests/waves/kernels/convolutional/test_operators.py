@@ -1,6 +1,5 @@
 """Whatever a forward does around the kernels, it trains as in the plain loop."""
 
-import copy
 from collections import Counter
 from functools import partial
 
@@ -19,25 +18,9 @@ from wavelet.devices.convolutional.windows import SquareWindow
 from wavelet.waves.kernels.convolutional import operators
 from wavelet.waves.kernels.convolutional.functions import FastConvolution, KernelRun
 
-from .networks import WITH_KERNELS, Network, classify, images
+from .networks import ALONE, WITH_KERNELS, Network, assert_trains_plainly, classify, images
 
 pytestmark = pytest.mark.usefixtures("large_models")
-ALONE = {"microbatches": 1, "fast_convolutions": True, "audit": None}
-"""No audit may make up for a missing guard."""
-
-
-def assert_trains_plainly(model, batch=None, loss=classify, **options):
-    """Return the schedule."""
-    plain, batch = copy.deepcopy(model), batch or images()
-    with torch.random.fork_rng():
-        wanted = loss(plain, batch)
-    wanted.backward()
-    with wavelet.Wavelet(model, None, loss, **options) as engine:
-        assert not engine.checking  # which keeps the audit's run, with torch's values in its forward, from counting
-        assert engine.backward(batch).loss == pytest.approx(wanted.item(), rel=1e-5)
-    assert_close(gradients(model), gradients(plain))
-    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-5, atol=1e-6)
-    return engine.schedule
 
 
 @pytest.fixture
@@ -172,6 +155,50 @@ def rounded_through_data(model, maps):
     return result
 
 
+def with_an_early_hook(model, maps):
+    result = model.norm(maps)
+    result.register_hook(torch.neg)
+    return result.relu()
+
+
+def with_a_hook_behind_a_sum(model, maps):
+    result = model.norm(maps)
+    activated = (result + maps).relu()
+    result.register_hook(torch.neg)
+    return activated
+
+
+def with_a_hook_on_the_node(model, maps):
+    activated = model.norm(maps).relu()
+    activated.grad_fn.register_hook(lambda passed_on, _: (passed_on[0].relu(), *passed_on[1:]))
+    return activated
+
+
+def with_a_changed_activation(model, maps):
+    activated = model.norm(maps).relu()
+    activated.data.sub_(0.5)
+    return activated
+
+
+def with_assigned_data(model, maps):
+    result = model.norm(maps)
+    activated = F.silu(result)
+    result.data = torch.ones(result.shape)
+    return activated
+
+
+def changed_behind_a_convolution(model, maps):
+    result = model.norm(maps)
+    convolved = model.second(result)[:, :32]
+    result.data.mul_(2)
+    return convolved
+
+
+def read_through_numpy(model, maps):
+    activated = model.norm(maps).relu()
+    return activated * float(activated.detach().numpy().max())
+
+
 def with_own_gradient(model, maps, *, create_graph):
     result = model.norm(maps)
     score = result.relu().square().sum() + result.sum()
@@ -184,14 +211,34 @@ def with_a_changed_input(model, maps):
     return result
 
 
+def in_layout(layout):
+    """Return a batch. If that is channels-last, the kernels work on the user's own tensors, and none is restored."""
+    batch = images()
+    return batch | {"pixel_values": batch["pixel_values"].contiguous(memory_format=layout)}
+
+
+LAYOUTS = pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last], ids=["ours", "the user's"])
+
+
+@LAYOUTS
+@pytest.mark.parametrize(
+    "between", [with_an_early_hook, rounded_through_data, with_a_changed_input, read_through_numpy]
+)
+def test_a_hook_or_a_write_before_a_fusion_only_prevents_that(between, layout):
+    assert "fast convolutions" in assert_trains_plainly(Network(between), in_layout(layout), **ALONE).rewritten
+
+
 REFUSED = {
-    "data of the input": (with_a_changed_input, "the forward uses the gradient or the .data"),
     "both modes": (
         lambda model, maps: model.norm.eval()(maps) + model.norm.train()(maps),
         "the forward updates running",
     ),
-    "a hook": (with_a_hook, "the forward uses the gradient or the .data"),
-    "data": (rounded_through_data, "the forward uses the gradient or the .data"),
+    "a hook": (with_a_hook, "the forward hooks a gradient"),
+    "a hook behind a sum": (with_a_hook_behind_a_sum, "the forward hooks a gradient"),
+    "a hook on the node": (with_a_hook_on_the_node, "the forward hooks a gradient"),
+    "data": (with_a_changed_activation, "the forward writes through .data"),
+    "assigned data": (with_assigned_data, "the forward writes through .data"),
+    "data behind a convolution": (changed_behind_a_convolution, "the forward writes through .data"),
     "a gradient": (partial(with_own_gradient, create_graph=False), "the loss function takes a gradient"),
     "a second derivative": (partial(with_own_gradient, create_graph=True), "the loss function takes a gradient"),
 }
@@ -200,19 +247,18 @@ REFUSED = {
 @pytest.mark.parametrize("case", REFUSED)
 def test_a_forward_that_would_notice_them_runs_in_torch(case):
     between, cause = REFUSED[case]
-    schedule = assert_trains_plainly(Network(between), **ALONE)
-    assert schedule.rewritten == ("channels-last",)
+    assert "fast convolutions" not in assert_trains_plainly(Network(between), **ALONE).rewritten
+    schedule = assert_trains_plainly(Network(between), in_layout(torch.channels_last), **ALONE)
+    assert not schedule.rewritten
     assert f"fast convolutions is off because {cause}" in schedule.reason
     assert f"fast convolutions is off because {cause}" in str(schedule)
 
 
-@pytest.mark.parametrize("cause", ["fast_convolutions", "channels_last", "no compiler", "a module's hook", "float64"])
+@pytest.mark.parametrize("cause", ["fast_convolutions", "channels_last", "no compiler", "float64"])
 def test_they_stay_off(cause, monkeypatch):
     model, batch = Network(), images()
     if cause == "no compiler":
         monkeypatch.setattr(operators, "image_kernels", lambda: None)
-    elif cause == "a module's hook":
-        model.norm.register_forward_hook(lambda module, inputs, output: 2 * output)
     elif cause == "float64":
         model, batch["pixel_values"] = model.double(), batch["pixel_values"].double()
     schedule = assert_trains_plainly(model, batch, **{cause: False} if "_" in cause else {})
@@ -284,7 +330,8 @@ def test_whole_batches_overlap_with_them():
 
 def test_the_users_saved_tensor_hooks_get_torchs_tensors():
     with torch.autograd.graph.saved_tensors_hooks(torch.detach, lambda tensor: tensor):
-        assert assert_trains_plainly(Network(), **ALONE).rewritten == ("channels-last",)
+        assert not assert_trains_plainly(Network(), **ALONE).rewritten
+        assert not assert_trains_plainly(Network(), in_layout(torch.channels_last), **ALONE).rewritten
 
 
 def test_a_weight_that_shrinks_before_the_backward_raises_instead_of_being_read():

@@ -25,6 +25,8 @@ def can_be_compared(choice: BatchChoice, context: BatchContext, reference: Refer
     model, conduct = context.model, reference.conduct
     if conduct.has_dropout or conduct.needs_sandbox:
         return False
+    if model.has_only_detachable_hooks():  # the reference has run without them
+        return False
     if has_other_ranks() or model.communicates:  # a collective that they have met cannot be repeated
         return False
     if choice.room is not None:  # a budget has no room for the comparison beside a step

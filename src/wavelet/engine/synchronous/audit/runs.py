@@ -17,6 +17,7 @@ from wavelet._utils._torch.autograd import LOG_SOFTMAX_BACKWARD, next_node_numbe
 from wavelet._utils._torch.collectives import LocalCollectives, has_other_ranks
 from wavelet._utils._torch.compiler import eager
 from wavelet._utils._torch.interception import saved_tensor_hooks
+from wavelet._utils._torch.modules import without_backward_hooks
 from wavelet._utils._torch.tensors import EagerDispatchMode, without_dispatch_modes
 from wavelet._utils._torch.wrappers import abandon_forward
 from wavelet._utils.blame import delegate
@@ -207,6 +208,8 @@ def traceless(
     sandbox = Sandbox(model.module, lets_fsdp_work=is_gathering, allows_writes=True, may_widen=may_widen)
     with ExitStack() as stack:
         stack.enter_context(eager())
+        if model.has_only_detachable_hooks():  # what they do may not be undone
+            stack.enter_context(without_backward_hooks(model.modules))
         saved = stack.enter_context(rehearsal(model.module, device, workspace.options.loss, others, watches=watches))
         if is_gathering:
             stack.callback(abandon_forward, model.module)

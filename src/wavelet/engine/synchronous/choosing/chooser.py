@@ -229,13 +229,13 @@ class Chooser:
     ) -> tuple[Split, FastPath | None, Refusal | None]:
         """Return ``split`` with any reason against skipping added to its own, the fast path, and that refusal."""
         if verdict is None:
-            fast, unskipped = None, retry.refusals.get(Feature.TOKENS)
+            fast, unskipped = self._beside_backward_hooks(context, split, retry), retry.refusals.get(Feature.TOKENS)
         else:
             fast, unskipped = self.fast_paths.choose(context, split, retry)
-            for refusal in self.fast_paths.refused_kernels(context):
-                split = split.with_note(_is_off_because(refusal))
             if self.fast_paths.has_16_bits(context):
                 self._warn_if_16_bits_are_slower()
+        for refusal in self.fast_paths.refused_kernels(context):
+            split = split.with_note(_is_off_because(refusal))
         if unskipped is not None and not unskipped.repeats(split.refusal):
             consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
             split = split.with_note(f"{consequence} because {unskipped.text}")
@@ -274,7 +274,7 @@ class Chooser:
             return refusal
         if self._model.is_compiled() and self._options.tuning.microbatches == "auto":
             return _COMPILED
-        if context.kind not in self.verdicts and len(self.verdicts) >= MAX_KINDS:
+        if _has_too_many_kinds(context, self.verdicts):
             return _TOO_MANY_KINDS
         return self._against_repeated_calls()
 
@@ -305,6 +305,17 @@ class Chooser:
         self._shortcuts.load_state_dict(state.get("shortcuts", {}))
         for feature, verdicts in self._feature_verdicts.items():
             verdicts.load_state_dict(state.get("features", {}).get(feature.name.value, {}))
+
+    def _beside_backward_hooks(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
+        """Return the kernels of a convolutional network, which give such hooks what the plain loop does."""
+        if not split.is_whole or retry.cause is not None or self._model.calls_outside_ddp():
+            return None
+        if not self._model.has_only_detachable_hooks() or _has_too_many_kinds(context, self.fast_paths.verdicts):
+            return None
+        fast = self.fast_paths.without_skipping(context, split, retry)
+        if fast is None or Feature.CHANNELS_LAST not in fast.parts:  # the others gain too little for their audits
+            return None
+        return None if self._against_repeated_calls() else fast
 
     def _listed_features(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
@@ -429,8 +440,14 @@ class Chooser:
 def notes_on(refusals: Sequence[Refusal]) -> list[str]:
     """Return a clause for each of an audit's refusals that the reason of a choice does not give already."""
     names = {*_EXPLAINED, *(feature.name for feature in FEATURES)}
-    explained = [refusal for refusal in refusals if refusal.feature in names]
-    return [_is_off_because(refusal) for refusal in refusals if not any(map(refusal.repeats, explained))]
+    # One wave, unlike a batch that is whole or skips nothing, would not suggest that the kernels are off too.
+    explained = [refusal for refusal in refusals if refusal.feature in names - {Feature.SECOND_WAVE}]
+    others = (refusal for refusal in refusals if refusal.feature not in names)
+    return [_is_off_because(refusal) for refusal in others if not any(map(refusal.repeats, explained))]
+
+
+def _has_too_many_kinds(context: BatchContext, verdicts: ByKind[Any]) -> bool:
+    return context.kind not in verdicts and len(verdicts) >= MAX_KINDS
 
 
 def _is_off_because(refusal: Refusal) -> str:

@@ -60,6 +60,7 @@ class FastPaths:
         self._options = options
         self._is_cpu = isinstance(device, Cpu)
         self._has_budget = options.request is not None
+        self._unsupported: dict[Feature, Refusal] = {}  # by this version of torch, and so not stored
         precision = precision_of_checks(options)
         self.skipper = Skipper(model.module, options.loss, device, model.others, precision, has_one_forward=True)
         self.verdicts = ByKind(SkipVerdict)
@@ -115,20 +116,21 @@ class FastPaths:
         if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
             return None, None
         if not self.wants_skipping(context):
-            return self._without_skipping(context, split, retry), self._unmarked(context)
+            return self.without_skipping(context, split, retry), self._unmarked(context)
         outcome = self.obstacle(context, retry) or self._skipping(context, split, retry)
         if isinstance(outcome, FastPath):
             return outcome, None
         if is_lasting(outcome):  # the same causes speak against the other parts
             return None, outcome
-        return self._without_skipping(context, split, retry), outcome
+        return self.without_skipping(context, split, retry), outcome
 
     def refused_kernels(self, context: BatchContext) -> list[Refusal]:
-        """Return what the forwards of this kind of batch have shown to speak against a particular kernel."""
+        """Return what torch or the forwards of this kind of batch have shown to speak against a particular kernel."""
         verdict = self.verdicts.get(context.kind)
         if verdict is None or TOKENS in verdict.refused:  # which stands for the whole fast path
             return []
-        return [verdict.refused[kernel.feature] for kernel in KERNELS if kernel.feature in verdict.refused]
+        refused = verdict.refused | self._unsupported
+        return [refused[kernel.feature] for kernel in KERNELS if kernel.feature in refused]
 
     def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
         """Describe a batch that would skip."""
@@ -231,7 +233,7 @@ class FastPaths:
             gpu=self._model.device,
         )
 
-    def _without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
+    def without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
         """Return the fast dropout and the fast kernels alone, if the batch may gain from any."""
         verdict = self.verdicts[context.kind]
         if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
@@ -258,7 +260,13 @@ class FastPaths:
         kernels = [kernel for kernel in KERNELS if kernel.runs_beside_skipping or not beside_skipping]
         switched_on = [kernel for kernel in kernels if self._options.tuning.is_on(kernel.option)]
         suitable = [kernel for kernel in switched_on if kernel.suits(self._model.modules)]
-        return {kernel.feature for kernel in suitable if not kernel.needs_16_bits or self.has_16_bits(context)}
+        features = set()
+        for kernel in suitable:
+            if reason := self_tests.obstacle(kernel.interfaces):
+                self._unsupported[kernel.feature] = Refusal(Code.TORCH_INTERFACE, reason, kernel.feature)
+            elif not kernel.needs_16_bits or self.has_16_bits(context):
+                features.add(kernel.feature)
+        return features
 
     def _against_fast_path(self, context: BatchContext) -> Refusal | None:
         """Return why no operator may be rewritten in this kind of batch, if none may."""

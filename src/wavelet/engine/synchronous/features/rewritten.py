@@ -8,9 +8,8 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any
 
-from wavelet.devices import map_tensors
 from wavelet.engine.synchronous.features.interface import AttemptFeature, FinishedForward, Rerun
-from wavelet.waves.kernels.registry import KERNELS, protect_custom_backwards
+from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.microbatch import Result
@@ -49,10 +48,7 @@ class RewrittenOperators(AttemptFeature):
         return self.path.added_operators
 
     def after_forward(self, forward: FinishedForward, result: Result, changes: ForwardVerification) -> Result:
-        protect_custom_backwards(forward.loss, self.ledger)
-        for kernel in KERNELS:
-            if kernel.feature in self.ledger.used:
-                result = result._replace(outputs=map_tensors(result.outputs, kernel.as_plain))
+        self.path.prepare_kernels(lambda: forward.graph)
         if not self.skips:
             return result
         if forward.is_whole:  # microbatches are held to more by their own feature

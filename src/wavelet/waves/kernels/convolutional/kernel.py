@@ -30,5 +30,5 @@ class FastConvolutions(Kernel):
         self._operators = ImageOperators(self._ledger)
         return self._operators.handlers()
 
-    def finish(self) -> None:
-        self._operators.finish()
+    def release(self, *, is_in_block: bool) -> None:
+        self._operators.release()

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from wavelet._utils._torch.interception import is_in_checkpoint, not_intercepting, saved_tensor_hooks
+from wavelet._utils._torch.autograd import node_number
+from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks, not_intercepting
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet._utils.blame import delegate
 from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for
@@ -22,7 +23,7 @@ from wavelet.devices.convolutional.native import image_kernels
 from wavelet.devices.convolutional.normalization import Normalization, NormSettings
 from wavelet.devices.convolutional.windows import SquareWindow
 from wavelet.waves.batch import cost
-from wavelet.waves.kernels.channels_last import converted, is_channels_last
+from wavelet.waves.kernels.channels_last import GET_NODE, GRADIENT_ACCESS
 from wavelet.waves.kernels.convolutional.functions import (
     IDENTITY,
     RELU,
@@ -37,9 +38,11 @@ from wavelet.waves.kernels.convolutional.functions import (
 )
 from wavelet.waves.kernels.convolutional.origins import Origins
 from wavelet.waves.kernels.interface import Handler
+from wavelet.waves.kernels.layout.strides import is_channels_last
 from wavelet.waves.kernels.own_results import OwnResults
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 
 _FEATURE = Feature.FAST_CONVOLUTIONS
 _WORK_PER_ELEMENT = 100
@@ -51,11 +54,6 @@ _ACTIVATIONS: dict[Any, Activation] = {
     F.silu: SILU,
 }
 _ADDITIONS = torch.add, Tensor.add, Tensor.add_, Tensor.__add__, Tensor.__iadd__
-_DIRECT_ACCESS = (
-    *(Tensor.register_hook, Tensor.retain_grad, Tensor.grad_fn.__get__),  # type: ignore[union-attr]
-    *(Tensor.data.__get__, Tensor.data.__set__, Tensor.numpy, Tensor.data_ptr),  # type: ignore[attr-defined]
-)
-"""The first would miss the gradient that goes around a tensor. The others may write to it without being counted."""
 
 
 class ImageOperators:
@@ -64,6 +62,7 @@ class ImageOperators:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._origins = Origins()
+        self._bypassed: set[int] = set()  # the numbers of the nodes that a fused one goes around
         self._fixed_means: set[Tensor] = set()  # the running means that have a backward in evaluation mode
 
     def handlers(self) -> dict[Any, Handler]:
@@ -75,12 +74,13 @@ class ImageOperators:
             F.max_pool2d: lambda _, args, kwargs: self._max_pool(*args, **kwargs),
             **dict.fromkeys((*_ACTIVATIONS, F.hardtanh), self._activation),
             **dict.fromkeys(_ADDITIONS, self._addition),
-            **dict.fromkeys(_DIRECT_ACCESS, self._refuse_direct_access),
+            **dict.fromkeys(GRADIENT_ACCESS, self._gradient_access),
+            **dict.fromkeys(UNCOUNTED_ACCESS, self._uncounted_access),
             torch.autograd.grad: self._refuse_own_gradient,
         }
 
-    def finish(self) -> None:
-        """End the forward."""
+    def release(self) -> None:
+        """Do what `Kernel.release` does."""
         self._origins.clear()
 
     def _convolution(
@@ -93,7 +93,7 @@ class ImageOperators:
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        if not (_are_large_images(images) and _is_float32(weight) and weight.dim() == 4 and weight.numel()):
+        if not (_suits(images) and _is_float32(weight) and weight.dim() == 4 and weight.numel()):
             return None
         window = _window_of(images, weight.shape[2:], stride, padding, dilation)
         fits = weight.size(1) * groups == images.size(1) and len(weight) % groups == 0
@@ -105,9 +105,10 @@ class ImageOperators:
             origin = None
         if algorithm is DirectSum and origin is None:
             return None
-        images = converted(self._ledger, images, weight)
-        if not is_channels_last(images) or (run := self._start()) is None:
+        if (run := self._start()) is None:
             return None
+        if origin is not None:
+            self._ledger.uncounted_writes.rely_on(_FEATURE, images, origin.norm.images)
         return _apply(FastConvolution, images, weight, bias, run, algorithm(run.kernels, window, groups), origin)
 
     def _batch_norm(
@@ -176,6 +177,8 @@ class ImageOperators:
             is_residual_kept = total.untyped_storage() is not residual.untyped_storage()
             if is_residual_kept and is_channels_last(total):
                 self._origins.add(total, origin._replace(residual=residual))
+                if total is not normalized:
+                    self._bypassed.add(node_number(normalized.grad_fn))
             return total
         return None
 
@@ -189,14 +192,22 @@ class ImageOperators:
             return None
         origin = origin._replace(activation=activation)
         in_place = func in (torch.relu_, Tensor.relu_) or bool(kwargs.get("inplace"))
+        if (run := self._start()) is None:
+            return None
+        self._bypassed.add(node_number(values.grad_fn))
         output = _apply(
             FastNormalization,
-            self._start(),
+            run,
             origin,
             values if in_place else values.detach(),
             in_place,
             *origin.operands(),
         )
+        self._ledger.uncounted_writes.rely_on(_FEATURE, origin.norm.images)
+        if activation == RELU:  # torch's backward reads the result of a ReLU, and the input of the others
+            self._ledger.uncounted_writes.rely_on(_FEATURE, output)
+        elif not in_place:
+            self._ledger.uncounted_writes.rely_on(_FEATURE, values)
         if origin.residual is None:
             return self._origins.add(output, origin)
         self._origins.forget(values)  # which frees the residual
@@ -222,7 +233,9 @@ class ImageOperators:
 
     def _start(self) -> KernelRun | None:
         """Note that a call is replaced, unless the kernels cannot be had or must not run here."""
-        if saved_tensor_hooks() is not None and not is_in_checkpoint():  # the user's may round what a kernel saves
+        if has_users_saved_tensor_hooks():  # which may round what a kernel saves
+            return None
+        if has_forward_derivatives():
             return None
         kernels = image_kernels()
         if kernels is None:
@@ -230,10 +243,21 @@ class ImageOperators:
         self._ledger.used.add(_FEATURE)
         return KernelRun(kernels, OwnResults.in_audit(self._ledger, _FEATURE))
 
-    def _refuse_direct_access(self, func: Any, args: Any, kwargs: Any) -> None:
-        if self._origins.covers(args[0]):
-            text = "the forward uses the gradient or the .data of a normalization's input or result"
+    def _gradient_access(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Fuse nothing across a hook, and fail if it comes too late for that."""
+        node = args[0].grad_fn
+        if node is None:
+            return
+        self._origins.clear()
+        shows_fused_node = func == GET_NODE and node.name() == "FastNormalizationBackward"
+        if shows_fused_node or node_number(node) in self._bypassed:
+            text = "the forward hooks a gradient between a normalization and an activation that has already run"
             self._ledger.note(Code.HOOK, text, _FEATURE)
+
+    def _uncounted_access(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Fuse nothing across a write that no version would show."""
+        self._origins.clear()
+        self._ledger.uncounted_writes.watch(func, args[0])
 
     def _refuse_own_gradient(self, func: Any, args: Any, kwargs: Any) -> None:
         """It may ask for a second derivative, or for the gradient of a tensor that the graph goes around."""
@@ -260,15 +284,12 @@ def _are_vectors(size: int, *values: Any) -> bool:
     return all(value is None or (_is_float32(value) and value.shape == (size,)) for value in values)
 
 
-def _are_large_images(value: Any) -> bool:
+def _suits(value: Any) -> bool:
+    """Whether it is a large batch of channels-last images."""
     if not _is_float32(value) or value.dim() != 4 or torch.is_autocast_enabled("cpu"):
         return False
     has_several_pixels = value.size(2) * value.size(3) > 1
-    return bool(has_several_pixels and _WORK_PER_ELEMENT * value.numel() > cost.MIN_WORK)
-
-
-def _suits(value: Any) -> bool:
-    return _are_large_images(value) and is_channels_last(value)
+    return bool(has_several_pixels and _WORK_PER_ELEMENT * value.numel() > cost.MIN_WORK and is_channels_last(value))
 
 
 def _window_of(images: Tensor, sizes: Any, strides: Any, paddings: Any, dilations: Any) -> SquareWindow | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from typing import Any
 
 import torch
@@ -10,8 +9,9 @@ from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from wavelet._utils._torch.interception import saved_tensor_hooks
-from wavelet._utils._torch.tensors import is_plain_memory, version_of
+from wavelet._utils._torch.tensors import version_of
 from wavelet.waves.kernels.convolutional.functions import Normalized
+from wavelet.waves.kernels.layout.strides import is_channels_last
 
 
 class Origins:
@@ -22,13 +22,11 @@ class Origins:
 
     def __init__(self) -> None:
         self._known: Any = WeakTensorKeyDictionary()
-        self._storages: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def add(self, images: Tensor, origin: Normalized) -> Tensor:
         """Note how they came about, and return them."""
         if images.requires_grad and saved_tensor_hooks() is None:
             self._known[images] = origin, _stamp(images, origin)
-            self._storages.update((images.untyped_storage(), origin.norm.images.untyped_storage()))
         return images
 
     def of(self, images: Any) -> Normalized | None:
@@ -36,15 +34,13 @@ class Origins:
         if type(images) is not Tensor or not torch.is_grad_enabled() or saved_tensor_hooks() is not None:
             return None
         origin, stamp = self._known.get(images, (None, None))
-        return origin if origin is not None and stamp == _stamp(images, origin) else None
+        if origin is None or stamp != _stamp(images, origin):
+            return None
+        return origin if is_channels_last(images) else None  # other code may have needed the usual strides
 
     def forget(self, images: Tensor) -> None:
         """Let go of the operands of some images that were added."""
         del self._known[images]
-
-    def covers(self, tensor: Tensor) -> bool:
-        """Whether a tensor shares its memory with any images that were added, or with their normalization's input."""
-        return is_plain_memory(tensor) and tensor.untyped_storage() in self._storages
 
     def clear(self) -> None:
         """Let go of all operands, which the backward could otherwise not free."""

@@ -1,0 +1,77 @@
+"""Noticing a write that autograd does not count, to an activation that a kernel's backward will not read as it is.
+
+For example, after ``y = relu(bn(x))`` and ``y.data.sub_(1)``, torch's backward reads the new values of ``y``, whereas
+ours has kept one bit for each of the old ones. A counted write needs no such care, since it makes torch's raise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, UntypedStorage
+
+from wavelet._utils._torch.tensors import is_plain_memory, version_of, without_dispatch_modes
+from wavelet.waves.refusal import Feature
+
+_ASSIGN_DATA: Callable[..., None] = Tensor.data.__set__  # type: ignore[attr-defined]
+UNCOUNTED_ACCESS = frozenset(
+    {
+        *(Tensor.data.__get__, _ASSIGN_DATA),  # type: ignore[attr-defined]
+        *(Tensor.numpy, Tensor.__array__, Tensor.__dlpack__, Tensor.data_ptr, Tensor.untyped_storage, Tensor.storage),
+    }
+)
+"""The ways to a tensor's memory that bypass its counter of writes."""
+
+
+class _Watched(NamedTuple):
+    """A tensor with its version and all bytes of its storage, from before the first access."""
+
+    tensor: Tensor
+    version: int
+    contents: Tensor
+
+
+class UncountedWrites:
+    """Lets a forward read such activations for the price of a copy, and finds out whether it has changed any."""
+
+    def __init__(self) -> None:
+        self._dependents: WeakKeyDictionary[UntypedStorage, Feature] = WeakKeyDictionary()
+        self._watched: dict[UntypedStorage, _Watched] = {}
+        self._spoiled: Feature | None = None
+
+    def rely_on(self, kernel: Feature, *tensors: Tensor) -> None:
+        """Note that a kernel's backward is the plain loop's only if these keep their values."""
+        for tensor in tensors:
+            self._dependents[tensor.untyped_storage()] = kernel
+
+    def dependent_on(self, tensor: Tensor) -> Feature | None:
+        """Return the kernel that relies on a tensor's memory, if any does."""
+        return self._dependents.get(tensor.untyped_storage()) if is_plain_memory(tensor) else None
+
+    def watch(self, access: Any, tensor: Tensor) -> None:
+        """Prepare for a function of `UNCOUNTED_ACCESS`."""
+        kernel = self.dependent_on(tensor)
+        if kernel is None:
+            return
+        storage = tensor.untyped_storage()
+        if access == _ASSIGN_DATA:
+            self._spoiled = kernel
+        elif storage not in self._watched:
+            with without_dispatch_modes():
+                self._watched[storage] = _Watched(tensor, version_of(tensor), _bytes_of(storage).clone())
+
+    def spoiled_kernel(self) -> Feature | None:
+        """Stop watching, and return a kernel that relies on memory which has changed."""
+        while self._watched:
+            storage, (tensor, version, contents) = self._watched.popitem()
+            with without_dispatch_modes():
+                if version_of(tensor) == version and not torch.equal(_bytes_of(storage), contents):
+                    self._spoiled = self._dependents[storage]
+        return self._spoiled
+
+
+def _bytes_of(storage: UntypedStorage) -> Tensor:
+    return torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage)
