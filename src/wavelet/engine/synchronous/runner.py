@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 
 logger = logging.getLogger("wavelet")
+_MAX_ATTEMPTS = 100
+"""Enough to give up each of about twenty features after several tries. A batch that needs more is going in circles."""
 
 
 class Runner:
@@ -93,7 +95,7 @@ class Runner:
             schedule = choice.conclude(attempt.obstacle, awaits_audit=awaits_audit)
             if self.planner is not None:
                 self.planner.end_batch(choice)
-            self.report(audit.end(choice, schedule))
+            self.report(audit.end(choice, schedule, retry))
             retry.warn_of_fault()
             peers.finish(recovery.take_correction())
         return attempt.gradient.shares
@@ -107,7 +109,8 @@ class Runner:
         recovery = self._recovery_for(self._model, self._device, request, Peers(), audit.standing)
         choice, attempt = self._try(partial(choose, recovery.retry), audit, recovery, trains=False)
         recovery.retry.warn_of_fault()
-        return attempt.choice, audit.end(choice, replace(choice.schedule, reason=choice.split.reason))
+        schedule = replace(choice.schedule, reason=choice.split.reason)
+        return attempt.choice, audit.end(choice, schedule, recovery.retry)
 
     def report(self, schedule: Schedule) -> None:
         """Keep how the last batch ran, and log it if that is new."""
@@ -182,10 +185,12 @@ class Runner:
         self, choose: Callable[[], BatchChoice], audit: BatchAudit, recovery: Recovery, *, trains: bool
     ) -> tuple[BatchChoice, Attempt]:
         """Give features up until a choice passes. Return it and its attempt, which has run if the batch ``trains``."""
-        while True:
+        for number in range(2 * _MAX_ATTEMPTS):
             attempt = None
             recovery.clean_up()
             try:
+                if number == _MAX_ATTEMPTS:  # as after any fault of ours, the batch then runs plainly
+                    raise AssertionError(f"{number} attempts at one batch have failed")
                 choice = choose()
                 if (attempt := audit.candidate(choice)) is not None:
                     if trains and (real := audit.commit_real_run(choice, attempt, recovery.peers)):
@@ -204,6 +209,11 @@ class Runner:
             except Exception as error:
                 if not recovery.give_up(error, attempt):
                     raise
+        recovery.peers.abandon_choice()
+        raise RuntimeError(
+            "every attempt at this batch has failed, even without optimizations. The fault is Wavelet's, so please "
+            "report it. To go on, pass waves=1 and no budget."
+        )
 
     def _choose(self, context: BatchContext, peers: Peers, retry: Retry) -> BatchChoice:
         """Choose the next attempt, which may run checks and measure memory."""

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.autograd import has_gradient_hooks
-from wavelet._utils._torch.modules import parameter_table
+from wavelet._utils._torch.modules import own_parameter
 from wavelet._utils.blame import delegate
 from wavelet.waves.graph import Graph
 from wavelet.waves.refusal import Code, Refused
@@ -139,9 +139,9 @@ def _weight_indexes(model: nn.Module, leaf_ids: Sequence[int]) -> Any:
     """Return for each bias among ``leaf_ids`` the index of its layer's weight, and for other tensors their own."""
     index_of = {leaf_id: index for index, leaf_id in enumerate(leaf_ids)}
     weight_indexes = numpy.arange(len(index_of))
-    for parameters in map(parameter_table, model.modules()):
-        bias_id = id(parameters.get("bias"))
-        weight_id = id(parameters.get("weight"))
+    for module in model.modules():
+        bias_id = id(own_parameter(module, "bias"))
+        weight_id = id(own_parameter(module, "weight"))
         if bias_id in index_of and weight_id in index_of:
             weight_indexes[index_of[bias_id]] = index_of[weight_id]
     return weight_indexes

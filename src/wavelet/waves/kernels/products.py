@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch import processor
 from wavelet._utils._torch.interception import not_intercepting, without_modes
-from wavelet._utils._torch.modules import parameter_table
+from wavelet._utils._torch.modules import own_parameter
 from wavelet._utils._torch.tensors import is_plain_memory, without_dispatch_modes
 from wavelet.devices.products import native
 from wavelet.devices.products.function import FastProduct
@@ -85,7 +85,7 @@ class FastProducts(Kernel):
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
         layers = (module for module in modules if not isinstance(module, nn.Embedding))
-        weights = (parameter_table(layer).get("weight") for layer in layers)
+        weights = (own_parameter(layer, "weight") for layer in layers)
         return native.is_faster_than_torch() and any(map(_is_large_matrix, weights))
 
     def handlers(self) -> dict[Any, Handler]:

@@ -10,6 +10,7 @@
 5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it.
 6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
 7. Where `real_run` allows it, the real attempt is compared, so that the batch runs twice and not three times.
+8. If a batch raises with some features and runs without them, they wait for the next audit, at growing distances.
 
 For example, a batch has the fast dropout, skipping and two waves, and skipping is wrong. It fails with all three, fails
 without the fast dropout, and passes without skipping. Later batches have the fast dropout and two waves.
@@ -33,6 +34,7 @@ from wavelet.engine.synchronous.choosing.chooser import notes_on
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.waves.checks.rehearsal import CheckClock
+from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.program import Program
 from wavelet.waves.refusal import Code, Feature, NeedForOneCall, Refusal, Refused, Scope
@@ -126,11 +128,11 @@ class BatchAudit:
         Raises:
             AuditFailed: the audit cannot be made, and a feature needs one.
         """
+        self._tried.update(choice.parts())
         if not self._is_audited(choice):
             return None
         choice = self._as_compared(choice)
         self._record = record = self._auditor.records[self._context.kind]
-        self._tried.update(choice.parts())
         self._remedies.update((feature.name, feature.remedy) for feature in choice.features)
         if not self._is_due(record, choice):
             return None
@@ -214,15 +216,16 @@ class BatchAudit:
             return choice
         return choice._replace(program=self._record.program, refuses_new_program=not self._is_program_settled())
 
-    def end(self, choice: BatchChoice, schedule: Schedule) -> Schedule:
+    def end(self, choice: BatchChoice, schedule: Schedule, retry: Retry) -> Schedule:
         """Count a batch that has run, and return its schedule with what the audits say."""
         record = self._record
-        if record is None and self.standing:
+        raised = self._refusals_after_errors(choice, retry)
+        if record is None and (self.standing or raised):
             record = self._auditor.records[self._context.kind]
         if record is None:
             return schedule
         earlier = record.last
-        self._note_outcome(record, self._as_compared(choice))
+        self._note_outcome(record, self._as_compared(choice), raised)
         # If this is the first batch of its program, all is well, and the schedule has the reason.
         if self._suspect is not None and earlier is not None and not self._has_new_program:
             warn_of_failure(self._suspect, self._context.number, earlier, self._remedies.get(self._suspect.feature, ""))
@@ -330,10 +333,26 @@ class BatchAudit:
             raise AuditFailed(*self._waiting[-1])
         self._settle(choice)
 
-    def _note_outcome(self, record: AuditRecord, choice: BatchChoice) -> None:
+    def _refusals_after_errors(self, choice: BatchChoice, retry: Retry) -> list[Refusal]:
+        """Return those of rule 8, given the choice that has run in the end."""
+        errors = {refusal.code: refusal for refusal in retry.refusals.values() if refusal not in self.standing}
+        error = errors.get(Code.OWN_FAULT) or errors.get(Code.RAISED)
+        if error is None:
+            return []
+        if error.code is Code.RAISED and Feature.TOKENS in self._tried:
+            return []  # the verdict on skipping remembers an error of the loss, as that on splitting does
+        suspects = self._tried.difference(choice.parts())
+        needs_microbatches = choice.room is not None or self._context.tuning.microbatches not in ("auto", 1)
+        if error.code is Code.RAISED or needs_microbatches:
+            suspects = {feature for feature in suspects if feature.is_part_of_fast_path}
+        return [error._replace(feature=feature, scope=Scope.UNTIL_RETRY) for feature in sorted(suspects)]
+
+    def _note_outcome(self, record: AuditRecord, choice: BatchChoice, raised: list[Refusal]) -> None:
         setting = self._context.tuning.audit
         period = setting if isinstance(setting, int) else None
-        if self._passed is not None:
+        if raised:
+            record.note_inconclusive(None)
+        elif self._passed is not None:
             if record.timing.num_batches == 0 and setting == "auto":
                 record.note_first_weights(fingerprint_of_weights(self._context.model))
             record.note_pass(self._passed, period)
@@ -348,7 +367,7 @@ class BatchAudit:
             record.note_new_program()
         record.timing.count_batch()
 
-        for refusal in self._waiting:
+        for refusal in (*self._waiting, *raised):
             record.note_refusal(refusal)
         if self._suspect is not None:
             record.note_refusal(self._suspect)
