@@ -18,7 +18,7 @@ import torch
 
 from wavelet.testing import as_large_model
 
-from .front_ends import FRONT_ENDS
+from .front_ends import front_end_of
 from .program import Program
 from .runs import compare_through
 
@@ -32,7 +32,7 @@ first, end, *named = sys.argv[1:]
 outcomes = defaultdict(Counter)
 with as_large_model():
     for seed in range(int(first), int(end)):
-        for front_end in named or [list(FRONT_ENDS)[seed % len(FRONT_ENDS)]]:
+        for front_end in named or [front_end_of(seed)]:
             try:
                 outcomes[front_end][compare_through(front_end, seed)] += 1
             except Exception:

@@ -21,19 +21,27 @@ def _split(result):
     return result["loss"], logged
 
 
+def _images_in(result):
+    """Return the images that a step has returned, if any. They join its logged values as they are."""
+    return {"images": result["images"]} if isinstance(result, dict) and "images" in result else {}
+
+
 def own_loop(side, options):
     logs, schedules = [], []
     engine = None if options is None else wavelet.Wavelet(side.model, None, side.loss, **options)
     with engine or contextlib.nullcontext():
         for step, batch in enumerate(side.batches()):
             if engine is None:
-                loss, logged = _split(side.loss(side.model, batch))
+                result = side.loss(side.model, batch)
+                loss, logged = _split(result)
                 loss.backward()
             else:
                 finished = engine.backward(batch)
-                loss, logged = _split({**finished.outputs, "loss": finished.loss})
+                result = {**finished.outputs, "loss": finished.loss}
+                loss, logged = _split(result)
                 schedules.append(engine.schedule)
             logs.append({name: torch.as_tensor(value).item() for name, value in {"loss": loss, **logged}.items()})
+            logs[-1] |= _images_in(result)
             if (step + 1) % side.program.accumulate == 0:
                 side.optimizer.step()
                 side.optimizer.zero_grad()
@@ -89,7 +97,7 @@ def trainer(side, options):
     return logs, schedules
 
 
-def lightning(side, options):
+def lightning(side, options, metric=None):
     from lightning import pytorch
     from torchmetrics import MeanMetric
 
@@ -99,20 +107,25 @@ def lightning(side, options):
         def __init__(self):
             super().__init__()
             self.network, self.objective, self.mean_class = side.model, side.loss, MeanMetric()
+            self.metric = metric
 
         def training_step(self, batch, index):
             self.mean_class.update(batch["classes"])
             self.log("class", self.mean_class, on_step=False, on_epoch=True, batch_size=1)
-            loss, logged = _split(self.objective(self.network, batch))
+            result = self.objective(self.network, batch)
+            loss, logged = _split(result)
             self.log_dict({"loss": loss, **logged}, on_epoch=True, batch_size=1)
-            return loss
+            if self.metric is not None:
+                self.metric(self.log, result["images"])
+            return result if _images_in(result) else loss
 
         def configure_optimizers(self):
             return side.optimizer
 
     class Watches(pytorch.Callback):
-        def on_train_batch_end(self, trainer, *_):
+        def on_train_batch_end(self, trainer, module, result, *_):
             self.on_train_epoch_end(trainer)
+            logs[-1] |= _images_in(result)
             if options is not None:
                 schedules.append(trainer.strategy.last_schedule)
 
@@ -150,7 +163,8 @@ def accelerate(side, options):
         stack.enter_context(waves or contextlib.nullcontext())
         for batch in side.batches():
             with accelerator.accumulate(model):
-                loss, logged = _split(side.loss(model, batch) if waves is None else waves.backward(batch))
+                result = side.loss(model, batch) if waves is None else waves.backward(batch)
+                loss, logged = _split(result)
                 if waves is None:
                     accelerator.backward(loss)
                 else:
@@ -158,7 +172,13 @@ def accelerate(side, options):
                 optimizer.step()
                 optimizer.zero_grad()
             logs.append({name: value.item() for name, value in {"loss": loss, **logged}.items()})
+            logs[-1] |= _images_in(result)
     return logs, schedules
 
 
 FRONT_ENDS = {function.__name__: function for function in (own_loop, trainer, lightning, accelerate)}
+
+
+def front_end_of(seed):
+    """Consecutive seeds take the four in turn."""
+    return list(FRONT_ENDS)[seed % len(FRONT_ENDS)]

@@ -1,0 +1,1 @@
+"""Random programs on images, whose code could notice a memory layout other than the plain loop's."""
