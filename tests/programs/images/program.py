@@ -97,6 +97,8 @@ def _network(draw):
     for _ in range(draw.randint(1, 4)):
         use = draw.choice(list(draw.choice(families)))
         network.insert(draw.randint(1, len(network)), use)
+    if "BatchNorm" not in network and any(stage in uses.DROPOUTS for stage in network):
+        network.insert(1, "BatchNorm")  # which keeps batches whole, since microbatches draw other masks by design
     for wrappers, probability in ((["residual"], 0.4), (stages.CHECKPOINTS, 0.4), (stages.OBSERVERS, 0.4)):
         if draw.random() < probability:
             start = draw.randrange(1, len(network))

@@ -18,7 +18,7 @@ from tests.programs.front_ends import FRONT_ENDS
 from wavelet.waves.batch import cost
 from wavelet.waves.kernels.convolutional import operators
 
-from . import stages, uses
+from . import stages
 from .losses import ImageMetric, Loss
 from .program import Program
 
@@ -133,12 +133,11 @@ def _settings_for(program):
     """Lower the thresholds so that these batches lie on both sides of them.
 
     A forward is large from 4 MFLOP on, which about every other single image has. A map goes to torch up to 2,000
-    elements, which are one image of 7 x 7 pixels, or six of 3 x 3.
+    elements, which are one image of 7 x 7 pixels, or six of 3 x 3. More than two microbatches would only take longer.
     """
-    max_microbatches = 1 if program.has_any(uses.DROPOUTS) else 2  # they draw other masks by design
     torch.set_num_threads(program.threads)
     with (
-        mock.patch.multiple(cost, MIN_WORK=1000, MAX_MICROBATCHES=max_microbatches),
+        mock.patch.multiple(cost, MIN_WORK=1000, MAX_MICROBATCHES=2),
         mock.patch.object(operators, "_WORK_PER_ELEMENT", 0.5),
     ):
         yield
