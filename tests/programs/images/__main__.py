@@ -42,6 +42,7 @@ wrong = Counter(outcome.failure for outcome in outcomes if outcome.is_wrong)
 counts = {
     "programs": len(outcomes),
     "differ without a warning": wrong["differs"],
+    "differ with a warning": sum(bool(outcome.failure) for outcome in outcomes) - wrong.total(),
     "raise": wrong["raises"],
     "crash": wrong["crashes"],
     "warn": sum(bool(outcome.warning) for outcome in outcomes),

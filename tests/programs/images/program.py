@@ -13,6 +13,8 @@ NUM_AUDITED = 2
 _WRITING = {*uses.WRITES, "dropout in place", "SiLU in place", "ReLU in place"}
 _WRITABLE = {*stages.CONVOLUTIONS, *stages.NORMS, "stem"}
 """No backward needs the results of these."""
+_BETWEEN_BLOCKS = "annotated images", "tokens", "contiguous"
+"""Real networks have these far more often than the other uses, at the start of a head or of another kind of block."""
 
 
 class Size(NamedTuple):
@@ -48,7 +50,7 @@ class Program:
             objective=draw.choice(list(losses.OBJECTIVES)),
             returns=returns,
             metric=draw.choice([None, *losses.ImageMetric.WAYS]) if returns else None,
-            channels_last=draw.choice([*[None] * 7, "inputs", "inputs", "weights"]),
+            channels_last=draw.choice([*[None] * 5, "inputs", "inputs", "weights"]),
             accumulate=accumulate,
             sizes=_sizes(draw, accumulate),
             threads=draw.choice([1, 1, 1, 2]),  # two allow a second wave, and take a third longer
@@ -102,7 +104,7 @@ def _network(draw):
     for wrappers, probability in ((["residual"], 0.4), (stages.CHECKPOINTS, 0.4), (stages.OBSERVERS, 0.4)):
         if draw.random() < probability:
             start = draw.randrange(1, len(network))
-            end = start + draw.randint(1, 5)
+            end = start + draw.randint(1, 7)
             network[start:end] = [(draw.choice(list(wrappers)), *network[start:end])]
     if draw.random() < 0.3:
         start = draw.choice([0, 0, draw.randrange(len(network))])
@@ -113,13 +115,13 @@ def _network(draw):
 
 def _layers(draw):
     activations = stages.KINKED_ACTIVATIONS if draw.random() < 0.25 else stages.SMOOTH_ACTIVATIONS
-    dropout = draw.choice(list(uses.DROPOUTS)) if draw.random() < 0.25 else None
+    dropout = draw.choice(["dropout in place", *uses.DROPOUTS]) if draw.random() < 0.3 else None
     layers = ["stem"]
     for block in range(draw.randint(2, 3)):
         if block and draw.random() < 0.7:
             layers.append(draw.choice(["stride 2", *stages.HALVINGS]))
-        if draw.random() < 0.25:  # as in networks that mix convolutions with layers on tokens
-            layers.append(draw.choice(["tokens", "permute", "contiguous", "annotated images"]))
+        if block:
+            layers += [use for use in _BETWEEN_BLOCKS if draw.random() < 0.2]
         layers.append(draw.choice(["BatchNorm", "BatchNorm", "GroupNorm", *stages.NORMS]))
         layers.append(draw.choice(list(activations)))
         if dropout:
