@@ -444,6 +444,7 @@ def compare(folder, kind, *, callbacks=list, options=None, devices=1, **argument
     for each, module, watch in zip(("auto", strategy), modules, watches, strict=True):
         fitted(folder, each, module, callbacks=[watch, *callbacks()], devices=devices, **arguments)
     assert_close_weights(weights_of(kind()), *map(weights_of, modules))
+    torch.testing.assert_close(*(list(module.buffers()) for module in modules), rtol=1e-3, atol=1e-5)
     assert_same_logs(watches[0].logs, watches[1].logs)
     assert modules[0].outputs == modules[1].outputs
     return watches[1].schedules
@@ -548,6 +549,16 @@ def test_the_other_import_name_with_every_size_of_last_batch(last):
     assert sizes[0] > 1
 
 
+class Normalizes(Logs):
+    def __init__(self):
+        super().__init__()
+        self.net.insert(2, nn.BatchNorm1d(16))
+
+
+def weight_averaging():
+    return [stock.StochasticWeightAveraging(0.05, swa_epoch_start=1, annealing_epochs=1)]
+
+
 def on_ranks(folder):
     """Two epochs with dropout, and the second of them once more from a checkpoint; then ranks that train apart."""
     cost.MIN_WORK = 0
@@ -555,6 +566,7 @@ def on_ranks(folder):
     assert first.microbatches > 1, first
     compare(folder, Logs, devices=2, options={"exchange": "LocalSGD(period=1)"})
     compare(folder, Manual, devices=2)
+    compare(folder, Normalizes, devices=2, callbacks=weight_averaging)
     rank, found = int(os.environ["RANK"]), []
     for saved in (None, f"{folder}/epoch=0.ckpt"):
         module = Classifier(dropout=0.2)

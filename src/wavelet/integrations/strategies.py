@@ -37,6 +37,8 @@ _TOLD = {
     "scheduler": "give it in configure_optimizers",
     "grad_scaler": "set precision='16-mixed' in the Trainer",
 }
+_KNOWN_PACKAGES = ("wavelet", "lightning", "pytorch_lightning", "lightning_fabric")
+"""Their strategies and precision plugins run every backward that they are asked for."""
 
 
 class _Mixin(Strategy):
@@ -80,8 +82,15 @@ class _Mixin(Strategy):
             iter(fetcher)  # estimated_stepping_batches has begun the epoch with the earlier random state
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the module's ``training_step`` through the engine."""
-        if self._steps is None:
+        """Run the module's ``training_step`` through the engine, unless no backward will follow it."""
+        # StochasticWeightAveraging sets this for a last epoch that only measures the statistics of BatchNorm.
+        skips_backward = self.lightning_module.trainer.fit_loop._skip_backward
+        if skips_backward and isinstance(self._steps, AsynchronousLightningSteps):
+            raise ValueError(
+                "Lightning runs this batch without a backward, as StochasticWeightAveraging does for BatchNorm, but "
+                "an asynchronous rule trains on every batch: use the default update rule."
+            )
+        if self._steps is None or skips_backward:
             return super().training_step(*args, **kwargs)
         output = self._steps.training_step(*args, **kwargs)
         self._schedule_log.note(self._steps.engine.schedule)
@@ -119,7 +128,14 @@ class _Mixin(Strategy):
     def _obstacle(self) -> str:
         if not self.lightning_module.automatic_optimization:
             return "manual optimization"
-        return "a module that overrides backward()" if self._is_overridden("backward", self.lightning_module) else ""
+        # Each of these may leave out the backward, or scale it, when the engine has already computed the gradient.
+        if self._is_overridden("backward", self.lightning_module):
+            return "a module that overrides backward()"
+        if _has_users_backward(self):
+            return "a strategy that overrides backward()"
+        if _has_users_backward(self.precision_plugin):
+            return "a precision plugin that overrides backward()"
+        return ""
 
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         if rule_of(options) == "synchronous":
@@ -206,6 +222,13 @@ class DDPMixin(_Mixin):
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         self._buffers = Buffers(self.lightning_module, self._ddp_kwargs)
         return keeping(self._buffers.local(), partial(super()._start, options, stack))
+
+
+def _has_users_backward(instance: object) -> bool:
+    if "backward" in vars(instance):
+        return True
+    owners = (base for base in type(instance).__mro__ if "backward" in vars(base))
+    return any(owner.__module__.partition(".")[0] not in _KNOWN_PACKAGES for owner in owners)
 
 
 def _step_after_closure(step: Callable[..., Any], closure: Callable[[], Any] = lambda: None, **kwargs: Any) -> Any:

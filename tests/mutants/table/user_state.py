@@ -4,6 +4,7 @@ from ..mutant import Mutant
 
 REACH, PLACES = "waves/checks/reach.py", "waves/checks/places.py"
 GRADIENT, STEPS = "integrations/gradient.py", "integrations/trainer_steps.py"
+STRATEGIES = "integrations/strategies.py"
 
 FOUND = "tests/waves/checks/test_reach.py"
 FURTHER = f"{FOUND}::test_further_state_changes_once_for_each_batch"
@@ -12,6 +13,8 @@ SCHEDULER = f"{FOUND}::test_a_scheduler_inside_the_loss_steps_once_for_each_batc
 TOOLS = "tests/integrations/test_user_state.py"
 HELPER = f"{TOOLS}::test_a_helper_object_advances_once_for_each_batch_which_still_skips"
 READS_METRIC = f"{TOOLS}::test_a_step_that_reads_the_state_of_a_metric_finds_its_update_there"
+NO_BACKWARD = "tests/integrations/test_lightning_backward.py"
+LEAVES_OUT = f"{NO_BACKWARD}::test_a_backward_that_the_user_leaves_out_adds_no_gradient"
 WRAPPED = "tests/integrations/test_wrapped_steps.py"
 OVERLAP = f"{WRAPPED}::test_batches_overlap_only_past_what_passes_the_call_on"
 
@@ -109,6 +112,29 @@ MUTANTS = [
         "pass",
         f"{TOOLS}::test_lightning_zeroes_what_a_backward_inside_the_step_has_left",
     ),
+    Mutant(
+        "lightning-skipped-backward",
+        STRATEGIES,
+        "self._steps is None or skips_backward",
+        "self._steps is None",
+        f"{NO_BACKWARD}::test_the_last_epoch_of_weight_averaging_is_lightnings_own[1]",
+    ),
+    Mutant(
+        "lightning-skipped-backward-asynchronous",
+        STRATEGIES,
+        "if skips_backward and",
+        "if False and",
+        f"{NO_BACKWARD}::test_an_asynchronous_rule_refuses_a_batch_without_a_backward",
+    ),
+    Mutant("lightning-strategy-backward", STRATEGIES, "_has_users_backward(self)", "False", f"{LEAVES_OUT}[strategy]"),
+    Mutant(
+        "lightning-plugin-backward",
+        STRATEGIES,
+        "_has_users_backward(self.precision_plugin)",
+        "False",
+        f"{LEAVES_OUT}[plugin]",
+    ),
+    Mutant("lightning-patched-backward", STRATEGIES, '"backward" in vars(instance)', "False", f"{LEAVES_OUT}[patch]"),
     Mutant("trainer-wrapped-step", STEPS, "_is_called_directly(caller)", "True", f"{OVERLAP}[on_the_instance-1]"),
     Mutant(
         "trainer-wrapped-backward",

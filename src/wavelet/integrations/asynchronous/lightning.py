@@ -60,8 +60,8 @@ class AsynchronousLightningSteps:
         engine, module = self.engine, self._module
         if module.trainer.accumulate_grad_batches != engine.accumulate:
             raise ValueError(
-                "accumulate_grad_batches has changed in training, maybe by a callback, as StochasticWeightAveraging "
-                "does for BatchNorm: waves need it to stay as it is."
+                "accumulate_grad_batches has changed in training, maybe by a callback, as "
+                "GradientAccumulationScheduler does: waves need it to stay as it is."
             )
         if not self._is_stepping and not module.trainer.fit_loop._should_accumulate():
             raise ValueError(
