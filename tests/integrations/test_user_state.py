@@ -169,6 +169,19 @@ def test_metrics_allow_skipping_and_a_value_is_logged_as_it_was_at_the_call(opti
     assert path_of(compare(through_lightning, tmp_path, options, kind=Measures)) == path
 
 
+@pytest.mark.parametrize("options", [{}, {"microbatches": 1, "skip": True}], ids=["split", "whole"])
+def test_a_step_may_return_the_value_of_a_metric(options, tmp_path):
+    class Returns(Module):
+        def training_step(self, batch, index):
+            scores = pooled(self.model, batch)
+            return {"loss": F.cross_entropy(scores, batch["classes"]), "hits": self.accuracy(scores, batch["classes"])}
+
+        def on_train_batch_end(self, result, *_):
+            self.log("hits", result["hits"], on_epoch=True, batch_size=1)
+
+    assert "skipping" in path_of(compare(through_lightning, tmp_path, options, kind=Returns))
+
+
 def test_the_reason_names_a_metric_whose_value_the_step_uses(tmp_path):
     class UsesMetric(Module):
         def training_step(self, batch, index):

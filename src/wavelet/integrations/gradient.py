@@ -154,7 +154,7 @@ def _computed(step: Step, forwards: Sequence[Recording]) -> Computed:
     last = forwards[-1]
     if last.is_whole:
         last.replay({})
-        return Computed(step, last.notes["result"], [])
+        return Computed(step, last.filled(last.notes["result"]), [])
     recordings = list(forwards[-step.schedule.microbatches :])  # earlier ones belong to abandoned attempts
     loss = torch.as_tensor(step.loss_without_waiting(), **last.notes["loss"])
     return Computed(step, last.replay({**step.outputs, "loss": loss}), recordings)

@@ -89,14 +89,19 @@ class LightningSteps:
         with ExitStack() as stack:
             logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
             stack.enter_context(replaced_attributes(module, **logging))
-            # A forward that skips may change no module. In any other whole batch the step may use a metric's value.
-            runtime = self.engine.runtime
-            if not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run:
+            if self._replaces_metrics(recording):
                 metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
                 for metric, calls in [(each, self._stand_ins(path, each, recording, stack)) for path, each in metrics]:
                     stack.enter_context(replaced_attributes(metric, **calls))
             with module.trainer.precision_plugin.train_step_context():
                 return module.training_step(batch, *args)
+
+    def _replaces_metrics(self, recording: Recording) -> bool:
+        """A forward that is split or skips may change no module. In any other, the step may use a metric's value."""
+        runtime = self.engine.runtime
+        if runtime.is_auditing_whole_batch:  # the audit restores the metrics, as it does all modules
+            return False
+        return not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run
 
     def _stand_ins(self, path: str, metric: nn.Module, recording: Recording, stack: ExitStack) -> dict[str, Any]:
         names = "forward", "update", "compute", "reset"

@@ -32,6 +32,7 @@ class Pending:
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
     __neg__ = __pow__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse
     item = items = detach = mean = cpu = tolist = _refuse
+    dtype = property(_refuse)  # which is the first that is asked of a loss
 
     @classmethod
     def __torch_function__(cls, *_: Any, **__: Any) -> NoReturn:
@@ -70,6 +71,7 @@ class Recording:
     def __init__(self, *, is_whole: bool) -> None:
         self._calls: list[_Call] = []
         self._originals: dict[int, tuple[Tensor, int]] = {}  # by the id of a scalar's copy: the scalar and its version
+        self._results: dict[Pending, Any] = {}
         self.is_whole = is_whole
         self.notes: dict[str, Any] = {}
 
@@ -145,19 +147,24 @@ class Recording:
             outputs[SHAPES + call.name] = str(layout)
         return outputs
 
+    def filled(self, value: Any) -> Any:
+        """After `replay`, put the results of the calls in place of their stand-ins in what a whole batch returned."""
+        if not self._results:
+            return value
+        return _map(value, lambda leaf: self._results[leaf] if isinstance(leaf, Pending) else leaf)
+
     def replay(self, outputs: Mapping[str, Any]) -> Any:
         """Make the calls with the merged ``outputs``, which include the loss, and return the last one's result."""
-        results: dict[Pending, Any] = {}
 
         def fill(value: Any) -> Any:
             if isinstance(value, _Output):
                 return _scalar(outputs[value.name]) if value.is_scalar else outputs[value.name]
-            return results[value] if isinstance(value, Pending) else value
+            return self._results[value] if isinstance(value, Pending) else value
 
         result = None
         for call in self._calls:
             args, kwargs = _map(call.arguments, fill)
-            result = results[call.result] = call.function(*args, **kwargs)
+            result = self._results[call.result] = call.function(*args, **kwargs)
         return result
 
 

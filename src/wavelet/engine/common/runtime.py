@@ -114,6 +114,11 @@ class Runtime(ABC):
         return False
 
     @property
+    def is_auditing_whole_batch(self) -> bool:
+        """Whether the loss is called by the audit of a batch that is neither split nor skips, on either side."""
+        return False
+
+    @property
     def num_checks(self) -> int:
         """How many gradient checks have run."""
         return 0

@@ -73,6 +73,11 @@ class SynchronousRuntime(Runtime):
         return self._runner.auditor.is_comparing_real_run
 
     @property
+    def is_auditing_whole_batch(self) -> bool:
+        auditor = self._runner.auditor
+        return auditor.began_with_whole_batch and (auditor.checking or auditor.is_comparing_real_run)
+
+    @property
     def num_accumulated(self) -> int:
         return self._steps.accumulated.count
 

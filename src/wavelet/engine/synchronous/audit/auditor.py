@@ -63,6 +63,8 @@ class Auditor(CheckClock):
     Attributes:
         is_watched: whether the program reads ``engine.checking``, and so keeps side effects from the extra calls.
         is_comparing_real_run: whether the attempt that is running counts, and is compared all the same.
+        began_with_whole_batch: whether the first choice of the latest audit neither splits nor skips. Later choices
+            do not change it, since they are compared with the same run of the plain loop.
     """
 
     def __init__(self, workspace: Workspace, device: Device) -> None:
@@ -71,6 +73,7 @@ class Auditor(CheckClock):
         self.records = ByKind(AuditRecord)
         self.is_watched = False
         self.is_comparing_real_run = False
+        self.began_with_whole_batch = False
 
     def note_watched(self) -> None:
         """Note a read of ``engine.checking``."""
@@ -93,9 +96,10 @@ class Auditor(CheckClock):
         return [] if record is None else record.standing_refusals()
 
     def comparison_for(
-        self, context: BatchContext, request: GradientRequest, max_samples: int | None
+        self, context: BatchContext, first: BatchChoice, request: GradientRequest, max_samples: int | None
     ) -> BatchComparison:
-        """Return what compares the ways through a batch."""
+        """Return what compares the ways through a batch, from the ``first`` one on."""
+        self.began_with_whole_batch = first.split.is_whole and not first.skips
         record, is_first = self.records[context.kind], not self.num_checks
         return BatchComparison(self._workspace, self._device, context, record, request, max_samples, is_first=is_first)
 
@@ -139,7 +143,7 @@ class BatchAudit:
         if not self._obstacle:
             if self._comparison is None:
                 max_samples = self._max_samples(record, choice)
-                self._comparison = self._auditor.comparison_for(self._context, self._request, max_samples)
+                self._comparison = self._auditor.comparison_for(self._context, choice, self._request, max_samples)
             try:
                 with self._auditor.timing(Phase.AUDITING):
                     return self._comparison.candidate(choice._replace(program=self._audited_program(record)))
