@@ -43,6 +43,7 @@ ACROSS_PACKAGES = {
     "docs",
     "mutants",
     "programs",
+    "programs/images",
     "structure",
     "support",
     "tiers",
