@@ -39,12 +39,12 @@ def has_usual_order(tensor: Tensor) -> bool:
 
 
 def with_usual_strides(tensor: Tensor) -> Tensor:
-    """Return the tensor if it has them, and otherwise a copy without a graph."""
+    """Return the tensor if it has them, and otherwise a copy."""
     if has_usual_strides(tensor):
         return tensor
-    tensor = tensor.detach()
     are_images = tensor.dim() == 4 and tensor.is_cpu and tensor.dtype == torch.float32
-    if are_images and is_channels_last(tensor) and len(tensor) >= torch.get_num_threads():
+    occupy_all_threads = are_images and len(tensor) >= torch.get_num_threads()
+    if occupy_all_threads and is_channels_last(tensor) and not tensor.requires_grad:
         return _transposed(tensor)
     return tensor.clone(memory_format=torch.contiguous_format)
 

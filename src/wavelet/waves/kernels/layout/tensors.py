@@ -62,7 +62,7 @@ class PrivateTensors:
         dependent = self._writes.dependent_on(tensor)
         old_storage = weakref.ref(tensor.untyped_storage())
         with outside_transforms(), torch.inference_mode(False):
-            tensor.data = with_usual_strides(tensor)
+            tensor.data = with_usual_strides(tensor.data)
         # A node that has saved its input follows the tensor, but one that has saved its result keeps the old memory.
         if old_storage() is not None or self._is_in_block:
             dependent = CHANNELS_LAST
