@@ -3,6 +3,8 @@
 import gc
 import logging
 import multiprocessing
+import os
+import threading
 from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 
 from . import runs
@@ -11,7 +13,14 @@ _IMPORTS = [__name__, *(f"wavelet.integrations.{name}" for name in ("lightning",
 """The fork server imports these once, so the process that follows a crash starts at once."""
 
 
+def _end_with_parent():
+    """Lightning handles SIGTERM during a run, so this process would outlive a command that is terminated."""
+    multiprocessing.parent_process().join()
+    os._exit(1)
+
+
 def _prepare():
+    threading.Thread(target=_end_with_parent, daemon=True).start()
     logging.disable(logging.WARNING)
     logging.getLogger("wavelet").setLevel("ERROR")  # or the trainers print each schedule
     gc.freeze()  # or each collection after a failed attempt walks through all that was imported
