@@ -69,3 +69,16 @@ def test_a_backward_that_the_user_leaves_out_adds_no_gradient(tmp_path, place):
     with pytest.warns(UserWarning, match="overrides backward"):
         found = trained_weights(WaveletStrategy)
     assert torch.equal(found, trained_weights(SingleDeviceStrategy))
+
+
+def test_an_override_that_changes_nothing_keeps_an_option_that_needs_the_engine(tmp_path):
+    class Watching(WaveletStrategy):
+        def backward(self, *args, **kwargs):
+            return super().backward(*args, **kwargs)
+
+    module, plain, watching = Logs(), Logs(), Watching(budget="1GiB")
+    with pytest.warns(UserWarning, match="can neither skip nor change it"):
+        fitted(tmp_path, watching, module, max_epochs=1)
+    fitted(tmp_path, SingleDeviceStrategy(), plain, max_epochs=1)
+    assert watching.last_schedule is not None
+    torch.testing.assert_close(weights_of(module), weights_of(plain))

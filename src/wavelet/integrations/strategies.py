@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
@@ -21,7 +22,7 @@ from wavelet.integrations.ddp import DDP_DEFAULTS, Buffers, keeping, obstacle_in
 from wavelet.integrations.lightning_steps import LightningSteps
 from wavelet.integrations.run import NAME, Run
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.tools import check_options, replaced, rule_of, stand_aside
+from wavelet.integrations.tools import check_options, options_needing_engine, replaced, rule_of, stand_aside
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
@@ -131,11 +132,17 @@ class _Mixin(Strategy):
         # Each of these may leave out the backward, or scale it, when the engine has already computed the gradient.
         if self._is_overridden("backward", self.lightning_module):
             return "a module that overrides backward()"
-        if _has_users_backward(self):
-            return "a strategy that overrides backward()"
-        if _has_users_backward(self.precision_plugin):
-            return "a precision plugin that overrides backward()"
-        return ""
+        if not (_has_users_backward(self) or _has_users_backward(self.precision_plugin)):
+            return ""
+        obstacle = "a strategy or a precision plugin that overrides backward()"
+        if needed := options_needing_engine(self._options):  # an override that only watches must keep working
+            warnings.warn(
+                f"with {needed[0]}=, Wavelet computes the gradient in training_step, so {obstacle} can neither skip "
+                "nor change it. Leave the option out if it must.",
+                stacklevel=2,
+            )
+            return ""
+        return obstacle
 
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         if rule_of(options) == "synchronous":

@@ -50,8 +50,8 @@ def refuse_asynchronous(options: Mapping[str, Any], optimizer: Optimizer | None,
             raise ValueError(f"update={rule_of(options)!r} does not support {feature}: use update='synchronous'.")
 
 
-def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
-    """Warn that the tool trains without an engine, or raise a ValueError if an option depends on one."""
+def options_needing_engine(options: Mapping[str, Any]) -> list[str]:
+    """Name those that the tool could not honour alone."""
     needed = [
         name
         for name in ("budget", "plan", "exchange", "after_update", "clip_grad_norm", "scheduler")
@@ -59,7 +59,12 @@ def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
     ]
     if rule_of(options) != "synchronous":
         needed.append("update")
-    if needed:
+    return needed
+
+
+def stand_aside(options: Mapping[str, Any], obstacle: str) -> None:
+    """Warn that the tool trains without an engine, or raise a ValueError if an option depends on one."""
+    if needed := options_needing_engine(options):
         raise ValueError(f"{needed[0]}= cannot be combined with {obstacle}: leave one of them out.")
     warnings.warn(f"Wavelet cannot run the backward with {obstacle}, so training runs without it.", stacklevel=3)
 
