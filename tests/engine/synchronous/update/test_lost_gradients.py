@@ -78,6 +78,11 @@ def clears_accumulated_batches(loop, number):
     loop.first.step()
 
 
+def clears_twice(loop, number):
+    loop.model.zero_grad()
+    clears_first(loop, number)
+
+
 def begins_later(loop, number):
     (usual if number < MAX_LOST else clears_first)(loop, number)
 
@@ -91,7 +96,14 @@ def gan_with_one_wrong_half(loop, number):
 
 @pytest.mark.parametrize(
     "body",
-    [clears_first, clears_only_what_it_trains, clears_accumulated_batches, begins_later, gan_with_one_wrong_half],
+    [
+        clears_first,
+        clears_twice,
+        clears_only_what_it_trains,
+        clears_accumulated_batches,
+        begins_later,
+        gan_with_one_wrong_half,
+    ],
 )
 def test_a_loop_that_loses_its_gradients_is_warned_once(loop, body):
     with pytest.warns(wavelet.TrainingWarning, match=r"move zero_grad\(\)") as caught:
@@ -194,7 +206,7 @@ def test_the_values_of_a_sound_loop_are_rarely_read(loop, monkeypatch):
     reads = []
     monkeypatch.setattr(lost_gradients, "has_nonzero", lambda gradient: reads.append(1) or gradient.any())
     loop.run(usual, 100)
-    assert len(reads) <= (0 if loop.clearing == "to-none" else 2 * math.log2(100))
+    assert len(reads) <= 2 * math.log2(100)
 
 
 @pytest.mark.parametrize("is_closed", [True, False])

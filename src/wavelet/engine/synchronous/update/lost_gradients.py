@@ -4,7 +4,7 @@ A gradient is lost if an optimizer of its parameters steps after it was cleared,
 So a GAN's loop loses none, and neither does a loop that skips the step, updates by hand or only inspects gradients.
 
 A gradient that was zeroed in place shows only in its values. Reading those is slow and waits for a GPU. So they are
-read only in loops that keep their ``.grad`` tensors, at growing intervals, and otherwise after a gradient was lost.
+read after a gradient was lost, and at growing intervals: on a GPU only in loops that keep their ``.grad`` tensors.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class LostGradients:
         history = self._histories.setdefault(optimizer, _History())
         history.count_step()
         is_due = history.num_steps.bit_count() == 1  # at each power of two
-        if is_due and self._keeps_tensors:
+        if is_due and (self._keeps_tensors or all(gradient is None or gradient.is_cpu for gradient in gradients)):
             self._updates_to_read = 2  # the next too, since another optimizer may already have stepped in this one
         if has_closure or not self._are_cleared(gradients):
             self._is_used = True
