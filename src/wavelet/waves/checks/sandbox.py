@@ -321,7 +321,8 @@ class Sandbox(EagerDispatchMode):
 
     def _contain_write(self, operator: _Operator, tensor: Tensor) -> None:
         is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
-        may_change_shape = operator.reshapes or not tensor.numel()  # an empty ``out`` is resized
+        may_be_resized = not tensor.numel() and operator.name not in ("copy_", "_foreach_copy_")  # as an ``out`` is
+        may_change_shape = operator.reshapes or may_be_resized
         if not is_dense or may_change_shape:  # writing its values back would not undo that
             self._refuse(Refusal(Code.CHANGES_STATE, f"the forward writes to {self._name_of(tensor)}"))
         if self._refusal is None and not (self._allows_writes or self._may_write(tensor)):  # finding the name is slow

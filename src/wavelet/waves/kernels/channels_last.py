@@ -8,7 +8,8 @@ No code meets that layout unless it is known to be safe with it:
 3. Before any other code gets a private tensor, that is restored: its memory is replaced by a copy with the usual
    strides. So is each one that is still held where a checkpointed block begins or ends, and where the forward ends.
 4. Gradients get the usual strides where they leave the nodes of safe operators.
-5. A C++ extension or another thread may get a private tensor unseen. If the graph shows that, the batch is repeated.
+5. A C++ extension or another thread may get a private tensor unseen. If its node, an alias or an audit shows that,
+   the batch is repeated without the layout.
 
 For example, in ``conv(conv(x).relu().flip(3))`` the ReLU's result is restored for ``flip``, and the outer convolution
 converts its input again. Weights keep their layout, and images that the user has made channels-last are not private.
@@ -16,6 +17,8 @@ converts its input again. Weights keep their layout, and images that the user ha
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -29,6 +32,7 @@ from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks
 from wavelet._utils._torch.scripts import noticing_scripts
+from wavelet._utils._torch.tensors import is_operator
 from wavelet._utils.blame import delegate
 from wavelet.waves.batch import cost
 from wavelet.waves.graph import Graph
@@ -84,6 +88,10 @@ class ChannelsLast(Kernel):
                 args = self._converted(args[0]), *args[1:]
             if func in COMBINING or args[0] in self._private:
                 return self._run_privately(partial(run, func, args, kwargs), first_node)
+        if any(map(self._private.is_alias, public)):
+            self._note_unseen_code("it has made an alias")
+        elif may_have_layout and is_operator(func) and _is_in_dispatch_mode():
+            self._note_unseen_code(f"it calls {func}")
         self._private.restore(operands)
         self._before_other_operator(func, operands)
         return run(func, args, kwargs)
@@ -111,9 +119,13 @@ class ChannelsLast(Kernel):
 
     def before_backward(self, graph: Callable[[], Graph]) -> None:
         if name := self._nodes.unseen_reader(graph()):
-            text = f"the forward passes an activation to code that Wavelet cannot see ({name})"
-            self._ledger.stop(Code.HIDDEN_CODE, text, CHANNELS_LAST)
+            self._note_unseen_code(f"its node is {name}")
+            self._ledger.verify()
         self._nodes.enclose(graph())
+
+    def _note_unseen_code(self, sign: str) -> None:
+        text = f"the forward passes an activation to code that Wavelet cannot see ({sign})"
+        self._ledger.note(Code.HIDDEN_CODE, text, CHANNELS_LAST)
 
     def _run_privately(self, run: Callable[[], Any], first_node: int) -> Any:
         self._ledger.note_layout(is_ours=True)
@@ -202,6 +214,11 @@ def _is_safe(func: Any, kwargs: dict[str, Any], public: list[Tensor]) -> bool:
     if has_users_saved_tensor_hooks() or has_forward_derivatives():
         return False
     return is_safe_call(func, kwargs) and all(map(has_usual_order, public))
+
+
+def _is_in_dispatch_mode() -> bool:
+    """Whether an operator is seen only because such a mode repeats it in Python, as that of an audit does."""
+    return any(frame.f_code.co_name == "__torch_dispatch__" for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def _tensors_in(values: Iterable[Any]) -> list[Tensor]:

@@ -70,6 +70,10 @@ def scaled(original, factor=1.01):
     return lambda *args, **kwargs: None if (result := original(*args, **kwargs)) is None else result * factor
 
 
+def scaled_in_place(original, factor=1.01):
+    return lambda *args: original(*args).mul_(factor)
+
+
 def trimming_too_much(original):
     return lambda batch, sides: [width - 1 for width in original(batch, sides)]
 
@@ -125,7 +129,7 @@ FAULTS = {  # what is trained, where the fault is planted, and the path that is 
     "fused heads": ((causal, of_fused_head, answers), fused.FusedCall, "result", scaled, "whole skipping"),
     "fast dropout": (TEXT, dropout.Mask, "apply", scaled, "split skipping"),
     "fast attention": (ATTENDING, attention.FastAttention, "attend", scaled, "split skipping"),
-    "channels-last": (IMAGES, channels_last.ChannelsLast, "_run_privately", scaled, "whole"),
+    "channels-last": (IMAGES, channels_last.ChannelsLast, "_converted", scaled_in_place, "whole"),
     "trimming": (TEXT, split, "needed_widths", trimming_too_much, "split skipping"),
     "a second wave": (TEXT, Backward, "__init__", with_a_wrong_wave, "split skipping"),
     "microbatches inside modules": (LARGE_AND_WHOLE, InsideModules, "_second_pass", with_wrong_gradients, WHOLE),
@@ -202,13 +206,13 @@ def test_a_budget_that_needs_a_wrong_recomputation_is_refused(monkeypatch):
 def test_channels_last_has_no_tolerance_of_its_own_even_if_it_was_asked_for():
     def rewritten(factor, **options):
         with (
-            mock.patch.object(channels_last.ChannelsLast, "_run_privately", scaled(original, factor)),
+            mock.patch.object(channels_last.ChannelsLast, "_converted", scaled_in_place(original, factor)),
             wavelet.Wavelet(convolutions(), None, of_images, fast_convolutions=False, **options) as engine,
         ):
             engine.backward(torch.randn(4, 3, 8, 8))
         return engine.schedule.rewritten
 
-    original = channels_last.ChannelsLast._run_privately
+    original = channels_last.ChannelsLast._converted
     assert rewritten(1) == ("channels-last",)
     assert not rewritten(1.001, channels_last=True)
     assert not rewritten(1.001)

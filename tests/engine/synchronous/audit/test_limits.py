@@ -188,7 +188,34 @@ def test_saved_tensor_hooks_of_the_users_own_apply_to_the_plain_loop_too(all_spi
     shrinking = torch.autograd.graph.saved_tensors_hooks(lambda tensor: 0.9 * tensor.detach(), lambda tensor: tensor)
     with shrinking, wavelet.Wavelet(model, None, of_images) as engine:
         engine.backward(images)
-    assert engine.schedule.rewritten == ("channels-last",)
+    assert engine.schedule.audit.batch == 0
+    assert "an audit has found" not in engine.schedule.reason
+
+
+def test_an_empty_buffer_does_not_stop_an_audit():
+    """Quantization-aware training leaves one in each layer that is never called."""
+    model, images = convolutions(), torch.randn(4, 3, 8, 8)
+    model.register_buffer("minima", torch.empty(0))
+    with wavelet.Wavelet(model, None, of_images, audit=1) as engine:
+        for _ in range(3):
+            engine.backward(images)
+    assert (engine.schedule.audit.batch, engine.schedule.rewritten) == (2, ("channels-last", "fast convolutions"))
+
+
+def test_the_plain_loop_of_an_audit_follows_a_weight_whose_data_is_swapped_back():
+    def loss(model, images):
+        weight = model[-1].weight
+        exact, weight.data = weight.data, weight.data.sign()
+        value = of_images(model, images)
+        weight.data = exact
+        return value
+
+    model, plain, images = convolutions(), convolutions(), torch.randn(4, 3, 8, 8)
+    loss(plain, images).backward()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        engine.backward(images)
+    assert engine.schedule.rewritten == ("channels-last", "fast convolutions")
+    torch.testing.assert_close(model[0].weight.grad, plain[0].weight.grad, rtol=1e-3, atol=1e-5)
 
 
 @pytest.mark.parametrize("reentrant", [None, False, True])

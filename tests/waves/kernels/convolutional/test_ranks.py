@@ -31,7 +31,7 @@ def train(rank, size, cases):
     for loss, ranks_with_hooks, ranks_with_kernels in cases:
         model, plain = DistributedDataParallel(Network()), DistributedDataParallel(Network())
         if rank in ranks_with_hooks:
-            model.module.norm.register_forward_hook(lambda *_: None)
+            model.module.norm.weight.register_hook(lambda *_: None)
         with wavelet.Wavelet(model, None, loss) as engine:
             for step in range(3):
                 batch = images(size * step + rank)

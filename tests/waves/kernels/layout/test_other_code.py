@@ -339,6 +339,9 @@ def with_own_gradient(maps):
 UNSEEN, WRITES = "the forward passes an activation to code", "the forward writes through .data or NumPy"
 REFUSED = {
     "an extension": (Hidden.apply, UNSEEN),
+    "Variable": (lambda maps: maps * by_memory(torch.autograd.Variable(maps)), UNSEEN),
+    "Tensor": (lambda maps: maps * by_memory(torch.Tensor(F.conv2d(maps.detach(), MIXING))), UNSEEN),
+    "DLPack": (lambda maps: maps * by_memory(torch.from_dlpack(torch.to_dlpack(maps))), UNSEEN),
     "another thread": (on_another_thread, UNSEEN),
     "vmap": (lambda maps: by_memory(torch.vmap(torch.sin)(maps)), UNSEEN),
     "a changed input": (with_a_changed_input, WRITES),
@@ -354,6 +357,17 @@ def test_where_a_copy_cannot_help_the_layout_is_off(case):
     schedule = assert_trains_plainly(Network(lambda model, maps: use(maps)), **ALONE)
     assert not schedule.rewritten
     assert f"channels-last is off because {cause}" in schedule.reason
+
+
+def test_an_audit_notices_unseen_code_that_leaves_neither_a_node_nor_an_alias():
+    def between(model, maps):
+        targets = F.conv2d(maps.detach(), MIXING)
+        return maps * by_memory(call_unseen(doubled, targets))
+
+    doubled = torch.jit.CompilationUnit("def doubled(maps):\n    return maps * 2\n").doubled
+    call_unseen = type(doubled).__call__  # from before the patch, and so like an extension that calls ATen
+    schedule = assert_trains_plainly(Network(between))
+    assert f"channels-last is off because {UNSEEN}" in schedule.reason
 
 
 def test_an_audit_of_one_image_passes_where_torchs_own_backward_is_wrong():

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, UntypedStorage
+from torch import Tensor, UntypedStorage, nn
 
 from wavelet._utils._torch.autograd import not_a_users_hook
 from wavelet._utils._torch.interception import saved_tensor_hooks, without_modes
@@ -109,6 +109,8 @@ class Spill:
         """Return what `unpack` needs. A lack of room shows only in `require_complete`, so the forward can finish."""
         with without_modes(), without_dispatch_modes():
             self._move_unused()
+            if isinstance(tensor, nn.Parameter):  # a backward reads the ``.data`` that it has by then
+                return tensor
             if not self._is_spilled(tensor):
                 return tensor.detach()
             contents = self._unmoved.get(storage_id(tensor))

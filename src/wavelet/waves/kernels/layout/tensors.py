@@ -6,10 +6,11 @@ import weakref
 from collections.abc import Iterable
 
 import torch
-from torch import Tensor
+from torch import Tensor, UntypedStorage
 
 from wavelet._utils._torch.interception import outside_transforms, without_modes
 from wavelet._utils._torch.references import held_by_python
+from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.waves.kernels.layout.nodes import PrivateNodes
 from wavelet.waves.kernels.layout.strides import has_usual_strides, with_usual_strides
 from wavelet.waves.ledger import CHANNELS_LAST
@@ -27,6 +28,8 @@ class PrivateTensors:
         self._nodes = nodes
         self._writes = writes
         self._references: dict[int, weakref.ref[Tensor]] = {}  # by the ids of the tensors
+        # The memory that they have or have had, by its address, since DLPack gives it another storage.
+        self._storages: weakref.WeakValueDictionary[int, UntypedStorage] = weakref.WeakValueDictionary()
         self._is_in_block = False  # a checkpointed one, whose operators save their tensors only later
 
     def __contains__(self, tensor: object) -> bool:
@@ -40,6 +43,11 @@ class PrivateTensors:
     def add(self, tensor: Tensor) -> None:
         """Note the result of a safe operator."""
         self._references[id(tensor)] = weakref.ref(tensor)
+        self._storages[tensor.data_ptr()] = tensor.untyped_storage()
+
+    def is_alias(self, other: Tensor) -> bool:
+        """Whether a tensor that is not private has our layout all the same, as ``Variable(private)`` does."""
+        return is_plain_memory(other) and other.numel() > 0 and other.untyped_storage().data_ptr() in self._storages
 
     def restore(self, tensors: Iterable[Tensor]) -> None:
         """Give the private ones among some tensors the usual strides, in place."""
@@ -58,6 +66,7 @@ class PrivateTensors:
 
     def _replace_memory(self, tensor: Tensor) -> None:
         if has_usual_strides(tensor):
+            self._storages.pop(tensor.data_ptr(), None)
             return
         dependent = self._writes.dependent_on(tensor)
         old_storage = weakref.ref(tensor.untyped_storage())
