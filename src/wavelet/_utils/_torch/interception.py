@@ -66,6 +66,16 @@ def not_intercepting() -> Iterator[None]:
         _set_modes(stack)
 
 
+def apply_own(function: type[Function], *args: Any) -> torch.Tensor:
+    """Apply a custom function of ours inside a handler, where the mode is off, without telling it as a listener."""
+    mode, _local.listener = current_mode(), None
+    try:
+        output: torch.Tensor = function.apply(*args)
+        return output
+    finally:
+        _local.listener = mode
+
+
 def _set_modes(modes: list[Any]) -> None:
     while torch._C._len_torch_function_stack():
         torch._C._pop_torch_function_stack()

@@ -21,12 +21,19 @@ def held_by_python(references: Iterable[weakref.ref[Tensor]]) -> list[Tensor]:
     return [tensor for tensor in held if tensor is not None]
 
 
+def dereferenced(reference: weakref.ref[Tensor]) -> Tensor | None:
+    """Return the tensor. If only torch has held it, older versions must be told that Python has it again."""
+    tensor = reference()
+    if tensor is not None:
+        tensor._fix_weakref()  # type: ignore[attr-defined]
+    return tensor
+
+
 def _count(reference: weakref.ref[Tensor]) -> int:
     """Return the Python references to a tensor that torch holds too, and the most possible for any other live one."""
-    tensor = reference()
+    tensor = dereferenced(reference)
     if tensor is None:
         return 0
-    tensor._fix_weakref()  # type: ignore[attr-defined]  # older versions must be told that Python has it again
     return sys.getrefcount(tensor) if tensor._use_count() > 1 else sys.maxsize  # type: ignore[attr-defined]
 
 

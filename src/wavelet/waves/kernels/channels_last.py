@@ -32,13 +32,13 @@ from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.autograd import next_node_number
 from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks
 from wavelet._utils._torch.scripts import noticing_scripts
-from wavelet._utils._torch.tensors import is_operator
+from wavelet._utils._torch.tensors import base_of, is_operator
 from wavelet._utils.blame import delegate
 from wavelet.waves.batch import cost
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.interface import Handler, Kernel
 from wavelet.waves.kernels.layout.nodes import Gradients, PrivateNodes
-from wavelet.waves.kernels.layout.safe import COMBINING, SUMS, is_safe_call
+from wavelet.waves.kernels.layout.safe import COMBINING, SPLITS, SUMS, is_safe_call
 from wavelet.waves.kernels.layout.strides import has_usual_order, is_channels_last, with_usual_strides
 from wavelet.waves.kernels.layout.tensors import PrivateTensors
 from wavelet.waves.kernels.own_results import OwnResults
@@ -86,13 +86,17 @@ class ChannelsLast(Kernel):
             first_node = next_node_number()
             if func in _CONVERTING and self._gains_from_conversion(func, operands):
                 args = self._converted(args[0]), *args[1:]
-            if func in COMBINING or args[0] in self._private:
-                return self._run_privately(partial(run, func, args, kwargs), first_node)
+            if func in SPLITS:
+                if args[0] in self._private and base_of(args[0]) is None:
+                    return self._split(run, func, args, kwargs)
+            elif func in COMBINING or args[0] in self._private:
+                return self._run_privately(run, func, args, kwargs, first_node)
         if any(map(self._private.is_alias, public)):
             self._note_unseen_code("it has made an alias")
-        elif may_have_layout and is_operator(func) and _is_in_dispatch_mode():
-            self._note_unseen_code(f"it calls {func}")
-        self._private.restore(operands)
+        if may_have_layout:
+            if is_operator(func) and _is_in_dispatch_mode():
+                self._note_unseen_code(f"it calls {func}")
+            self._private.restore(operands)
         self._before_other_operator(func, operands)
         return run(func, args, kwargs)
 
@@ -127,16 +131,23 @@ class ChannelsLast(Kernel):
         text = f"the forward passes an activation to code that Wavelet cannot see ({sign})"
         self._ledger.note(Code.HIDDEN_CODE, text, CHANNELS_LAST)
 
-    def _run_privately(self, run: Callable[[], Any], first_node: int) -> Any:
+    def _split(self, run: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+        first_node = next_node_number()
+        parts = run(func, args, kwargs)
+        self._private.add_parts(args[0], parts, self._nodes.add(first_node, parts[0]))
+        return parts
+
+    def _run_privately(self, run: Handler, func: Any, args: Any, kwargs: Any, first_node: int) -> Any:
         self._ledger.note_layout(is_ours=True)
         try:
-            result = run()
+            result = run(func, args, kwargs)
         finally:
             self._ledger.note_layout(is_ours=False)
         if result is NotImplemented:  # Python goes on to ask the other operand
             return result
-        self._nodes.add(first_node, result)
-        self._private.add(result)
+        if result is args[0] and result not in self._private:  # a handler has restored it
+            return result
+        self._private.add(result, self._nodes.add(first_node, result))
         if result.dim() != 4 or not result.is_cpu:
             self._private.restore([result])
         return result

@@ -101,6 +101,21 @@ def with_a_hooked_leaf(maps):
     return maps + offsets
 
 
+def with_a_written_part(maps):
+    frozen = F.conv2d(maps.detach(), MIXING)
+    first, second = frozen.split([8, 24], dim=1)
+    first.relu_()
+    F.dropout(second, inplace=True).view(len(maps), -1)[:, ::3] = 0
+    frozen.flatten()[::5] = 1
+    return maps * frozen + torch.cat([second, first], 1)
+
+
+def with_unused_parts(maps):
+    parts = maps.chunk(2, 1)
+    swapped = torch.cat(parts[::-1], 1)
+    return by_memory(maps.mul_(2)) + swapped
+
+
 def added_to_a_view(maps):
     total = torch.zeros(2, *maps.shape)
     half = total[0].add_(maps)
@@ -169,6 +184,10 @@ USES = {
     "dropout": F.dropout,
     "dropout of a permutation": lambda maps: F.dropout(maps.permute(0, 2, 3, 1)).permute(0, 3, 1, 2),
     "a draw by name": lambda maps: maps + torch.rand_like(input=maps),
+    "parts": lambda maps: torch.cat([part + part.flatten(2).cumsum(2).view_as(part) for part in maps.chunk(2, 1)], 1),
+    "parts of a part": lambda maps: by_memory(torch.cat(2 * maps.chunk(2, 1)[1].chunk(2, 1), 1)),
+    "a write to a part": with_a_written_part,
+    "a write beside unused parts": with_unused_parts,
     "a list": lambda maps: by_memory(torch.hstack([maps, maps]))[:, ::2],
     "circular padding": lambda maps: by_memory(F.pad(maps, (1, 1, 1, 1), "circular")),
     "a layout of the user's": lambda maps: by_memory(maps.to(memory_format=torch.channels_last)),
@@ -305,12 +324,12 @@ def test_what_the_loss_keeps_or_returns_has_the_plain_loops_strides(layout):
 
 
 def test_what_only_the_graph_keeps_is_not_copied(monkeypatch):
-    def counted(private, tensor):
+    def counted(private, tensor, *others):
         shapes.append(tensor.shape)
-        original(private, tensor)
+        original(private, tensor, *others)
 
-    shapes, original = [], PrivateTensors._replace_memory
-    monkeypatch.setattr(PrivateTensors, "_replace_memory", counted)
+    shapes, original = [], PrivateTensors._restore_whole
+    monkeypatch.setattr(PrivateTensors, "_restore_whole", counted)
     assert assert_trains_plainly(Network(), **ALONE).rewritten == WITH_KERNELS
     assert shapes == [(3, 4, 1, 1)]
 

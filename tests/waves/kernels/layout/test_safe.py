@@ -23,10 +23,11 @@ SHAPES = (3, 8, 5, 6), (1, 8, 5, 6), (3, 1, 5, 6), (3, 8, 1, 6), (1, 8, 5, 1), (
 class Operands:
     """Makes the same values in both dtypes, and keeps the leaves."""
 
-    def __init__(self, shape, dtype, frozen):
+    def __init__(self, shape, frozen, are_parts, dtype):
         self.shape, self.channels = shape, shape[1]
         self.dtype, self.frozen = dtype, frozen
         self.generator = torch.Generator().manual_seed(0)
+        self.are_parts = are_parts
         self.leaves = []
 
     def values(self, *shape):
@@ -39,7 +40,8 @@ class Operands:
     def images(self):
         """They come from a convolution that changes no value, and so have our layout."""
         identity = torch.eye(self.channels, dtype=self.dtype).view(self.channels, self.channels, 1, 1)
-        return F.conv2d(self.weight(*self.shape, kind="images"), identity)
+        images = F.conv2d(self.weight(*self.shape, kind="images"), identity)
+        return torch.cat([images, images], 1).chunk(2, 1)[1] if self.are_parts else images
 
     def affine(self):
         return self.weight(self.channels), self.weight(self.channels)
@@ -50,6 +52,12 @@ class Operands:
 
 def given(*args, **kwargs):
     return lambda func, images, make: func(images, *args, **kwargs)
+
+
+def joined(*args, **kwargs):
+    """Split the images, and join the parts in reverse."""
+    dim = kwargs.get("dim", args[1] if args[1:] else 0)
+    return lambda func, images, make: torch.cat(func(images, *args, **kwargs)[::-1], dim)
 
 
 BINARY = [
@@ -104,6 +112,8 @@ CALLS = {  # by the operator's name; any other takes the images alone
         given(scale_factor=1),
     ],
     "pad": [*(given((1, 0, 0, 1), mode) for mode in ("constant", "reflect", "replicate")), given((0, 0))],
+    "chunk": [joined(2, 1), joined(2), joined(3, dim=-1)],
+    "split": [joined(3, 1), joined(2, dim=2)],
     "prelu": [lambda func, images, make: func(images, make.weight(make.channels))],
     "to": [given(torch.float64), given("cpu")],
     "type_as": [lambda func, images, make: func(images, make.values(1).double())],
@@ -125,7 +135,7 @@ def outcome(func, call, make, read, parts=()):
         with torch._C.DisableTorchFunction():
             hidden_strides = result.stride()
             assert result is images or result.untyped_storage() is not images.untyped_storage()
-            assert not result._is_view()
+            assert result is images or not result._is_view()
         features = read(result, images)
         loss = (features * make.values(*features.shape)).sum()
         del images, features
@@ -160,26 +170,37 @@ def with_unambiguous_gradient(read):
 def test_a_safe_operator_is_the_plain_loops(func, monkeypatch):
     monkeypatch.setattr(channels_last, "MIN_CHANNELS", 1)
     calls = CALLS.get(func.__name__, [given()])
-    cases = itertools.product(enumerate(calls), SHAPES, (None, "images", "weights"), READERS)
+    cases = itertools.chain(
+        itertools.product(enumerate(calls), SHAPES, (None, "images", "weights"), [False], READERS),
+        itertools.product(enumerate(calls), SHAPES, (None, "images"), [True], ["tokens"]),
+    )
     has_kernel = func in (torch.conv2d, F.batch_norm, F.group_norm, F.max_pool2d)
     ways = [{CHANNELS_LAST}, {CHANNELS_LAST, Feature.FAST_CONVOLUTIONS}][: 1 + has_kernel]
     has_kept_layout = False
-    for (number, call), shape, frozen, reader in cases:
-        case = f"call {number} on {shape} with frozen {frozen}, read by {reader}"
+    for (number, call), shape, frozen, are_parts, reader in cases:
+        case = f"call {number} on {shape} with frozen {frozen}, {are_parts=}, read by {reader}"
         read = READERS[reader]
         try:
             wanted, _, gradients = outcome(
-                func, call, Operands(shape, torch.float64, frozen), with_unambiguous_gradient(read)
+                func, call, Operands(shape, frozen, are_parts, torch.float64), with_unambiguous_gradient(read)
             )
-        except RuntimeError:
-            assert func in (F.pad, torch.pixel_shuffle) and 1 in shape[1:], case
+        except RuntimeError as error:  # the plain loop rejects the call
+            is_too_small = func in (F.pad, torch.pixel_shuffle) and 1 in shape[1:]
+            if not is_too_small and "is being modified inplace" not in str(error):
+                raise
             continue
         for parts in ways:
-            result, hidden_strides, found = outcome(func, call, Operands(shape, torch.float32, frozen), read, parts)
-            assert result.stride() == wanted.stride(), case
+            result, hidden_strides, found = outcome(
+                func, call, Operands(shape, frozen, are_parts, torch.float32), read, parts
+            )
+            if are_parts:  # whether a cast returns the part itself depends on the dtype
+                plain, _, _ = outcome(func, call, Operands(shape, frozen, are_parts, torch.float32), read)
+                assert result.squeeze().stride() == plain.squeeze().stride(), case
+            else:
+                assert result.stride() == wanted.stride(), case
             torch.testing.assert_close(
                 {case: (result, found)}, {case: (wanted, gradients)}, rtol=1e-4, atol=1e-4, check_dtype=False
             )
-            has_kept_layout |= hidden_strides != wanted.stride()
+            has_kept_layout |= hidden_strides != result.stride()
     is_reduction = func.__name__ in ("mean", "sum")  # whose results torch makes in the usual layout
     assert has_kept_layout or is_reduction

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet._utils._torch.autograd import node_number
-from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks, not_intercepting
+from wavelet._utils._torch.interception import apply_own, has_forward_derivatives, has_users_saved_tensor_hooks
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet._utils.blame import delegate
 from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for
@@ -109,7 +109,7 @@ class ImageOperators:
             return None
         if origin is not None:
             self._ledger.uncounted_writes.rely_on(_FEATURE, images, origin.norm.images)
-        return _apply(FastConvolution, images, weight, bias, run, algorithm(run.kernels, window, groups), origin)
+        return apply_own(FastConvolution, images, weight, bias, run, algorithm(run.kernels, window, groups), origin)
 
     def _batch_norm(
         self,
@@ -157,7 +157,7 @@ class ImageOperators:
 
     def _normalize(self, run: KernelRun, norm: Normalization, mean: Any = None, variance: Any = None) -> Tensor:
         origin = Normalized(norm)
-        output = _apply(FastNormalization, run, origin, None, False, *origin.operands())
+        output = apply_own(FastNormalization, run, origin, None, False, *origin.operands())
         if run.audit is not None:
             operands = norm.settings, norm.images, norm.weight, norm.bias, mean, variance
             run.audit.replace("result of a normalization", output, normalize_in_torch, *operands)
@@ -195,7 +195,7 @@ class ImageOperators:
         if (run := self._start()) is None:
             return None
         self._bypassed.add(node_number(values.grad_fn))
-        output = _apply(
+        output = apply_own(
             FastNormalization,
             run,
             origin,
@@ -229,7 +229,7 @@ class ImageOperators:
         window = _window_of(images, size, size if stride is None else stride, padding, dilation)
         if window is None or not window.is_native or (run := self._start()) is None:
             return None
-        return _apply(FastMaxPool, images, run, window)
+        return apply_own(FastMaxPool, images, run, window)
 
     def _start(self) -> KernelRun | None:
         """Note that a call is replaced, unless the kernels cannot be had or must not run here."""
@@ -263,12 +263,6 @@ class ImageOperators:
         """It may ask for a second derivative, or for the gradient of a tensor that the graph goes around."""
         if _FEATURE in self._ledger.used:
             self._ledger.stop(Code.OWN_BACKWARD, "the loss function takes a gradient of its own", _FEATURE)
-
-
-def _apply(function: type[torch.autograd.Function], *args: Any) -> Tensor:
-    with not_intercepting():  # it is no function of the user's
-        output: Tensor = function.apply(*args)
-    return output
 
 
 def _hardtanh(lowest: Any, highest: Any) -> Activation | None:

@@ -14,7 +14,6 @@ from typing import Any
 from torch import Tensor
 
 from wavelet._utils._torch.autograd import has_gradient_hooks, next_node_number, node_number
-from wavelet._utils._torch.interception import is_out_of_reach
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.layout.strides import has_usual_order, with_usual_strides
@@ -34,17 +33,19 @@ class PrivateNodes:
     def __contains__(self, node: Any) -> bool:
         return node_number(node) in self._numbers
 
-    def add(self, first_number: int, result: Tensor) -> None:
-        """Note the nodes of a safe operator that has just returned."""
+    def add(self, first_number: int, result: Tensor) -> int | None:
+        """Note the nodes of a safe operator that has just returned. Return the number of its result's, if any."""
         self._numbers.update(range(first_number, next_node_number()))
-        if (node := result.grad_fn) is not None:
-            self._restored_at[node_number(node)] = math.inf
+        node = result.grad_fn
+        if node is None:
+            return None
+        number = node_number(node)
+        self._restored_at[number] = math.inf
+        return number
 
-    def note_restored(self, result: Tensor) -> None:
-        """Note that any code may read a result from now on."""
-        if (node := result.grad_fn) is not None:
-            # A custom function has its node before its forward runs, whose first operator restores its input.
-            self._restored_at[node_number(node)] = 0 if is_out_of_reach() else next_node_number()
+    def note_restored(self, number: int, first_reader: int) -> None:
+        """Note that the nodes from ``first_reader`` on get the results of a node with the usual strides."""
+        self._restored_at[number] = first_reader
 
     def note_hook(self, tensor: Tensor, *, is_on_node: bool) -> None:
         """Prepare for a hook on a tensor. One that ``is_on_node`` also sees the gradients that this passes on."""

@@ -3,7 +3,7 @@
 An operator may be listed if all of this holds, which `tests/waves/kernels/layout/test_safe.py` tries for each:
 
 1. Its values and its gradients are the same in any layout, up to rounding. So are the random numbers that it draws.
-2. It returns one tensor, which is either new or its first operand itself, and never a view.
+2. It returns one tensor, which is new or its first operand itself, and never a view. `SPLITS` are the exception.
 3. If all its operands have the usual layout, so has its result.
 """
 
@@ -36,10 +36,14 @@ SUMS = frozenset(
 COMBINING = frozenset(_named("add", "sub", "mul", "div", "cat", "concat"))
 """Any of their operands may have our layout. For all others the first one must, since it may be the result."""
 
+SPLITS = frozenset(_named("chunk", "split"))
+"""They return views. Autograd allows no write to those or their base, so it never looks at their strides."""
+
 SAFE = frozenset(
     {
         *SUMS,
         *COMBINING,
+        *SPLITS,
         *(F.relu, F.relu6, F.hardtanh, F.leaky_relu, F.elu, F.silu, F.gelu, F.mish, F.hardswish, F.hardsigmoid),
         *(F.softplus, torch.prelu, *_also_in_place("relu", "sigmoid", "tanh", "clamp")),
         *_named("add_", "sub_", "mul_", "div_", "neg", "abs", "square", "sqrt", "rsqrt", "pow", "__pow__", "__rsub__"),
