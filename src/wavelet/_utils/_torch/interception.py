@@ -23,6 +23,7 @@ saved_tensor_hooks: Callable[[], Any] = partial(torch._C._autograd._top_saved_te
 _GENERATOR = "_checkpoint_without_reentrant_generator"
 _NEWER_GENERATOR = "_checkpoint_without_reentrant_generator_impl"
 """From torch 2.14 on, ``checkpoint`` calls this one, which takes the block's arguments as a tuple and a dict."""
+_NATIVE_APPLY = vars(torch._C._FunctionBase)["apply"]
 _local = threading.local()
 
 
@@ -67,13 +68,9 @@ def not_intercepting() -> Iterator[None]:
 
 
 def apply_own(function: type[Function], *args: Any) -> torch.Tensor:
-    """Apply a custom function of ours inside a handler, where the mode is off, without telling it as a listener."""
-    mode, _local.listener = current_mode(), None
-    try:
-        output: torch.Tensor = function.apply(*args)
-        return output
-    finally:
-        _local.listener = mode
+    """Apply a custom function of ours in a handler, without the listener and torch's Python code for ``torch.func``."""
+    output: torch.Tensor = _NATIVE_APPLY(function, *args)
+    return output
 
 
 def _set_modes(modes: list[Any]) -> None:

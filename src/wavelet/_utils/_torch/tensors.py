@@ -84,18 +84,18 @@ def has_storage(tensor: Tensor) -> bool:
     return torch._C._has_storage(tensor)
 
 
-def has_values_in_storage(tensor: Tensor) -> bool:
-    """Return whether a tensor's values lie at its address and strides.
-
-    They do not inside ``torch.vmap``, or where torch only notes that they are zero or negated.
-    """
-    is_dense = tensor.layout == torch.strided and not tensor.is_nested
-    return is_dense and torch._C._has_storage(tensor) and not (tensor._is_zerotensor() or tensor.is_neg())
-
-
 def is_plain_memory(tensor: Tensor) -> bool:
-    """Return whether C code finds a CPU tensor's values there, which it does not for a subclass."""
-    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cpu and has_values_in_storage(tensor)
+    """Return whether C code finds a CPU tensor's values at its address and strides.
+
+    It does not for a subclass, inside ``torch.vmap``, or where torch only notes that the values are zero or negated.
+    """
+    is_dense = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided and not tensor.is_nested
+    return is_dense and tensor.is_cpu and has_storage(tensor) and not (tensor._is_zerotensor() or tensor.is_neg())
+
+
+def lacks_memory(tensor: Tensor) -> bool:
+    """Return whether a tensor is a wrapper of ``torch.func``, or only stands for zeros, as a missing tangent does."""
+    return not has_storage(tensor) or tensor._is_zerotensor()
 
 
 def is_last_held_elsewhere(leaves: list[Tensor]) -> bool:

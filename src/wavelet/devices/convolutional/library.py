@@ -14,6 +14,9 @@ from torch import Tensor
 from wavelet.devices.building import LoadedKernel, load_kernel
 
 _FOLDER = Path(__file__).parent
+_CPU = torch.device("cpu")
+_NO_TENSORS = int, float, type(None)
+"""Asking for these is quicker than asking whether a field is a tensor."""
 _FLAGS = ("-fno-trapping-math", "-fno-math-errno")
 """They change no value, and let GCC vectorize loops with comparisons."""
 
@@ -58,10 +61,11 @@ class ImageLibrary(ABC):
 
     def _run(self, operation: int, **fields: Any) -> Any:
         """Make a call, and return its structure. Fields that are left out are zero."""
-        values = {name: value.data_ptr() if isinstance(value, Tensor) else value for name, value in fields.items()}
+        values = {name: value if isinstance(value, _NO_TENSORS) else value.data_ptr() for name, value in fields.items()}
         call = self.structure(torch.get_num_threads(), self._kernel.run_on_threads, None, operation, **values)
-        workspace = torch.empty(self._kernel.workspace_size(ctypes.byref(call)), dtype=torch.float32, device="cpu")
-        call.workspace = workspace.data_ptr()
+        if num_floats := self._kernel.workspace_size(ctypes.byref(call)):
+            workspace = torch.empty(num_floats, dtype=torch.float32, device=_CPU)
+            call.workspace = workspace.data_ptr()
         self._kernel.run(ctypes.byref(call))
         return call
 
@@ -73,7 +77,7 @@ def channels_last(images: Tensor) -> Tensor:
 
 def empty_images(*shape: int) -> Tensor:
     """Return new images in that layout."""
-    return torch.empty(shape, dtype=torch.float32, device="cpu", memory_format=torch.channels_last)
+    return torch.empty(shape, dtype=torch.float32, device=_CPU, memory_format=torch.channels_last)
 
 
 def without_gaps(vector: Tensor | None) -> Tensor | None:

@@ -68,8 +68,8 @@ float* coefficients_of(const Call& call, int64_t segment) {
 
 struct Row {
   const float* statistics;
-  const float* coefficients;
-  double* sums;
+  const float* coefficients = nullptr;
+  double* sums = nullptr;
   int64_t offset = 0;          // of its first element
   uint32_t* passed = nullptr;  // its words, if there is a ReLU
   uint32_t bit = 0;
@@ -92,7 +92,11 @@ void for_each_row(const Call& call, const float* output, const Work& work) {
   for_each(call.team, call.segments * parts, [&](int64_t index, int64_t) {
     const int64_t segment = index / parts, part = index % parts;
     const Range words = Range{0, num_words}.part(part, parts);
-    Row row{statistic(call, segment, kMean), coefficients_of(call, segment), sums_of(call, segment, part)};
+    Row row{statistic(call, segment, kMean)};
+    if (call.workspace) {
+      row.coefficients = coefficients_of(call, segment);
+      row.sums = sums_of(call, segment, part);
+    }
     for (int64_t word = words.begin; word < words.end; word++) {
       if (call.passed) row.passed = call.passed + (segment * num_words + word) * call.channels;
       row.offset = (segment * call.rows + word * kRowsPerWord) * call.channels;
@@ -271,6 +275,7 @@ extern "C" int64_t wavelet_normalization_call_size() { return sizeof(Call); }
 
 // Returns how many floats a call needs.
 extern "C" int64_t wavelet_normalization_workspace(const Call* call) {
+  if (call->operation == kNormalize || call->operation == kClamp) return 0;
   return num_sums(*call) * (sizeof(double) / sizeof(float)) + call->segments * kNumCoefficients * call->channels;
 }
 

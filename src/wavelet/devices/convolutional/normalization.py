@@ -52,8 +52,8 @@ class Normalization(NamedTuple):
 
     def mean_and_variance(self) -> tuple[Tensor, Tensor]:
         """Return those of a BatchNorm. The variance is the biased one."""
-        mean, variance, *_ = self.statistics[0].unbind()
-        return mean, variance
+        of_batch = self.statistics[0]
+        return of_batch[0], of_batch[1]
 
     def update_running(self, mean: Tensor, variance: Tensor, momentum: float) -> None:
         """Move a BatchNorm's running statistics. As in torch, that does not count as a new version of them."""

@@ -29,8 +29,8 @@ from wavelet._utils._torch.autograd import not_a_users_hook
 from wavelet._utils._torch.interception import saved_tensor_hooks, without_modes
 from wavelet._utils._torch.tensors import (
     has_storage,
-    has_values_in_storage,
     is_only_user_of_storage,
+    lacks_memory,
     storage_id,
     without_dispatch_modes,
 )
@@ -147,7 +147,10 @@ class Spill:
             _close(self._file)
 
     def _is_spilled(self, tensor: Tensor) -> bool:
-        if type(tensor) is not Tensor or not has_values_in_storage(tensor) or tensor.is_conj():
+        is_dense = type(tensor) is Tensor and tensor.layout == torch.strided and not tensor.is_nested
+        if not is_dense or lacks_memory(tensor):
+            return False
+        if tensor.is_conj() or tensor.is_neg():  # those two flags are not in the storage
             return False
         return storage_id(tensor) not in self._resting and tensor.untyped_storage().nbytes() >= MIN_SPILLED_BYTES
 

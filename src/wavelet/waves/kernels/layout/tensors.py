@@ -47,7 +47,7 @@ class PrivateTensors:
         self._writes = writes
         self._entries: dict[int, _Entry] = {}  # by the ids of the tensors
         # The memory that they have or have had, by its address, since DLPack gives it another storage.
-        self._storages: weakref.WeakValueDictionary[int, UntypedStorage] = weakref.WeakValueDictionary()
+        self._storages: dict[int, weakref.ref[UntypedStorage]] = {}
         self._is_in_block = False  # a checkpointed one, whose operators save their tensors only later
 
     def __contains__(self, tensor: object) -> bool:
@@ -61,10 +61,11 @@ class PrivateTensors:
     def add(self, tensor: Tensor, node: int | None = None) -> None:
         """Note the result of a safe operator, which may be its private operand."""
         if tensor in self:
-            self._entries[id(tensor)] = self._entries[id(tensor)]._replace(node=node)
+            reference, _, parts = self._entries[id(tensor)]
+            self._entries[id(tensor)] = _Entry(reference, node, parts)
         else:
             self._entries[id(tensor)] = _Entry(weakref.ref(tensor), node, [])
-            self._storages[tensor.data_ptr()] = tensor.untyped_storage()
+            self._storages[tensor.data_ptr()] = weakref.ref(tensor.untyped_storage())
 
     def add_parts(self, whole: Tensor, parts: Sequence[Tensor], node: int | None) -> None:
         """Note the views into which a tensor was split."""
@@ -78,12 +79,10 @@ class PrivateTensors:
 
     def is_alias(self, other: Tensor) -> bool:
         """Whether a tensor that is not private has our layout all the same, as ``Variable(private)`` does."""
-        return (
-            other.dim() == 4
-            and is_plain_memory(other)
-            and other.numel() > 0
-            and other.untyped_storage().data_ptr() in self._storages
-        )
+        if other.dim() != 4 or not is_plain_memory(other) or not other.numel():
+            return False
+        storage = self._storages.get(other.untyped_storage().data_ptr())
+        return storage is not None and storage() is not None
 
     def restore(self, tensors: Iterable[Tensor]) -> None:
         """Give the private ones among some tensors the usual strides, in place."""
