@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage
 from torch._ops import OpOverload, OpOverloadPacket
+from torch._prims_common import suggest_memory_format
 from torch.utils import _python_dispatch, _pytree
 
 from wavelet._utils._torch.patches import NoticingPatch
@@ -21,6 +22,8 @@ without_subclass_overrides = torch._C.DisableTorchFunctionSubclass
 without_dispatch_modes = _python_dispatch._disable_current_modes
 tree_leaves = _pytree.tree_leaves
 tree_map_only = _pytree.tree_map_only
+suggested_layout = suggest_memory_format
+"""Returns the layout for which torch's kernels take a tensor, and which they give their results."""
 GROUPED_PRODUCT = torch._grouped_mm
 """``F.grouped_mm`` calls it. Its ``offs`` say at which row each group ends."""
 _BYTE = torch.zeros((), dtype=torch.int8, device="cpu")

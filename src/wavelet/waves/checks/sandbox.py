@@ -35,6 +35,7 @@ from wavelet._utils._torch.tensors import (
     is_higher_order,
     schema_of,
     storage_id,
+    suggested_layout,
     unknown_higher_order,
 )
 from wavelet._utils.blame import delegate
@@ -396,7 +397,7 @@ def _updates_running_statistics(operator: _Operator, arguments: dict[str, Any]) 
 def _with_telling_strides(images: Tensor) -> Tensor:
     """On a CPU, torch may take channels-last images with an unusual stride for a size of one for contiguous ones."""
     may_be_misread = images.is_cpu and 1 in images.shape and not images.is_contiguous()
-    return images.contiguous() if may_be_misread else images
+    return images.contiguous(memory_format=suggested_layout(images)) if may_be_misread else images
 
 
 def _is_in_fsdp() -> bool:

@@ -420,3 +420,8 @@ def test_torchs_group_norm_gets_frozen_images_in_the_usual_layout():
     model.first.requires_grad_(False)
     schedule = assert_trains_plainly(model, microbatches=1, channels_last=True, fast_convolutions=False, audit=None)
     assert schedule.rewritten == ("channels-last",), schedule
+
+
+def test_an_audit_of_one_image_keeps_the_users_layout_of_a_gradient():
+    model = Network(lambda model, maps: model.norm(Hidden.apply(maps))).to(memory_format=torch.channels_last)
+    assert assert_trains_plainly(model, images(count=1)).rewritten == ("fast convolutions",)
