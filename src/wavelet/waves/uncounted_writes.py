@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, UntypedStorage
 
-from wavelet._utils._torch.tensors import is_plain_memory, version_of, without_dispatch_modes
+from wavelet._utils._torch.tensors import is_only_user_of_storage, is_plain_memory, version_of, without_dispatch_modes
 from wavelet.waves.refusal import Feature
 
 _ASSIGN_DATA: Callable[..., None] = Tensor.data.__set__  # type: ignore[attr-defined]
@@ -27,7 +27,7 @@ UNCOUNTED_ACCESS = frozenset(
 
 
 class _Watched(NamedTuple):
-    """A tensor with its version and all bytes of its storage, from before the first access."""
+    """A tensor with its version and all bytes of its storage, from before any uncounted write."""
 
     tensor: Tensor
     version: int
@@ -39,13 +39,17 @@ class UncountedWrites:
 
     def __init__(self) -> None:
         self._dependents: WeakKeyDictionary[UntypedStorage, Feature] = WeakKeyDictionary()
+        self._accessed: WeakSet[UntypedStorage] = WeakSet()
         self._watched: dict[UntypedStorage, _Watched] = {}
         self._spoiled: Feature | None = None
 
     def rely_on(self, kernel: Feature, *tensors: Tensor) -> None:
         """Note that a kernel's backward is the plain loop's only if these keep their values."""
         for tensor in tensors:
-            self._dependents[tensor.untyped_storage()] = kernel
+            storage = tensor.untyped_storage()
+            self._dependents[storage] = kernel
+            if storage in self._accessed and not is_only_user_of_storage(tensor):  # an earlier alias is still there
+                self._copy(tensor)
 
     def dependent_on(self, tensor: Tensor) -> Feature | None:
         """Return the kernel that relies on a tensor's memory, if any does."""
@@ -53,15 +57,15 @@ class UncountedWrites:
 
     def watch(self, access: Any, tensor: Tensor) -> None:
         """Prepare for a function of `UNCOUNTED_ACCESS`."""
+        if is_plain_memory(tensor):
+            self._accessed.add(tensor.untyped_storage())
         kernel = self.dependent_on(tensor)
         if kernel is None:
             return
-        storage = tensor.untyped_storage()
         if access == _ASSIGN_DATA:
             self._spoiled = kernel
-        elif storage not in self._watched:
-            with without_dispatch_modes():
-                self._watched[storage] = _Watched(tensor, version_of(tensor), _bytes_of(storage).clone())
+        else:
+            self._copy(tensor)
 
     def spoiled_kernel(self) -> Feature | None:
         """Stop watching, and return a kernel that relies on memory which has changed."""
@@ -71,6 +75,12 @@ class UncountedWrites:
                 if version_of(tensor) == version and not torch.equal(_bytes_of(storage), contents):
                     self._spoiled = self._dependents[storage]
         return self._spoiled
+
+    def _copy(self, tensor: Tensor) -> None:
+        storage = tensor.untyped_storage()
+        if storage not in self._watched:
+            with without_dispatch_modes():
+                self._watched[storage] = _Watched(tensor, version_of(tensor), _bytes_of(storage).clone())
 
 
 def _bytes_of(storage: UntypedStorage) -> Tensor:

@@ -103,6 +103,13 @@ MUTANTS = [
         f"{TESTS}::test_an_audit_notices_unseen_code_that_leaves_neither_a_node_nor_an_alias",
     ),
     Mutant("layout-parts", TENSORS, "in entry.parts:", "in ():", f"{USE}[a write to a part]"),
+    Mutant(
+        "layout-earlier-alias",
+        "waves/uncounted_writes.py",
+        "storage in self._accessed",
+        "False",
+        f"{OFF}[an earlier alias]",
+    ),
     Mutant("layout-hook", NODES, " or number in self._hooked", "", f"{USE}[a late hook]"),
     Mutant("layout-hooked-node", NODES, "if is_on_node:", "if False:", f"{USE}[a hook on a node]"),
     Mutant("layout-hooked-leaf", NODES, "has_gradient_hooks(graph.leaves[node])", "False", f"{USE}[a hook on a leaf]"),

@@ -345,6 +345,13 @@ def with_a_changed_input(maps):
     return result
 
 
+def with_an_earlier_alias(maps):
+    array = maps.detach().numpy()
+    result = F.conv2d(maps, MIXING * maps.mean())
+    array *= 2
+    return result
+
+
 def with_a_rounded_result(maps):
     result = F.conv2d(maps, MIXING).tanh()
     result.detach().numpy()[:2] = 0.5
@@ -364,6 +371,7 @@ REFUSED = {
     "another thread": (on_another_thread, UNSEEN),
     "vmap": (lambda maps: by_memory(torch.vmap(torch.sin)(maps)), UNSEEN),
     "a changed input": (with_a_changed_input, WRITES),
+    "an earlier alias": (with_an_earlier_alias, WRITES),
     "a changed result": (with_a_rounded_result, WRITES),
     "that in a checkpoint": (partial(checkpoint, with_a_rounded_result, use_reentrant=False), WRITES),
     "a gradient": (with_own_gradient, "the loss function takes a gradient of its own"),
