@@ -7,7 +7,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 import torch
@@ -81,6 +81,8 @@ class Cpu(Device):
         # On one core a forward beside a backward would only take its time, and its cache.
         self.forwards_wait = hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) == 1
         self._warm: set[int] = set()
+        self._all_threads = _callers_threads()
+        self._all_cores: set[int] | None = None  # of the caller, while it is pinned for a forward
         install_from_environment()
         if not pool_in_use():
             _keep_freed_memory()
@@ -112,6 +114,7 @@ class Cpu(Device):
             torch.set_num_threads(self.threads_per_wave)
 
     def enter_wave(self, wave: int) -> None:
+        torch.get_num_threads()  # a thread's first query resets its number to what any thread has set last
         torch.set_num_threads(self.threads_per_wave)
         torch.set_flush_denormal(self._flush)
         if self._cores:
@@ -127,7 +130,7 @@ class Cpu(Device):
             self._warm.add(wave)  # threads that its first forward starts must not inherit the share
             yield
             return
-        before = os.sched_getaffinity(0)
+        before = self._all_cores = os.sched_getaffinity(0)
         pin(self._cores[wave])
         try:
             yield
@@ -135,6 +138,18 @@ class Cpu(Device):
             # This wave's thread wakes up here now; the caller goes where the next wave may be idle.
             pin(self._cores[(wave + 1) % self.num_waves])
             pin(before)
+            self._all_cores = None
+
+    @contextmanager
+    def with_all_threads(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            if self._all_cores is not None:
+                stack.callback(pin, os.sched_getaffinity(0))
+                pin(self._all_cores)
+            if torch.get_num_threads() != self._all_threads:
+                stack.callback(self._take_share)
+                torch.set_num_threads(self._all_threads)
+            yield
 
     def share(self, tensors: Iterable[Tensor]) -> None:
         pass

@@ -63,6 +63,10 @@ class Device(ABC):
         """Inside, the caller's thread runs a forward of ``wave``: after the forward before it, and after all turns if
         ``after_turns``."""
 
+    def with_all_threads(self) -> AbstractContextManager[Any]:
+        """Inside, the caller's thread has the shares of all waves, since no other wave computes."""
+        return nullcontext()
+
     @abstractmethod
     def share(self, tensors: Iterable[Tensor]) -> None:
         """Let this thread read ``tensors`` that a wave has made, whoever frees them. Only streams iterate over them."""

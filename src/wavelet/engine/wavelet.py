@@ -57,8 +57,8 @@ class Wavelet:
             ``"neighbour"`` (the paper's: each wave steps with the mean of the last K gradients) and ``"delayed"``.
         accumulate: batches per update in `step`, which takes the mean over all their samples.
         microbatches: ``"auto"``, which is the default unless ``waves=1``, or a number. A number splits even if the
-            check fails, with a warning; 1 keeps batches whole. An asynchronous rule splits each wave's batch only if
-            this is given.
+            check fails, with a warning; 1 keeps batches whole. Under an asynchronous rule, 1 also gives the paper's
+            schedule, in which each forward runs beside another wave's backward.
         trim: whether to remove each microbatch's padding, where the check shows that the gradient stays the same.
         skip: whether linear layers compute only the tokens that the loss needs. They do by default, unless ``waves=1``,
             ``microbatches=1`` or ``trim=False``.
@@ -75,7 +75,7 @@ class Wavelet:
             kernels, which keep fewer activations; the default is ``channels_last``.
         audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
             for growing intervals. With either, a batch is also audited if its program or its kind of data is new. None
-            only compares skipping on four samples at the start. The asynchronous rules audit nothing.
+            only compares skipping on four samples at the start.
         split: for batches that do not have one sample per row. ``split(batch)`` returns the number of samples and a
             function that makes a batch from a list of sample indexes.
         fused: whether `step` uses the fused kernel of Adam and AdamW where you have set neither ``fused`` nor
@@ -88,7 +88,7 @@ class Wavelet:
         grad_scaler: a ``torch.amp.GradScaler`` for fp16.
         scheduler: a learning-rate scheduler of ``optimizer``, which `step` advances once per update.
         after_update: called with the model after each update of `step`; under an asynchronous rule, with a replica and
-            on a wave's thread.
+            possibly on a wave's thread.
         compile: whether to compile the model's forward.
         streams: on CUDA, ``"separate"`` gives each wave a stream of its own, in `step_many`, in `backward_many` and
             under an asynchronous rule.
@@ -177,8 +177,6 @@ class Wavelet:
                 from wavelet.engine.asynchronous.validation import check_torch_allows_waves
 
                 check_torch_allows_waves(rule)
-            if not in_place and isinstance(audit, int):
-                raise ValueError(f"update={rule!r} does not train as the plain loop does, so leave out audit=.")
             if is_sharded(model):
                 unknown = {
                     "budget": not in_place and budget,
@@ -241,7 +239,7 @@ class Wavelet:
 
         Whatever ``.grad`` held before is dropped, and it is None afterwards. An error in any microbatch is raised here
         with its own traceback, and leaves weights, optimizer state, buffers and random state as they were. Under an
-        asynchronous rule the call returns after the forward, and a later call raises the error of a backward.
+        asynchronous rule the call may return after the forward, and a later call then raises the error of a backward.
 
         Raises:
             ValueError: the loss function returned no scalar that requires a gradient.

@@ -71,6 +71,7 @@ class Waves:
         self._plain_backward, self._plain_step = accelerator.backward, optimizer.step
         self._inputs: Any = None
         self._run: Run | None = None
+        self._asynchronous: AsynchronousLoop | None = None
         self._replaced: Any = None  # the DDP module in whose place the engine synchronizes the ranks
         self._is_in_batch = self._has_given_way = False
         self._schedule_log = ScheduleLog()
@@ -108,6 +109,10 @@ class Waves:
                 return self._compute(batch, lambda microbatch, _: loss(self._model, microbatch))
             finally:
                 self._is_in_batch = False
+        if self._asynchronous is not None and self._asynchronous.takes_batch:
+            result = self._asynchronous.backward(batch)
+            self._schedule_log.note(self._asynchronous.engine.schedule)
+            return result
         result = loss(self._model, batch)
         self._accelerator.backward(result if isinstance(result, Tensor) else result["loss"])
         return result
@@ -134,7 +139,7 @@ class Waves:
 
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         wrappers, is_default = ddp_modules(self._model), rule_of(options) == "synchronous"
-        self._options, self._replaced = options, None
+        self._options, self._replaced, self._asynchronous = options, None, None
         if obstacle := next(filter(None, map(only_ddp_can, wrappers)), ""):
             _refuse_beside_ddp(options, obstacle)
             options = {**options, "exchange": None}
@@ -148,7 +153,8 @@ class Waves:
         return self.engine
 
     def _start_asynchronous(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
-        engine = AsynchronousLoop(self._accelerator, self._model, self._optimizer, options, stack).engine
+        loop = AsynchronousLoop(self._accelerator, self._model, self._optimizer, self._loss, options, stack)
+        self._asynchronous, engine = loop, loop.engine
         hand_to_waves = self._accelerator.backward
 
         def backward(*args: Any, **kwargs: Any) -> None:
@@ -165,7 +171,7 @@ class Waves:
                 _refuse_beside_ddp(options, obstacle)
             if wrapper.training and torch.is_grad_enabled():
                 wrapper.require_forward_param_sync = wrapper.require_backward_grad_sync and stands_for_ddp(engine)
-            elif wrapper.will_sync_module_buffers():  # an evaluation passes through DDP
+            elif wrapper.will_sync_module_buffers() and not loop.is_in_backward:  # an evaluation passes through DDP
                 engine.drain()
             return forward(*args, **kwargs)
 

@@ -14,6 +14,7 @@ from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet._utils._torch.tensors import dispatch_modes
 from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
+from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.exchange import AllReduce
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
@@ -36,12 +37,55 @@ class Computed(NamedTuple):
     recordings: list[Recording]
 
 
-class _Call(NamedTuple):
-    """A batch, what computes its loss, and what the forwards that may count have left."""
+class RecordedBatch:
+    """Computes the loss for each of an engine's calls on the batch ``whole``, and logs once afterwards."""
 
-    whole: Any
-    compute: Compute
-    forwards: list[Recording]
+    def __init__(self, runtime: Runtime, whole: Any, compute: Compute) -> None:
+        self._runtime = runtime
+        self._whole = whole
+        self._compute = compute
+        self._forwards: list[Recording] = []  # of the calls that may count
+
+    def loss(self, batch: Any) -> Any:
+        """Return what the engine needs for the batch, for a microbatch of it or for the samples of a check."""
+        runtime, whole = self._runtime, self._whole
+        checking = runtime.is_rehearsing
+        recording = Recording(is_whole=whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)))
+        if not checking:
+            self._forwards.append(recording)
+        if recording.is_whole and _devices(batch) != _devices(whole):  # the tool has left a tensor on the host
+            batch = whole
+        result = self._compute(batch, recording)
+        loss = _loss_in(result)
+        if recording.is_whole:
+            # Its graph would tie the next batch to this one's AccumulateGrad nodes, and so to their CUDA stream.
+            recording.notes["result"] = result.detach() if isinstance(result, Tensor) else result
+            if not runtime.is_comparing_real_run:
+                return {"loss": loss, "weight": recording.notes.get("weight")}
+            recording = recording.copy()  # the calls that will be made keep their arguments
+        may_refuse = checking or not runtime.options.tuning.forces_microbatches
+        if result is None and may_refuse and not is_measuring(runtime):
+            raise Refused(*_NO_LOSS)
+        weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
+        recording.end_with(loss if result is None else result)
+        recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
+        return {**recording.take_outputs(loss), "loss": loss, "weight": recording.notes.get("weight", weight)}
+
+    def finish(
+        self, loss: Tensor | float, outputs: Mapping[str, Any], microbatches: int
+    ) -> tuple[Any, list[Recording]]:
+        """Make the postponed calls, given the engine's merged results. Return the last two fields of `Computed`."""
+        last = self._forwards[-1]
+        if last.is_whole:
+            last.replay({})
+            return last.filled(last.notes["result"]), []
+        recordings = self._forwards[-microbatches:]  # earlier ones belong to abandoned attempts
+        return last.replay({**outputs, "loss": torch.as_tensor(loss, **last.notes["loss"])}), recordings
+
+
+def is_measuring(runtime: Runtime) -> bool:
+    """Whether the loss runs for a memory measurement, which must succeed even if batches cannot be split."""
+    return runtime.is_rehearsing and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
 
 
 class ToolGradient:
@@ -78,21 +122,16 @@ class ToolGradient:
         self.engine = Wavelet(model, optimizer if needs_optimizer else None, WrappedLoss(self._loss, locate), **options)
         self.is_forced = options.get("microbatches") not in (None, "auto", 1)
         self._is_synchronized = False
-        self._calls: dict[int, _Call] = {}  # by the number of the batch
+        self._calls: dict[int, RecordedBatch] = {}  # by the number of the batch
         if after_update := options.get("after_update"):
             stack.enter_context(optimizer.register_step_post_hook(torch.no_grad()(lambda *_: after_update(model))))
-
-    @property
-    def is_measuring(self) -> bool:
-        """Whether the loss runs for a memory measurement, which must succeed even if batches cannot be split."""
-        return self.engine.runtime.is_rehearsing and not any(isinstance(mode, Sandbox) for mode in dispatch_modes())
 
     def backward(self, batch: Any, compute: Compute, *, scale: float | Tensor, sync: bool) -> Computed:
         """Add the batch's gradient to ``.grad``, and then make the calls that its forwards have postponed."""
         with self._expecting([batch], [compute]) as (call,):
             step = self.engine.backward(batch, scale=scale, sync=sync)
         self._is_synchronized = sync
-        return _computed(step, call.forwards)
+        return _computed(step, call)
 
     def backward_many(
         self, batches: Sequence[Any], computes: Sequence[Compute], *, scales: Sequence[Tensor], sync: bool
@@ -101,7 +140,7 @@ class ToolGradient:
         with self._expecting(batches, computes) as calls:
             steps = self.engine.backward_many(batches, scale=scales, sync=sync)
         self._is_synchronized = sync
-        return [_computed(step, call.forwards) for step, call in zip(steps, calls, strict=True)]
+        return [_computed(step, call) for step, call in zip(steps, calls, strict=True)]
 
     def synchronize(self) -> None:
         """Average ``.grad`` over the ranks, after a backward that the engine has not run."""
@@ -115,8 +154,10 @@ class ToolGradient:
         self._is_synchronized = False
 
     @contextmanager
-    def _expecting(self, batches: Sequence[Any], computes: Sequence[Compute]) -> Iterator[list[_Call]]:
-        calls = [_Call(batch, compute, []) for batch, compute in zip(batches, computes, strict=True)]
+    def _expecting(self, batches: Sequence[Any], computes: Sequence[Compute]) -> Iterator[list[RecordedBatch]]:
+        calls = [
+            RecordedBatch(self.engine.runtime, batch, compute) for batch, compute in zip(batches, computes, strict=True)
+        ]
         self._calls = dict(enumerate(calls, start=self.engine.runtime.batch_number))
         try:
             yield calls
@@ -124,40 +165,13 @@ class ToolGradient:
             self._calls = {}
 
     def _loss(self, model: nn.Module, batch: Any) -> Any:
-        whole, compute, forwards = self._calls[self.engine.runtime.batch_number]
-        checking = self.engine.runtime.is_rehearsing
-        recording = Recording(is_whole=whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)))
-        if not checking:
-            forwards.append(recording)
-        if recording.is_whole and _devices(batch) != _devices(whole):  # the tool has left a tensor on the host
-            batch = whole
-        result = compute(batch, recording)
-        loss = _loss_in(result)
-        if recording.is_whole:
-            # Its graph would tie the next batch to this one's AccumulateGrad nodes, and so to their CUDA stream.
-            recording.notes["result"] = result.detach() if isinstance(result, Tensor) else result
-            if not self.engine.runtime.is_comparing_real_run:
-                return loss
-            recording = recording.copy()  # the calls that will be made keep their arguments
-        may_refuse = checking or not self.is_forced
-        if result is None and may_refuse and not self.is_measuring:
-            raise Refused(*_NO_LOSS)
-        weight = result.get("weight") if isinstance(result, Mapping) else 0.0 if result is None else None
-        recording.end_with(loss if result is None else result)
-        recording.notes["loss"] = {"dtype": loss.dtype, "device": loss.device}
-        return {**recording.take_outputs(loss), "loss": loss, "weight": recording.notes.get("weight", weight)}
+        return self._calls[self.engine.runtime.batch_number].loss(batch)
 
 
-def _computed(step: Step, forwards: Sequence[Recording]) -> Computed:
+def _computed(step: Step, call: RecordedBatch) -> Computed:
     assert isinstance(step, FinishedStep)
     assert step.schedule is not None
-    last = forwards[-1]
-    if last.is_whole:
-        last.replay({})
-        return Computed(step, last.filled(last.notes["result"]), [])
-    recordings = list(forwards[-step.schedule.microbatches :])  # earlier ones belong to abandoned attempts
-    loss = torch.as_tensor(step.loss_without_waiting(), **last.notes["loss"])
-    return Computed(step, last.replay({**step.outputs, "loss": loss}), recordings)
+    return Computed(step, *call.finish(step.loss_without_waiting(), step.outputs, step.schedule.microbatches))
 
 
 def _loss_in(result: Any) -> Any:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -15,8 +15,9 @@ from torchmetrics import Metric, MetricCollection
 from wavelet._utils._torch.interception import without_modes
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices.gradients import Gradients, add_, give_gradients, take_gradients
+from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.step import FinishedStep
-from wavelet.integrations.gradient import ToolGradient
+from wavelet.integrations.gradient import ToolGradient, is_measuring
 from wavelet.integrations.recording import Recording, StaleState
 from wavelet.waves.checks.user_code import UserCode
 
@@ -33,7 +34,7 @@ class LightningSteps:
         self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool], stack: ExitStack
     ) -> None:
         self._module = module
-        self._gradient = ToolGradient(module, module.trainer.optimizers[0], options, stack, self._user_code)
+        self._gradient = ToolGradient(module, module.trainer.optimizers[0], options, stack, partial(user_code, module))
         self.engine = self._gradient.engine
         self._keeps_old_gradients = is_overridden("optimizer_zero_grad", module) or any(
             is_overridden("on_before_zero_grad", each) for each in (module, *module.trainer.callbacks)
@@ -53,7 +54,8 @@ class LightningSteps:
         of_own_backward: Gradients = [None] * len(zeroed)
 
         def compute(part: Any, recording: Recording) -> Any:
-            result = self._compute(args, part, recording)
+            with recording_logs(self._module, self.engine.runtime, recording):
+                result = self._module.training_step(part, *args)
             if recording.is_whole:  # what a backward inside the step has left is zeroed with the old gradients
                 with without_modes():
                     of_own_backward[:] = take_gradients(zeroed)
@@ -81,44 +83,51 @@ class LightningSteps:
         loss.requires_grad_().register_hook(hand_over)
         return {**extra, "loss": loss} if isinstance(result, Mapping) else loss
 
-    def _user_code(self) -> UserCode:
-        return UserCode(self._module.training_step, self._module, postponed=_LOGGING)
 
-    def _compute(self, args: tuple[Any, ...], batch: Any, recording: Recording) -> Any:
-        module = self._module
-        with ExitStack() as stack:
-            logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
-            stack.enter_context(replaced_attributes(module, **logging))
-            if self._replaces_metrics(recording):
-                metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
-                for metric, calls in [(each, self._stand_ins(path, each, recording, stack)) for path, each in metrics]:
-                    stack.enter_context(replaced_attributes(metric, **calls))
-            with module.trainer.precision_plugin.train_step_context():
-                return module.training_step(batch, *args)
+def user_code(module: Any) -> UserCode:
+    """Say where the loss of a module is computed."""
+    return UserCode(module.training_step, module, postponed=_LOGGING)
 
-    def _replaces_metrics(self, recording: Recording) -> bool:
-        """A forward that is split or skips may change no module. In any other, the step may use a metric's value."""
-        runtime = self.engine.runtime
-        if runtime.is_auditing_whole_batch:  # the audit restores the metrics, as it does all modules
-            return False
-        return not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run
 
-    def _stand_ins(self, path: str, metric: nn.Module, recording: Recording, stack: ExitStack) -> dict[str, Any]:
-        names = "forward", "update", "compute", "reset"
-        if self._gradient.is_measuring:
-            clone = copy.deepcopy(metric)
-            return {name: getattr(clone, name) for name in names}
-        if self._gradient.is_forced:  # it cannot fall back to the whole batch if the step uses a metric's value
-            return {}
+@contextmanager
+def recording_logs(module: Any, runtime: Runtime, recording: Recording) -> Iterator[None]:
+    """Surround a call of ``training_step``, whose logs and metrics must count only once for each batch."""
+    with ExitStack() as stack:
+        logging = {name: recording.postponed_log(name, getattr(module, name)) for name in _LOGGING}
+        stack.enter_context(replaced_attributes(module, **logging))
+        if _replaces_metrics(runtime, recording):
+            metrics = [each for each in module.named_modules() if isinstance(each[1], (Metric, MetricCollection))]
+            for metric, calls in [(each, _stand_ins(path, each, runtime, recording, stack)) for path, each in metrics]:
+                stack.enter_context(replaced_attributes(metric, **calls))
+        with module.trainer.precision_plugin.train_step_context():
+            yield
 
-        def postpone(name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            for member in metric.modules():
-                if isinstance(member, Metric):
-                    stale = dict.fromkeys([*member._defaults, "_update_count"], StaleState())
-                    stack.enter_context(replaced_attributes(member, **stale))
-            return recording.postponed(f"{path}.{name}", method)(*args, **kwargs)
 
-        return {name: partial(postpone, name, getattr(metric, name)) for name in names}
+def _replaces_metrics(runtime: Runtime, recording: Recording) -> bool:
+    """A forward that is split or skips may change no module. In any other, the step may use a metric's value."""
+    if runtime.is_auditing_whole_batch:  # the audit restores the metrics, as it does all modules
+        return False
+    return not recording.is_whole or runtime.is_skipping or runtime.is_comparing_real_run
+
+
+def _stand_ins(
+    path: str, metric: nn.Module, runtime: Runtime, recording: Recording, stack: ExitStack
+) -> dict[str, Any]:
+    names = "forward", "update", "compute", "reset"
+    if is_measuring(runtime):
+        clone = copy.deepcopy(metric)
+        return {name: getattr(clone, name) for name in names}
+    if runtime.options.tuning.forces_microbatches:  # there is no way back to the whole batch, should a value be used
+        return {}
+
+    def postpone(name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        for member in metric.modules():
+            if isinstance(member, Metric):
+                stale = dict.fromkeys([*member._defaults, "_update_count"], StaleState())
+                stack.enter_context(replaced_attributes(member, **stale))
+        return recording.postponed(f"{path}.{name}", method)(*args, **kwargs)
+
+    return {name: partial(postpone, name, getattr(metric, name)) for name in names}
 
 
 def _norm(parameters: list[Tensor]) -> Tensor:

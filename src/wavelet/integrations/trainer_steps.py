@@ -6,8 +6,8 @@ import copy
 import dis
 import inspect
 import sys
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache, partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
@@ -151,7 +151,7 @@ class TrainerSteps:
         return loss
 
     def _user_code(self) -> UserCode:
-        return UserCode(self._plain_loss, self._trainer, "trainer", postponed=_LOGGING)
+        return user_code(self._trainer, self._plain_loss)
 
     def _report_own_backward(self, *, is_only_one: bool) -> None:
         option = self._bounding_option
@@ -247,19 +247,13 @@ class TrainerSteps:
         recording: Recording,
     ) -> Any:
         trainer = self._trainer
-        with ExitStack() as stack:
-            if recording.is_whole:
-                stack.enter_context(trl.whole_metrics(trainer, inputs, metrics))
-            else:
-                if trainer._has_loss_weight:
-                    recording.notes["weight"] = trainer.loss_weight(inputs)
-                if self._gradient.is_forced:
-                    kwargs = self._as_mean(whole, inputs, kwargs, recording)
-                stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, metrics))
-            for name in filter(partial(hasattr, trainer), _LOGGING):
-                stack.enter_context(replaced(trainer, name, recording.postponed_log(name, getattr(trainer, name))))
-            with trl.without_switching_checkpointing(trainer), trainer.compute_loss_context_manager():
-                return compute_loss(copy.copy(inputs), **kwargs)
+        if not recording.is_whole:
+            if trainer._has_loss_weight:
+                recording.notes["weight"] = trainer.loss_weight(inputs)
+            if self._gradient.is_forced:
+                kwargs = self._as_mean(whole, inputs, kwargs, recording)
+        with recording_logs(trainer, inputs, recording, metrics), trainer.compute_loss_context_manager():
+            return compute_loss(copy.copy(inputs), **kwargs)
 
     def _as_mean(self, whole: Any, inputs: Any, kwargs: dict[str, Any], recording: Recording) -> dict[str, Any]:
         """Give a microbatch its share of ``num_items_in_batch``, since a forced split averages the losses."""
@@ -268,6 +262,25 @@ class TrainerSteps:
             return kwargs
         recording.notes.setdefault("weight", own)
         return {**kwargs, "num_items_in_batch": total * own / self._trainer._num_items(whole) if own else total}
+
+
+@contextmanager
+def recording_logs(trainer: Any, inputs: Any, recording: Recording, metrics: trl.Parts) -> Iterator[None]:
+    """Surround a call of the trainer's loss, whose logs and ``metrics`` must count only once for each batch."""
+    with ExitStack() as stack:
+        if recording.is_whole:
+            stack.enter_context(trl.whole_metrics(trainer, inputs, metrics))
+        else:
+            stack.enter_context(trl.recorded_metrics(trainer, inputs, recording, metrics))
+        for name in filter(partial(hasattr, trainer), _LOGGING):
+            stack.enter_context(replaced(trainer, name, recording.postponed_log(name, getattr(trainer, name))))
+        with trl.without_switching_checkpointing(trainer):
+            yield
+
+
+def user_code(trainer: Any, function: Any) -> UserCode:
+    """Say that a trainer's loss is computed by this function."""
+    return UserCode(function, trainer, "trainer", postponed=_LOGGING)
 
 
 def _is_trainers_step(frame: FrameType) -> bool:

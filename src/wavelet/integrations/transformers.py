@@ -137,7 +137,7 @@ class WaveletMixin:
     def training_step(self, model: nn.Module, inputs: dict[str, Any], num_items_in_batch: Any = None) -> Any:
         """Compute a batch's gradient, and return what the batch adds to the logged loss."""
         if self._asynchronous is None:
-            return self._plain_training_step(model, inputs, num_items_in_batch)
+            return self._base_training_step()(model, inputs, num_items_in_batch)
         loss = self._asynchronous.training_step(inputs, num_items_in_batch)
         self._schedule_log.note(self._asynchronous.engine.schedule)
         return loss
@@ -161,8 +161,8 @@ class WaveletMixin:
     def _num_items(self, inputs: Mapping[str, Any]) -> int | None:
         return num_labels(inputs, shifts=getattr(self, "_loss_shifts_labels", False))
 
-    def _plain_training_step(self, *args: Any) -> Any:
-        return super().training_step(*args)  # type: ignore[misc]
+    def _base_training_step(self) -> Any:
+        return super().training_step  # type: ignore[misc]
 
     def _start_engine(self, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         is_default = rule_of(options) == "synchronous"

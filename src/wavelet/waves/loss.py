@@ -57,7 +57,7 @@ def split_result(result: object) -> tuple[Tensor, float | None, Mapping[str, Any
     if isinstance(result, Mapping):
         if "loss" not in result:
             raise ValueError(f"the loss function gave a mapping without 'loss' (it has {', '.join(map(str, result))}).")
-        outputs = {key: _detached(value) for key, value in result.items() if key != "loss"}
+        outputs = {key: detached(value) for key, value in result.items() if key != "loss"}
         if (given := outputs.pop("weight", None)) is not None:
             weight = float(given) if not isinstance(given, Tensor) or given.numel() == 1 else math.nan
             if not 0 <= weight < math.inf:
@@ -78,6 +78,6 @@ def split_result(result: object) -> tuple[Tensor, float | None, Mapping[str, Any
     return result, weight, outputs
 
 
-def _detached(value: Any) -> Any:
+def detached(value: Any) -> Any:
     """The same without its graph, which would hold the batch's memory; also inside objects such as caches."""
     return map_inside(value, lambda item: item.detach() if isinstance(item, Tensor) else item, enters=lambda item: True)

@@ -29,6 +29,13 @@ _MAX_NESTED_ITEMS = 2**16
 """Copying a larger inner container, such as a vocabulary, would slow every batch."""
 
 
+class Withheld:
+    """Marks the class of a tensor that raises at any use during a batch, and that a forward therefore cannot change.
+
+    Those of the user's model have it while an asynchronous rule trains its replicas.
+    """
+
+
 class Change(NamedTuple):
     """Something that differs from how it was captured.
 
@@ -144,7 +151,9 @@ class ModuleContents:
             elif name not in OF_EVERY_MODULE and not is_simple(value):
                 self.holders.setdefault(type(value), []).append((path, module))
         for found, table in ((self.parameters, parameter_table(module)), (self.buffers, buffer_table(module))):
-            found += [(f"{path}.{name}", tensor) for name, tensor in table.items() if tensor is not None]
+            for name, tensor in table.items():
+                if tensor is not None and not isinstance(tensor, Withheld):
+                    found.append((f"{path}.{name}", tensor))
 
     def _capture_items(self, name: str, container: Any) -> set[type]:
         """Return the classes of the values that are left unopened."""

@@ -29,7 +29,7 @@ class Division:
     Args:
         num_waves: the number of waves.
         least: the smallest number of samples in a part.
-        whole: `wavelet.engine.common.options.Words.whole`.
+        whole: `wavelet.engine.common.tool.Words.whole`.
         again: whether some later batches are checked too, which takes memory.
     """
 

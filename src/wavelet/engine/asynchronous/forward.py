@@ -1,14 +1,17 @@
-"""Runs a batch's forward on a replica in the caller's thread, and restores the previous state if it raises."""
+"""Runs a batch's forward on a replica in the caller's thread, and restores the previous state if it raises.
+
+Where `Runners` takes the batch, its backward runs there too.
+"""
 
 from __future__ import annotations
 
+import copy
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -16,17 +19,21 @@ from wavelet.devices import Device, move, tensors_in
 from wavelet.devices.device import RandomState, autocasting
 from wavelet.devices.gradients import Gradients, give_gradients, take_gradients
 from wavelet.engine.asynchronous.counts import Counts, kept
+from wavelet.engine.asynchronous.describing import PartSchedule
 from wavelet.engine.asynchronous.hidden_state import (
     refuse_hidden_state,
     refuse_untied_buffers,
     refuse_written_parameters,
 )
-from wavelet.engine.asynchronous.microbatching import Evaluated, Microbatching
+from wavelet.engine.asynchronous.part_weights import PartWeights
+from wavelet.engine.asynchronous.private_state import PrivateState
 from wavelet.engine.asynchronous.replica import Replica
+from wavelet.engine.asynchronous.runners import NUM_WATCHED_FORWARDS, Runners
 from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.validation import Leaves
 from wavelet.engine.asynchronous.wave import Wave
-from wavelet.engine.common.options import LossFunction
+from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.attempts.shares import GradientRequest
 from wavelet.exchange import Exchange
 from wavelet.waves.batch.samples import Part
 from wavelet.waves.buffers_and_attributes import ABSENT, BufferSlots, Slot, write
@@ -39,7 +46,7 @@ class ForwardResult:
     """The result of one forward.
 
     Args:
-        loss: to be differentiated.
+        loss: to be differentiated, unless the gradient ``is_computed``.
         weight: how much the loss counts; None if all count alike.
         samples: by which the batch counts beside others, where its parts count by their targets.
         outputs: the others, detached.
@@ -47,7 +54,7 @@ class ForwardResult:
         alone: whether nothing may run beside its backward, because torch compiled, or because it may write the
             gradients of the user's tensors.
         left: gradients that the loss function has made by a backward of its own; empty without one.
-        terms: the weighted losses of the microbatches, whose sum is ``loss``; empty without any.
+        is_computed: whether ``left`` is instead the whole gradient, with its final factor.
     """
 
     loss: Tensor
@@ -57,7 +64,18 @@ class ForwardResult:
     held: Any
     alone: bool
     left: Gradients
-    terms: Sequence[Tensor]
+    is_computed: bool
+
+
+class _Evaluated(NamedTuple):
+    """What the loss function has returned for a part, the targets of its cross-entropy, and a root of its graph."""
+
+    loss: Tensor
+    weight: float | None
+    outputs: Mapping[str, Any]
+    targets: float | None
+    root: Tensor | None
+    is_computed: bool
 
 
 class Forward:
@@ -68,33 +86,39 @@ class Forward:
     Attributes pass on too. Where the parts of a batch find the same, a counter counts each batch once (`Counts`).
 
     Args:
-        loss: the user's loss function.
-        autocast: the lower precision, if any.
+        options: the engine's.
         device: where it runs.
         buffers: the snapshot to start from; written after each forward.
         user_state: the user's model and optimizer.
         exchange: may write the buffers before a forward.
-        microbatching: splits each part further, if the user has asked for that.
+        runners: compute the gradient of a part, where they gain anything.
+        private_state: looks for what does not pass between the replicas, if there can be any such thing.
         weighs: whether a loss may say how much it counts.
+
+    Attributes:
+        schedules: how the parts of the last batch have run.
     """
 
     def __init__(
         self,
-        loss: LossFunction,
-        autocast: torch.dtype | None,
+        options: Options,
         device: Device,
         buffers: list[Tensor | None],
         user_state: UserState,
         exchange: Exchange,
-        microbatching: Microbatching | None,
+        runners: Runners,
+        private_state: PrivateState | None,
         *,
         weighs: bool,
     ) -> None:
         self.buffers = buffers
-        self.microbatching = microbatching
+        self.runners = runners
+        self.private_state = private_state
+        self.schedules: list[PartSchedule] = []
         self._weighs = weighs
-        self._loss = loss
-        self._autocast = autocast
+        self._loss = options.loss
+        self._tool = options.tool
+        self._autocast = options.autocast
         self._device = device
         self._user_state = user_state
         self._exchange = exchange
@@ -108,12 +132,12 @@ class Forward:
     def begin_batch(self, number: int, num_parts: int, *, alone: bool) -> None:
         """Prepare for the forwards of one batch's parts. ``alone`` means that it is the first batch of its update."""
         self._found = self._user_state.attributes.passed_on()
-        self._is_divided, self._is_alone, self._parts_left = num_parts > 1, alone, num_parts
-        self._samples_of_targets = 0, 0.0  # in the first part that has any
+        self._number = number
+        self._weights = PartWeights(num_parts, is_alone=alone)
+        self._is_divided = self._weights.is_divided
         self._found_buffers = None
         self._learnt_now = False
-        if self.microbatching is not None:
-            self.microbatching.begin_batch(number)
+        self.schedules = []
 
     def fail_batch(self) -> None:
         """Forget what was inferred from this batch, since a part has failed; the next batch is examined instead."""
@@ -146,10 +170,13 @@ class Forward:
         self._found_buffers = {index: value for index, value in found.items() if index in counts.of_batch}
         self._leave_attributes()
 
-    def run(self, wave: Wave, part: Part, watched: AbstractContextManager[Any]) -> ForwardResult:
+    def run(
+        self, wave: Wave, part: Part, watched: AbstractContextManager[Any], factor_of: Callable[[float | None], float]
+    ) -> ForwardResult:
         """Run the forward of ``part`` on ``wave``, inside ``watched``. A wave's first two forwards get more checks.
 
-        If it raises, random state, buffers, attributes and gradients are as before.
+        ``factor_of`` gives the factor of its gradient from its weight. If it raises, random state, buffers, attributes
+        and gradients are as before.
         """
         device, replica = self._device, wave.replica
         # The device may still read what is replaced.
@@ -171,19 +198,25 @@ class Forward:
                 device.lend(part.copies, wave.index)
                 moved = move(part.batch, device.device, copy=self._num_waves > 1, but=part.copies)
                 self._leaves.begin()
-                with self._looking(replica) if wave.num_batches < 2 else nullcontext():
-                    loss, weight, outputs, terms, targets = self._evaluate(wave, moved)
+                self._tool.begin_part(replica.model, moved)
+                with self._looking(replica) if wave.num_batches < NUM_WATCHED_FORWARDS else nullcontext():
+                    loss, weight, outputs, targets, root, is_computed = self._evaluate(
+                        wave, moved, self._request(part, factor_of)
+                    )
                 if weight is not None and not self._weighs:
                     raise ValueError(
                         "the loss returned a weight, but this rule weights all batches equally: leave it out."
                     )
                 samples = None
-                if weight is None and self._weighs:
-                    if self._is_divided and not terms:
-                        targets = num_targets(loss)
-                    weight, samples = self._counted(targets, part.samples)
-                loss, weight = replica.tied(loss, weight)
-                alone = self._leaves.check(loss, replica.parameters, (part.batch, moved))
+                if self._weighs:
+                    weight, samples = self._weights.weigh(weight, targets, part.samples)
+                if not is_computed:
+                    loss, weight = replica.tied(loss, weight)
+                    root = loss
+                alone = root is not None and self._leaves.check(root, replica.parameters, (part.batch, moved))
+                outputs = self._tool.end_part(loss, outputs, self.runners.schedule.microbatches)
+                if self.private_state is not None:
+                    self.private_state.after_forward(wave.index, wave.num_batches + 1)
                 self._user_state.take_buffers(replica.buffers.values(), loaded)
                 replica.buffers.save(self.buffers)
                 self._user_state.attributes.left_by(replica.modules)
@@ -202,8 +235,9 @@ class Forward:
             raise
         if outputs:
             device.share(tensors_in(outputs))
-        alone = alone or _num_compiled() != num_compiled
-        return ForwardResult(loss, weight, samples, outputs, (moved, before), alone, left, terms)
+        alone = (alone and not is_computed) or _num_compiled() != num_compiled
+        self.schedules.append(PartSchedule(self.runners.schedule, is_computed))
+        return ForwardResult(loss, weight, samples, outputs, (moved, before), alone, left, is_computed)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that the next forward starts from."""
@@ -212,7 +246,7 @@ class Forward:
             "buffers": self.buffers,
             "attributes": [(*slot, value) for slot, value in passed_on.items() if value is not ABSENT],
             "counts": None if self._counts is None else tuple(map(sorted, self._counts)),
-            **({} if self.microbatching is None else {"verdicts": self.microbatching.state_dict()}),
+            **self.runners.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -222,14 +256,31 @@ class Forward:
         if (counts := state.get("counts")) is not None:  # an earlier version did not save them
             of_batch, of_samples = counts
             self._counts = Counts(frozenset(of_batch), frozenset(map(tuple, of_samples)))
-        if self.microbatching is not None:
-            self.microbatching.load_state_dict(state.get("verdicts", {}))
+        self.runners.load_state_dict(state)
 
-    def _evaluate(self, wave: Wave, batch: Any) -> Evaluated:
-        if self.microbatching is not None:
-            return self.microbatching.forward(wave.index, batch)
-        with autocasting(self._device.device, self._autocast):
-            return Evaluated(*split_result(self._loss(wave.replica.model, batch)))
+    def _request(self, part: Part, factor_of: Callable[[float | None], float]) -> GradientRequest:
+        """Ask for the gradient that the wave's own backward would compute."""
+
+        def factor(given: float | None, targets: float | None) -> float:
+            weight, _ = copy.copy(self._weights).weigh(given, targets, part.samples)  # the attempt may not count
+            return factor_of(weight)
+
+        counts = self._is_divided
+        return GradientRequest(factor, factor_of(None), scales_own=True, counts_targets=counts, counts_scaled=counts)
+
+    def _evaluate(self, wave: Wave, batch: Any, request: GradientRequest) -> _Evaluated:
+        if computed := self.runners.offer(wave, batch, self._number, request):
+            shares = computed.shares
+            weight, targets = shares.reported()
+            return _Evaluated(shares.loss(), weight, shares.outputs, targets, computed.last_loss, is_computed=True)
+        is_watched = wave.num_batches < NUM_WATCHED_FORWARDS and self._num_waves > 1
+        with (
+            refuse_hidden_state(wave.replica.model) if is_watched else nullcontext(),
+            autocasting(self._device.device, self._autocast),
+        ):
+            loss, weight, outputs = split_result(self._loss(wave.replica.model, batch))
+        targets = num_targets(loss) if self._is_divided and weight is None else None
+        return _Evaluated(loss, weight, outputs, targets, loss, is_computed=False)
 
     def _load_found(self, buffers: BufferSlots) -> None:
         """Give all parts of a batch the same values of the per-batch counters, which may not be identified yet."""
@@ -250,24 +301,6 @@ class Forward:
             left = self._user_state.attributes.passed_on()
             self._found |= {slot: left[slot] for slot in self._counts.of_samples if slot in left}
 
-    def _counted(self, targets: float | None, samples: int | None) -> tuple[float | None, int | None]:
-        """Return the weight of a part, and the number of samples that it stands for.
-
-        A batch counts by its samples, and its parts among each other by their targets. Those of the later ones are not
-        known when the first is summed: beside other batches it cannot be weighed anew, so there all count by samples.
-        """
-        if not self._is_divided or targets is None or samples is None:
-            return samples, None
-        if not self._is_alone:
-            return samples if targets else 0.0, None
-        self._parts_left -= 1
-        if targets and not self._samples_of_targets[1]:
-            self._samples_of_targets = samples, targets
-        first, its_targets = self._samples_of_targets
-        if targets:
-            return targets * first / its_targets, samples
-        return 0.0 if self._parts_left or its_targets else samples, samples  # or a batch without any makes no update
-
     @contextmanager
     def _looking(self, replica: Replica) -> Iterator[None]:
         """Find what a forward changes besides buffers, and reject state that would diverge between the replicas."""
@@ -277,7 +310,7 @@ class Forward:
                 yield
             else:
                 model = replica.model
-                with refuse_hidden_state(model), refuse_written_parameters(model), refuse_untied_buffers(model):
+                with refuse_written_parameters(model), refuse_untied_buffers(model):
                     yield
         except BaseException:
             write(snapshot.changed_counters(), replica.modules)

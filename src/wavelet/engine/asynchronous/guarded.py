@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch.tensors import without_subclass_overrides
+from wavelet.waves.module_contents import Withheld
 
 _ELEMENTS = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 """The attributes of a tensor that expose its elements; all others are metadata."""
@@ -23,7 +24,7 @@ _OF_SPREAD = ("full_tensor", "redistribute", "to_local")
 """The methods of sharded tensors that expose elements without going through `_Guarded`."""
 
 
-class _Guarded:
+class _Guarded(Withheld):
     """A mixin for the subclass that replaces a tensor's class while the waves train."""
 
     _newest: ClassVar[Any]  # () -> None

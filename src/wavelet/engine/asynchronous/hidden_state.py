@@ -31,11 +31,7 @@ def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> It
     Raises:
         ValueError: naming the attributes.
     """
-    before: dict[str, tuple[Tensor, int]] = {
-        name: (tensor, version_of(tensor))
-        for name, tensor in plain_values(model, Tensor, but)
-        if not isinstance(tensor, nn.Parameter)  # as an RNN lists them
-    }
+    before = {name: (tensor, version_of(tensor)) for name, tensor in plain_tensors(model, but).items()}
     if before and not is_compiled(model):
         with _Reads(tensor for tensor, _ in before.values()) as reads:
             yield
@@ -98,6 +94,11 @@ def _ties(model: nn.Module) -> set[tuple[str, str]]:
     first: dict[int, str] = {}
     named = model.named_buffers(remove_duplicate=False)
     return {(name, known) for name, buffer in named if (known := first.setdefault(id(buffer), name)) != name}
+
+
+def plain_tensors(model: nn.Module, but: Collection[nn.Module] = ()) -> dict[str, Tensor]:
+    """Return the tensors among the `plain_values`, except for parameters, which an RNN lists there."""
+    return {name: tensor for name, tensor in plain_values(model, Tensor, but) if not isinstance(tensor, nn.Parameter)}
 
 
 def plain_values(model: nn.Module, kind: Any, but: Collection[nn.Module] = ()) -> Iterator[tuple[str, Any]]:

@@ -28,7 +28,7 @@ class Lifecycle:
     Nothing can fail or run before `begin`, when it is not known yet how many waves there are.
 
     Args:
-        what_to_use: `wavelet.engine.common.options.Words.model`.
+        what_to_use: `wavelet.engine.common.tool.Words.model`.
     """
 
     user_state: UserState
@@ -44,6 +44,7 @@ class Lifecycle:
         """Take charge of the waves, which have just been created and are idle."""
         self._waves, self._turns = machinery.waves, machinery.waves.turns
         self._device, self._exchange = machinery.device, machinery.exchange
+        self._runners = machinery.forward.runners
         self._turns.caller = threading.get_ident()
         self.user_state.publish()
         self._forgotten = weakref.finalize(
@@ -111,6 +112,11 @@ class Lifecycle:
             self.running = False
             self.user_state.publish()
 
+    @property
+    def serializes_waves(self) -> bool:
+        """Whether `order_collectives` puts each forward behind the backward and the update before it."""
+        return isinstance(self._exchange, AmongRanks) and self._exchange.ordering == "execution"
+
     def order_collectives(self) -> None:
         """Put all collectives so far before all later ones, the waves' and the user's, if the backend needs that.
 
@@ -120,7 +126,7 @@ class Lifecycle:
         if not isinstance(self._exchange, AmongRanks) or self._exchange.ordering == "none":
             return
         self.wait(self._is_idle)
-        if self._exchange.ordering == "execution":
+        if self.serializes_waves:
             for wave in range(self._device.num_waves):
                 with self._device.forward(wave, after_turns=True):  # its stream and the caller's wait for each other
                     pass
@@ -172,6 +178,7 @@ class Lifecycle:
         hidden = () if error is None else (RuntimeError,)  # a GPU that has failed fails in every call, and hides why
         with suppress(*hidden):
             _stop(self._waves, self._device)
+        self._runners.close()
         self.running = False
         with suppress(*hidden):
             self.user_state.leave()

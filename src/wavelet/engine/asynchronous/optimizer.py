@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch import foreach
-from wavelet._utils._torch.optimizers import drop_post_step_hooks, step_hook_tables
+from wavelet._utils._torch.optimizers import drop_post_step_hooks, has_observed_step, step_hook_tables
 from wavelet.devices import bytes_of, local
 from wavelet.devices.batches import holds_values, parts_of, reachable_tensors
 from wavelet.devices.gradients import Gradients, copy_all
@@ -28,6 +28,7 @@ from wavelet.engine.optimizers.hyper_parameters import (
 )
 from wavelet.engine.optimizers.optimizer_state import spread_as
 from wavelet.engine.optimizers.several import members
+from wavelet.engine.synchronous.update import optimizer_step
 
 Mapped = dict[Any, Any]
 """Maps an original, by its id or the address of its memory, to its copy."""
@@ -56,6 +57,7 @@ class OptimizerCopy:
         predicts: bool = False,
     ) -> None:
         self._predicts = predicts
+        self._is_fused = False
         self.own = list(own)
         self._theirs = list(theirs)
         self.grad_norm: Tensor | None = None  # of the last update, before clipping
@@ -131,6 +133,14 @@ class OptimizerCopy:
                 may = not (group["foreach"] or group["differentiable"] or isinstance(group["lr"], Tensor))
                 group["fused"] = True if fits and may else users["fused"]
 
+    def fuse_steps(self) -> None:
+        """Use the fused kernel during each step that allows it. The state that is saved does not say so."""
+        self._is_fused = True
+
+    def is_observed(self) -> bool:
+        """Whether any code but torch's runs in a step."""
+        return any(map(has_observed_step, members(self.optimizer)))
+
     def only_reads(self) -> bool:
         """Whether the optimizer is known to leave the gradients unchanged."""
         return all(map(_only_reads, members(self.optimizer)))
@@ -178,7 +188,8 @@ class OptimizerCopy:
             if clip_grad_norm is not None:
                 self.grad_norm = _clip(self._updated(), clip_grad_norm, copies=keeps)
             with nullcontext() if self.only_reads() else self._weights_in_place():
-                self.optimizer.step()
+                with optimizer_step.fusing(self.optimizer) if self._is_fused else nullcontext():
+                    self.optimizer.step()
         finally:
             for parameter in self.own:
                 parameter.grad = None

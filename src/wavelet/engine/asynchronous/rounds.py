@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import operator
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -66,6 +67,10 @@ class Rounds:
             self._num_extended += 1
             if self._num_extended == _OFTEN and self._rule.predicting:
                 warn(_IN_TURNS, TrainingWarning)
+
+    def factor(self, weight: float | None) -> float:
+        """Return what the loss of the next part would be multiplied by, if it had this weight."""
+        return self._rule.factor(self.wave, copy.copy(self).share(weight).size)
 
     def share(self, weight: float | None, samples: float | None = None) -> Share:
         """How much the next part counts in its round.

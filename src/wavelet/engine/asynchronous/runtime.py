@@ -1,9 +1,9 @@
-"""The asynchronous runtime: ``step`` runs the forward, and leaves the backward and the update to a wave's thread."""
+"""The asynchronous runtime: ``step`` runs a batch on a wave's replica, and leaves the rest of it to that wave."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -13,8 +13,10 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.modules import BatchNorm
 from wavelet._utils.fabric import check_fabric
+from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous import validation
+from wavelet.engine.asynchronous.describing import IN_TURN, describe
 from wavelet.engine.asynchronous.division import Division, SplitFindings
 from wavelet.engine.asynchronous.forward import ForwardResult
 from wavelet.engine.asynchronous.lifecycle import Lifecycle
@@ -31,17 +33,19 @@ from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import check_state, common_state, load_common, on_device, waves_of
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import HyperParameters
+from wavelet.engine.synchronous.runner import Runner
 from wavelet.exchange import Share
 from wavelet.waves.batch.samples import Part
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
-from wavelet.waves.microbatches.splitter import Splitter
 from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 
 class ReplicaRuntime(Runtime):
     """Runs forwards on the caller's thread, and backwards and updates in the waves' threads, each on its own replica.
+
+    On the fast path the backward runs on the caller's thread too; see `wavelet.engine.asynchronous.runners`.
 
     Args:
         waves: how many, or a function that chooses them from the runtime and its first batch.
@@ -58,7 +62,6 @@ class ReplicaRuntime(Runtime):
         check_fabric(model, on_replicas=True)
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
-        self._splitters: list[Splitter] = []
         validation.check_asynchronous_microbatches(options, model)
         check_model(model, num_waves=1 if waves == 1 else 2)
         validation.check_optimizer_copies(optimizer, model)
@@ -130,17 +133,21 @@ class ReplicaRuntime(Runtime):
             result = self._run_forward(wave, part, watch)
             share = self._rounds.share(result.weight, result.samples)
             with self._device.running(wave.index):
-                terms = (result.terms or [result.loss]) if share.size else ()
-                earlier = [self._rule.scaled(wave.index, each, share) for each in terms]
-                loss = earlier.pop() if earlier else None
-                if result.left:
-                    self._rule.add_left(wave.index, result.left, share)
+                has_backward = share.size > 0 and not result.is_computed
+                loss = self._rule.scaled(wave.index, result.loss, share) if has_backward else None
+                if result.left and share.size:
+                    factor = 1.0 if result.is_computed else self._rule.factor(wave.index, share.size)
+                    self._rule.add_left(wave.index, result.left, factor)
+                result.left.clear()  # the wave frees each gradient once it is in a bucket
                 shown = self._device.to_host(result.loss.detach(), wave.index)
-            task = self._task(loss, share, hyper_parameters, updates, result.held, watch.watcher, earlier)
+            task = self._task(loss, share, hyper_parameters, updates, result.held, watch.watcher)
             del loss
             alone = result.alone or wave.sets_up(updates=updates) or (updates and not self.exchange.overlaps)
             before = RandomState(self._device) if alone else None
-            self._submit_task(wave, task, here=watch.here)
+            # Without other ranks there is no wait to hide, and the update would only take cores from the next batch.
+            updates_here = result.is_computed and self.exchange.num_ranks == 1
+            with self._device.with_all_threads() if updates_here else nullcontext():
+                self._submit_task(wave, task, here=watch.here or updates_here)
         self._lifecycle.check()
         if before is not None:
             self._finish_alone(task, before)
@@ -167,7 +174,7 @@ class ReplicaRuntime(Runtime):
         wave = self._waves[self._rounds.wave]
         self._lifecycle.wait(lambda: wave.idle)
         if self._device.forwards_wait:
-            self._lifecycle.wait(lambda: not any(other.in_backward for other in self._waves.waves))
+            self._lifecycle.wait(lambda: not self._waves.in_backward)
         return wave
 
     def _read_user_state(self, wave: Wave) -> HyperParameters:
@@ -197,7 +204,7 @@ class ReplicaRuntime(Runtime):
 
     def _run_forward(self, wave: Wave, part: Part, watch: Watch) -> ForwardResult:
         try:
-            return self._forward.run(wave, part, watch.forward())
+            return self._forward.run(wave, part, watch.forward(), self._rounds.factor)
         except Exception as error:
             self._lifecycle.check()  # what a gate raises is a wave's failure
             if self.exchange.num_ranks > 1:  # the other ranks have begun the exchange of this batch
@@ -289,6 +296,8 @@ class ReplicaRuntime(Runtime):
                     self._lifecycle.check_open()
                     self._close_round()
                     self._lifecycle.settle()
+                    if self._forward.private_state is not None:
+                        self._forward.private_state.look_at_all()
             finally:
                 self._lifecycle.end()
         self._lifecycle.end()
@@ -307,19 +316,18 @@ class ReplicaRuntime(Runtime):
         schedule = Schedule(
             "asynchronous", count, self.waves, reason=f"update={self.update!r} gives each wave a replica"
         )
-        return schedule if self._forward.microbatching is None else self._forward.microbatching.describe(schedule)
+        has_ranks, is_serialized = self.exchange.num_ranks > 1, self._lifecycle.serializes_waves
+        return describe(schedule, self._forward.schedules, has_ranks=has_ranks, is_serialized=is_serialized)
+
+    @property
+    def runner(self) -> Runner | None:
+        return self._forward.runners.running if self.waves else None
 
     @property
     def checking(self) -> bool:
-        return any(each.checking for each in self._splitters)
-
-    @property
-    def num_checks(self) -> int:
-        return sum(each.num_checks for each in self._splitters)
-
-    @property
-    def check_seconds(self) -> float:
-        return sum(each.seconds for each in self._splitters)
+        if self.waves:
+            self._forward.runners.note_watched()
+        return self.is_rehearsing
 
     def abandon(self, error: BaseException | None) -> None:
         self._lifecycle.end(error)
@@ -423,6 +431,7 @@ class ReplicaRuntime(Runtime):
         norms = any(isinstance(module, BatchNorm) for module in self._user_state.model.modules())
         least = 2 if norms else 1  # BatchNorm refuses one sample
         self._division = Division(self.waves, least, self.options.words.whole, again=self.options.request is None)
-        if machinery.forward.microbatching is not None:
-            self._splitters = machinery.forward.microbatching.splitters
+        self._checkers = machinery.forward.runners.checkers
         self._lifecycle.begin(machinery)
+        if self.waves > 1 and self._lifecycle.serializes_waves:
+            warn(f"{IN_TURN}.", ScheduleWarning)

@@ -13,10 +13,11 @@ from wavelet.devices import Device, make_device
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.asynchronous.forward import Forward
 from wavelet.engine.asynchronous.memory import Memory
-from wavelet.engine.asynchronous.microbatching import Microbatching
+from wavelet.engine.asynchronous.private_state import PrivateState
 from wavelet.engine.asynchronous.replica import check_model, make_replicas
 from wavelet.engine.asynchronous.rules import IMPLEMENTATIONS
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
+from wavelet.engine.asynchronous.runners import Runners, against_runners
 from wavelet.engine.asynchronous.sharded import in_shards
 from wavelet.engine.asynchronous.user_state import UserState
 from wavelet.engine.asynchronous.wave import WaveGroup
@@ -24,8 +25,12 @@ from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
 from wavelet.engine.optimizers import LossScale
 from wavelet.exchange import Exchange, ExchangeRuntime, Setting, Share
+from wavelet.exchange.sync.rows import embeddings_of
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.buffers_and_attributes import BufferSlots
+
+_MIN_FUSED_ELEMENTS = 2**20
+"""The update of a smaller model takes about a millisecond either way, so it keeps the bits of the user's optimizer."""
 
 
 class Machinery(NamedTuple):
@@ -72,18 +77,20 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
         rule.share_frozen()
     user_state.attach(rule, buffers)
     waves = WaveGroup(replicas, rule, device, options.timeout)
-    splits = options.tuning.asks_for_microbatches
-    exchange.attach(Setting.of(ReplicaSync(waves, rule, device, buffers, bounded=bounded, splits=splits)))
-    microbatching = Microbatching(replicas, device, options) if splits else None
+    obstacle = against_runners(options, model, device)
+    # The ranks' weights stay equal only if all of them round alike, whatever schedules their batches have.
+    may_change_bits, is_fused = exchange.of_first((not obstacle, options.tuning.fused))
+    if may_change_bits and is_fused and sum(map(Tensor.numel, user_state.parameters)) >= _MIN_FUSED_ELEMENTS:
+        rule.fuse_steps()
+    embeddings = embeddings_of(model) if may_change_bits else []
+    sync = ReplicaSync(waves, rule, device, buffers, embeddings, bounded=bounded, has_runners=not obstacle)
+    exchange.attach(Setting.of(sync))
+    runners = Runners(waves, device, options, obstacle)
+    private_state = None
+    if not options.tool.shares_attributes:
+        private_state = PrivateState(options.loss, model, replicas, user_state.attributes)
     forward = Forward(
-        options.loss,
-        options.autocast,
-        device,
-        buffers,
-        user_state,
-        exchange,
-        microbatching,
-        weighs=make_rule.whole_rounds,
+        options, device, buffers, user_state, exchange, runners, private_state, weighs=make_rule.whole_rounds
     )
     return Machinery(device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device))
 
@@ -96,8 +103,9 @@ class ReplicaSync(ExchangeRuntime):
         rule: The update rule, which owns the weights and the summed gradients.
         device: The device on which the waves run.
         buffers: The model's buffers as the last forward left them.
+        embeddings: The indexes of the parameters that are sent by rows.
         bounded: Whether there is a memory budget.
-        splits: Whether batches may be split into microbatches.
+        has_runners: Whether a runner may compute the gradient of a batch.
     """
 
     def __init__(
@@ -106,12 +114,13 @@ class ReplicaSync(ExchangeRuntime):
         rule: UpdateRule,
         device: Device,
         buffers: list[Tensor | None],
+        embeddings: list[int],
         *,
         bounded: bool,
-        splits: bool,
+        has_runners: bool,
     ) -> None:
         self._waves, self._rule, self._device = waves, rule, device
-        self._bounded, self._splits = bounded, splits
+        self._embeddings, self._bounded, self._has_runners = embeddings, bounded, has_runners
         # The last prediction that read the round's sum: its task's number, and its position on the device's stream.
         self._last_read: tuple[float, object] = (-math.inf, None)
         self.weights, self.buffers = [list(wave) for wave in rule.weights], buffers
@@ -155,8 +164,11 @@ class ReplicaSync(ExchangeRuntime):
     def notify_waiters(self) -> None:
         self._waves.turns.changed()
 
+    def embedding_indexes(self) -> Sequence[int]:
+        return self._embeddings
+
     def add_gradient_listener(self, wave: int, listener: Callable[[int], None]) -> None:
-        if self._splits:  # Permanent hooks on the parameters would prevent batches from being split.
+        if self._has_runners:
             self._waves[wave].listen(listener)
         else:
             super().add_gradient_listener(wave, listener)

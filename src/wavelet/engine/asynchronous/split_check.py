@@ -25,7 +25,8 @@ from wavelet.devices.device import RandomState, autocasting
 from wavelet.engine.asynchronous.counts import Counts, find_counts
 from wavelet.engine.asynchronous.division import SplitFindings
 from wavelet.engine.asynchronous.replica import Replica, make_replicas
-from wavelet.engine.common.options import Options, Words
+from wavelet.engine.common.options import Options
+from wavelet.engine.common.tool import Words
 from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.batch.samples import Part, Samples
 from wavelet.waves.checks.probe import GRADIENT

@@ -58,20 +58,22 @@ def check_asynchronous_microbatches(options: Options, model: nn.Module) -> None:
     """Raise a ValueError for a way of splitting batches that only the default rule supports."""
     if options.tuning.split is not None:
         raise ValueError(f"split= needs update='synchronous', but the rule is {options.update!r}.")
-    if not options.tuning.asks_for_microbatches:
-        return
-    unsupported = {
+    if options.tuning.asks_for_microbatches and (setting := needs_plain_forwards(options, model)):
+        raise ValueError(
+            f"update={options.update!r} does not support microbatches= with {setting}: leave microbatches= out, "
+            "or use update='synchronous'."
+        )
+
+
+def needs_plain_forwards(options: Options, model: nn.Module) -> str:
+    """Name a setting under which a wave's part of a batch must have one ordinary forward and backward, if any."""
+    settings = {
         "a budget or a plan": options.request is not None,
         "a sharded model": is_sharded(model),
         "DDP": any(isinstance(each, nn.parallel.DistributedDataParallel) for each in model.modules()),
         "a compiled model": options.compile or is_compiled(model),
     }
-    for feature, is_used in unsupported.items():
-        if is_used:
-            raise ValueError(
-                f"update={options.update!r} does not support microbatches= with {feature}: leave microbatches= out, "
-                "or use update='synchronous'."
-            )
+    return next((setting for setting, is_used in settings.items() if is_used), "")
 
 
 def check_torch_allows_waves(rule: str) -> None:

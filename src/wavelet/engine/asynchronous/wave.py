@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
 from wavelet.devices import Device, HostValue
-from wavelet.engine.asynchronous.microbatching import backward
 from wavelet.engine.asynchronous.ordering import OrderedTurns
 from wavelet.engine.asynchronous.recompute import guard_recomputation, note_recomputation, offer_between_blocks
 from wavelet.engine.asynchronous.replica import Replica
@@ -36,13 +36,12 @@ class WaveTask:
     Args:
         number: its place in the order of turns, from 0.
         batch: the number of the batch that it is a part of.
-        loss: the scalar to differentiate, already scaled; dropped once backward has run. None: nothing to learn from.
+        loss: the scalar to differentiate, already scaled; dropped once backward has run. None if it has none to run.
         share: how much it counts in its update.
         hyper_parameters: those that its update uses.
         updates: whether this part is the last before its wave's weights are written.
         held: the batch, and buffers: kept referenced until the device has done with them.
         watcher: receives the events of its backward and update.
-        earlier: the scaled losses of the microbatches before that of ``loss``.
         done: whether nothing is left to do.
         grad_norm: of the update that follows it, before clipping; None without one, or without clipping.
     """
@@ -55,7 +54,6 @@ class WaveTask:
     updates: bool
     held: object = None
     watcher: Watcher = field(default_factory=Watcher)
-    earlier: list[Tensor] = field(default_factory=list)
     done: bool = False
     grad_norm: HostValue | None = None
 
@@ -78,7 +76,7 @@ class Wave:
         self.task: WaveTask | None = None
         self._here = False
         self.in_backward = False
-        self._on_complete: Callable[[Tensor], None] | None = None
+        self._listener: Callable[[int], None] | None = None
 
     @property
     def idle(self) -> bool:
@@ -98,14 +96,8 @@ class Wave:
         self.thread.start()
 
     def listen(self, listener: Callable[[int], None]) -> None:
-        """Report the index of each complete gradient, without the permanent hooks that would keep batches whole."""
-        indexes = {id(each): index for index, each in enumerate(self.replica.parameters)}
-
-        def completed(parameter: Tensor) -> None:
-            if id(parameter) in indexes and parameter.grad is not None:
-                listener(indexes[id(parameter)])
-
-        self._on_complete = completed
+        """Report the index of each gradient that a backward on this wave's thread has accumulated."""
+        self._listener = listener
 
     def sets_up(self, *, updates: bool) -> bool:
         """Whether the next batch is the wave's first, or its first with an update: it sets up lazy state."""
@@ -114,13 +106,13 @@ class Wave:
     def submit(self, task: WaveTask, *, here: bool = False) -> None:
         """Accept a batch after its forward; the wave must be idle. With ``here``, it runs in the caller's thread."""
         assert self.idle
-        learns = task.loss is not None
+        learns = task.share.size > 0
         self._has_updated = self._has_updated or (learns and task.updates)
 
         def take() -> None:
             self.task = task
             self._here = here or self._alone
-            self.in_backward = learns
+            self.in_backward = task.loss is not None
             self.num_batches += learns
             self.num_steps = task.batch + 1
 
@@ -172,19 +164,14 @@ class Wave:
         with self._device.running(self.index):
             self.doing = f"in the backward of batch {task.batch}"
             loss, task.loss = task.loss, None
-            is_split = bool(task.earlier)
-            while task.earlier:
-                backward(task.earlier.pop(0), direct=True)
             exchanges = task.updates and self._rule.exchanges(self.index)
             with self._rule.exchange.backward(self.index) if exchanges else nullcontext():
-                if loss is not None and (is_split or self._on_complete):
-                    backward(loss, direct=is_split, on_complete=self._on_complete)
-                elif loss is not None:
-                    loss.backward()
+                if loss is not None:
+                    with self._reporting_gradients() if self._listener else nullcontext():
+                        loss.backward()
             del loss
             self.in_backward = False
-            if self._device.forwards_wait:
-                self._turns.reached()
+            self._turns.reached()
             self._device.keep(self.index, task.held)
             task.held = None
             task.watcher.backward_done()
@@ -201,6 +188,20 @@ class Wave:
             task.watcher.update_done()
         self.doing = "waiting for a batch"
         self._turns.changed(lambda: self._finish(task))
+
+    @contextmanager
+    def _reporting_gradients(self) -> Iterator[None]:
+        """Hook the parameters for one backward. Permanent hooks would keep the runner from using any feature."""
+
+        def report(index: int, parameter: Tensor) -> None:
+            if self._listener is not None and parameter.grad is not None:
+                self._listener(index)
+
+        with ExitStack() as hooks:
+            for index, parameter in enumerate(self.replica.parameters):
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(report, index)))
+            yield
 
     def _finish(self, task: WaveTask) -> None:
         task.done = True
@@ -225,6 +226,7 @@ class WaveGroup:
 
     def __init__(self, replicas: Sequence[Replica], rule: UpdateRule, device: Device, timeout: float) -> None:
         self.turns = OrderedTurns(timeout)
+        self._rule = rule
         self._offers = False
         self.waves = waves = [Wave(index, replica, rule, self.turns, device) for index, replica in enumerate(replicas)]
         self.turns.doing = lambda: "; ".join(f"the {wave.name} is {wave.doing}" for wave in waves)
@@ -246,6 +248,15 @@ class WaveGroup:
     def idle(self) -> bool:
         """Whether no batch is in flight."""
         return all(wave.idle for wave in self.waves)
+
+    @property
+    def in_backward(self) -> bool:
+        """Whether any wave has a backward left to run."""
+        return any(wave.in_backward for wave in self.waves)
+
+    def without_update_hooks(self) -> AbstractContextManager[Any]:
+        """Inside, no update runs that calls the user's code. Exchanges and other updates go on."""
+        return self._rule.hook_lock
 
     def is_callers_thread(self) -> bool:
         """Whether this thread submits the batches. Only that thread may lend the recomputation lock."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 from torch import Tensor, nn
 
+from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.common.validation import check_count
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
@@ -17,24 +18,6 @@ if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request
 
 LossFunction = Callable[[nn.Module, Any], "Tensor | Mapping[str, Any]"]
-
-
-@dataclass(frozen=True)
-class Words:
-    """The advice in error messages. An integration overrides it with a ``words`` attribute on its loss function.
-
-    Args:
-        weight: how to give the weight of a part.
-        whole: how to give each wave a whole batch, with a placeholder for the number of batches.
-        model: what a loss may use.
-    """
-
-    weight: str = "return {} as 'weight'"
-    whole: str = "divide=False and accumulate={}"
-    model: str = (
-        "A loss must be computed with the model that loss(model, batch) is given; if it is, a copy of the model calls "
-        "the original, so pass replicate="
-    )
 
 
 @dataclass(frozen=True)
@@ -62,8 +45,13 @@ class Tuning:
 
     @property
     def asks_for_microbatches(self) -> bool:
-        """Whether the user asked for them, which is the only case in which an asynchronous rule makes any."""
+        """Whether the user has, with ``"auto"`` or with a number."""
         return self.is_explicit and self.microbatches != 1
+
+    @property
+    def forces_microbatches(self) -> bool:
+        """Whether batches are split even where that does not pay."""
+        return self.microbatches not in ("auto", 1)
 
     def is_on(self, option: str | None) -> bool:
         """Return a switch of the fast path by its name, or for None the default that they all share."""
@@ -178,6 +166,11 @@ class Options:
     tuning: Tuning
 
     @property
+    def tool(self) -> Tool:
+        """The integration that has made the loss function, or the user's own loop."""
+        return self.loss.tool if type(self.loss) is ToolLoss else Tool()
+
+    @property
     def words(self) -> Words:
         """The advice that error messages give."""
-        return getattr(self.loss, "words", Words())
+        return self.tool.words

@@ -21,6 +21,8 @@ from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
+    from wavelet.engine.synchronous.runner import Runner
+    from wavelet.waves.checks.rehearsal import CheckClock
     from wavelet.waves.memory.plan import Plan
 
 _Self = TypeVar("_Self", bound="Runtime")
@@ -63,6 +65,7 @@ class Runtime(ABC):
         self.model, self.optimizer, self.scheduler, self.options = model, optimizer, scheduler, options
         self.update, self.accumulate = options.update, options.settings.accumulate
         self._scheduling = Scheduling(optimizer, scheduler)
+        self._checkers: Sequence[CheckClock] = ()
 
     @abstractmethod
     def step(self, batch: Any) -> Step: ...
@@ -86,9 +89,14 @@ class Runtime(ABC):
         return 0
 
     @property
+    @abstractmethod
+    def runner(self) -> Runner | None:
+        """What calls the loss for the current batch; None for a plain forward of an asynchronous rule."""
+
+    @property
     def is_skipping(self) -> bool:
-        """Whether the latest attempt at a batch that runs alone skips tokens, under the default rule."""
-        return False
+        """Whether the latest attempt at a batch that runs alone skips tokens."""
+        return self.runner is not None and self.runner.is_skipping
 
     @property
     def batch_number(self) -> int:
@@ -100,33 +108,36 @@ class Runtime(ABC):
     def schedule(self) -> Schedule: ...
 
     @property
-    def checking(self) -> bool:
-        return False
+    @abstractmethod
+    def checking(self) -> bool: ...
 
     @property
     def is_rehearsing(self) -> bool:
         """The same as `checking`, for an integration. Unlike a user, that keeps no side effect from an audit by it."""
-        return self.checking
+        return any(checker.checking for checker in self._checkers)
 
     @property
     def is_comparing_real_run(self) -> bool:
         """Whether an audit compares the call that counts, which must then return the outputs of a rehearsal."""
-        return False
+        return self.runner is not None and self.runner.auditor.is_comparing_real_run
 
     @property
     def is_auditing_whole_batch(self) -> bool:
         """Whether the loss is called by the audit of a batch that is neither split nor skips, on either side."""
-        return False
+        if self.runner is None:
+            return False
+        auditor = self.runner.auditor
+        return auditor.began_with_whole_batch and (auditor.checking or auditor.is_comparing_real_run)
 
     @property
     def num_checks(self) -> int:
         """How many gradient checks have run."""
-        return 0
+        return sum(checker.num_checks for checker in self._checkers)
 
     @property
     def check_seconds(self) -> float:
         """How long they took, together with a budget's measurements."""
-        return 0.0
+        return sum(checker.seconds for checker in self._checkers)
 
     @property
     @abstractmethod

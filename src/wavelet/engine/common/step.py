@@ -19,7 +19,7 @@ class LostBatchError(RuntimeError):
 class Step(ABC):
     """The result of ``engine.step(batch)`` or ``engine.backward(batch)``.
 
-    By default all work is done when the call returns. Under an asynchronous rule only the forward is, and `loss`,
+    By default all work is done when the call returns. Under an asynchronous rule only the forward may be, and `loss`,
     `grad_norm` and `wait` raise `LostBatchError` if the backward or the update then fails.
 
     Attributes:

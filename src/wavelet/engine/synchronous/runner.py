@@ -44,12 +44,13 @@ _MAX_ATTEMPTS = 100
 
 
 class Runner:
-    """Adds the gradient of a batch to ``.grad``.
+    """Adds the gradient of a batch to ``.grad``. It shares what is known about the loss with ``first``, if given.
 
     Attributes:
         chooser: chooses the features of each attempt.
         planner: makes them fit the budget, if there is one.
         auditor: compares them with the plain loop.
+        checkers: all that call the loss without training.
         released: how batches are split, if a state of an earlier release says so.
         workspace: of all attempts.
         batch_number: that of the batch for which the loss is being called.
@@ -57,12 +58,19 @@ class Runner:
     """
 
     def __init__(
-        self, model: Model, optimizer: Optimizer, device: Device, exchange: Exchange, options: Options, waves: int
+        self,
+        model: Model,
+        optimizer: Optimizer,
+        device: Device,
+        exchange: Exchange,
+        options: Options,
+        waves: int,
+        first: Runner | None = None,
     ) -> None:
         self._model = model
         self._device = device
         self._options = options
-        self.chooser = Chooser(model, device, options, waves)
+        self.chooser: Chooser = Chooser(model, device, options, waves, first.chooser if first else None)
         self.planner: BudgetPlanner | None = None
         self._recovery_for: Callable[..., Recovery] = Recovery
         if options.request is not None:
@@ -73,7 +81,10 @@ class Runner:
         self.released: ReleasedSplit | None = None
         executor = Executor(model.device, options.timeout, bounded=self.planner is not None)
         self.workspace = Workspace(model, options, executor, Rollback(model, device))
-        self.auditor = Auditor(self.workspace, device)
+        self.auditor: Auditor = Auditor(self.workspace, device, first.auditor.records if first else None)
+        self.checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self.auditor]
+        if self.planner is not None:
+            self.checkers.append(self.planner.meter)
         self._reuse = MemoryReuse()
         self._logged: set[tuple[str, bool, str]] = set()
         self.schedule = Schedule("undecided")
@@ -82,6 +93,14 @@ class Runner:
 
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
         """Run a batch, and return its loss and outputs."""
+        return self._run(context, request, peers, declines_plain=False).gradient.shares
+
+    def run_unless_plain(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares | None:
+        """Do the same, but only count a batch whose first choice is the plain loop, and leave it to the caller."""
+        attempt = self._run(context, request, peers, declines_plain=True)
+        return attempt.gradient.shares if attempt.has_begun else None
+
+    def _run(self, context: BatchContext, request: GradientRequest, peers: Peers, *, declines_plain: bool) -> Attempt:
         self.point_at(context)
         self._prepare()
         audit = BatchAudit(self.auditor, context, request)
@@ -89,7 +108,11 @@ class Runner:
         retry = recovery.retry
         with peers.batch(retry):
             choice, attempt = self._try(
-                lambda: self._choose(context, recovery.peers, retry), audit, recovery, trains=True
+                lambda: self._choose(context, recovery.peers, retry),
+                audit,
+                recovery,
+                trains=True,
+                declines_plain=declines_plain,
             )
             awaits_audit = any(refusal.code is Code.NOT_AUDITED for refusal in retry.refusals.values())
             schedule = choice.conclude(attempt.obstacle, awaits_audit=awaits_audit)
@@ -98,7 +121,7 @@ class Runner:
             self.report(audit.end(choice, schedule, retry))
             retry.warn_of_fault()
             peers.finish(recovery.take_correction())
-        return attempt.gradient.shares
+        return attempt
 
     def audit_only(
         self, context: BatchContext, request: GradientRequest, choose: Callable[[Retry], BatchChoice]
@@ -149,13 +172,21 @@ class Runner:
             self.planner.inside.executor.close()
         self._reuse.stop()
 
+    def findings(self) -> dict[str, Any]:
+        """Return what the checks and the audits have found, as plain values."""
+        return {**self.chooser.state_dict(), "audits": self.auditor.records.state_dict()}
+
+    def load_findings(self, findings: dict[str, Any]) -> None:
+        """Restore those."""
+        self.chooser.load_state_dict(findings)
+        self.auditor.records.load_state_dict(findings.get("audits", {}))
+
     def state_dict(self) -> dict[str, Any]:
         """Return what decides how later batches run, and what forwards have left in the model."""
         return {
             **self.workspace.rollback.state_dict(),
             "in_place": {
-                **self.chooser.state_dict(),
-                "audits": self.auditor.records.state_dict(),
+                **self.findings(),
                 "budget": self.planner and self.planner.state_dict(),
                 "released": self.released and self.released.state_dict(),
             },
@@ -165,8 +196,7 @@ class Runner:
         """Restore what `state_dict` returned, or what an earlier release saved."""
         self.workspace.rollback.load_state_dict(state)
         decisions = state.get("in_place") or {"verdicts": {}, "released": ReleasedSplit.of(state).state_dict()}
-        self.chooser.load_state_dict(decisions)
-        self.auditor.records.load_state_dict(decisions.get("audits", {}))
+        self.load_findings(decisions)
         if self.planner is not None and decisions.get("budget"):
             self.planner.load_state_dict(decisions["budget"])
         keeps_split = decisions["released"] and not self._options.tuning.is_explicit
@@ -182,7 +212,13 @@ class Runner:
             self.planner.inside.begin_batch()
 
     def _try(
-        self, choose: Callable[[], BatchChoice], audit: BatchAudit, recovery: Recovery, *, trains: bool
+        self,
+        choose: Callable[[], BatchChoice],
+        audit: BatchAudit,
+        recovery: Recovery,
+        *,
+        trains: bool,
+        declines_plain: bool = False,
     ) -> tuple[BatchChoice, Attempt]:
         """Give features up until a choice passes. Return it and its attempt, which has run if the batch ``trains``."""
         for number in range(2 * _MAX_ATTEMPTS):
@@ -200,7 +236,9 @@ class Runner:
                 choice = recovery.peers.agree_on(choice)
                 self.is_skipping = choice.skips
                 attempt = recovery.next_attempt(self.workspace, audit.watching(choice))
-                if trains:
+                # After a failure, only a plain run here can show whether a feature was at fault.
+                is_declined = declines_plain and number == 0 and not choice.features
+                if trains and not is_declined:
                     with attempt:  # which is undone unless it is committed
                         attempt.run()
                         attempt.verify()

@@ -20,6 +20,7 @@ from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.core import EngineCore
 from wavelet.engine.synchronous.overlap.many import ManyBatches
 from wavelet.engine.synchronous.overlap.overlapper import Overlapper
+from wavelet.engine.synchronous.runner import Runner
 from wavelet.engine.synchronous.update.backwards import BackwardCalls
 from wavelet.engine.synchronous.update.steps import StepCalls
 from wavelet.waves.progress_events import Event
@@ -46,9 +47,7 @@ class SynchronousRuntime(Runtime):
         self._steps = StepCalls(self._core, many, self._scheduling, waves)
         self._backwards = BackwardCalls(self._core, many, self._steps.begin_update)
         self._inherited: dict[str, Any] = {}  # what a migrated state says about the program that saved it
-        self._checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self._runner.auditor]
-        if self._runner.planner is not None:
-            self._checkers.append(self._runner.planner.meter)
+        self._checkers = self._runner.checkers
 
     @property
     def schedule(self) -> Schedule:
@@ -65,37 +64,16 @@ class SynchronousRuntime(Runtime):
         return self.is_rehearsing
 
     @property
-    def is_rehearsing(self) -> bool:
-        return any(checker.checking for checker in self._checkers)
-
-    @property
-    def is_comparing_real_run(self) -> bool:
-        return self._runner.auditor.is_comparing_real_run
-
-    @property
-    def is_auditing_whole_batch(self) -> bool:
-        auditor = self._runner.auditor
-        return auditor.began_with_whole_batch and (auditor.checking or auditor.is_comparing_real_run)
+    def runner(self) -> Runner:
+        return self._runner
 
     @property
     def num_accumulated(self) -> int:
         return self._steps.accumulated.count
 
     @property
-    def is_skipping(self) -> bool:
-        return self._runner.is_skipping
-
-    @property
     def batch_number(self) -> int:
         return self._runner.batch_number if self._core.calls.is_entered else self._core.num_batches
-
-    @property
-    def num_checks(self) -> int:
-        return sum(checker.num_checks for checker in self._checkers)
-
-    @property
-    def check_seconds(self) -> float:
-        return sum(checker.seconds for checker in self._checkers)
 
     @property
     def plan(self) -> Plan | None:

@@ -26,6 +26,8 @@ from wavelet.exchange.exchange import Count, Gradients, Setting, Share
 from wavelet.exchange.sync.rows import NUM_COLLECTIVES, sum_rows
 from wavelet.exchange.transport.channel import AmongRanks, Channel, Flight
 
+_Tables = dict[int, Tensor | None]
+"""The gradients of embeddings, by the indexes of their parameters."""
 _NUM_FACTS = 5
 _MODULUS = 2**20  # sums of squares of numbers below it are exact in 64 bits, for up to 4,096 ranks
 
@@ -145,8 +147,9 @@ class OrderedAllReduce(AmongRanks):
         if self._runtime.updates_per_wave:
             weights = self._runtime.weights[wave]
             self._complete(flight, wave, [parameter.grad for parameter in weights])
-            for parameter in weights:
-                parameter.grad = None
+            for index, parameter in enumerate(weights):
+                if index not in flight.embeddings:  # which `finish` sends
+                    parameter.grad = None
 
     def finish(self, wave: int, total: Gradients, share: Share) -> tuple[Gradients, float]:
         flight, self._flights[wave] = self._flights[wave], None
@@ -157,25 +160,22 @@ class OrderedAllReduce(AmongRanks):
             self._weigh(flight)
         if not flight.complete:
             self._complete(flight, wave, total)
-        if wave in self._runtime.predicting:
+        tables = {index: total[index] for index in flight.embeddings}
+        if wave in self._runtime.predicting:  # the round's sum is still needed
+            tables = {index: None if gradient is None else gradient.clone() for index, gradient in tables.items()}
             self._runtime.release_sum(wave)
         correction = self._runtime.pending_correction()
         if self._runtime.offers_corrections:  # the last collective
             self._channel.put(flight, wave, flight.size - 1, torch.tensor([float(bool(correction))], device="cpu"))
         self._channel.wait(flight, lambda: flight.known)
         weight = flight.total if flight.weight is None else flight.weight
-        summed = self._summing(flight, wave, self._first + len(flight.parcel.flats))
-        by_rows = {
-            index: sum_rows(
-                self._runtime.weights[wave][index], total[index], flight.parcel.factor, self.num_ranks, summed
-            )
-            for index in flight.embeddings
-        }
+        by_rows: _Tables = {}
         if wave in self._runtime.predicting:
-            self._exchange_coarsely(flight, wave, weight or 1.0)
+            by_rows = self._exchange_coarsely(flight, wave, tables, weight or 1.0)
         elif isinstance(self._compression, PowerSGD):
             self._exchange_factors(flight, wave, self._compression)
         else:
+            by_rows = self._exchange_rows(flight, wave, tables, flight.parcel.factor)
             self._channel.wait(flight, lambda: flight.done)
             for number, flat in enumerate(flight.parcel.flats):
                 assert flat is not None
@@ -339,6 +339,12 @@ class OrderedAllReduce(AmongRanks):
 
         return summed
 
+    def _exchange_rows(self, flight: Reduction, wave: int, tables: _Tables, factor: float) -> _Tables:
+        """Return the sums of the embeddings' gradients, times ``factor``. Their collectives follow the buckets'."""
+        first = flight.size - self._runtime.offers_corrections - NUM_COLLECTIVES * len(tables)
+        summed, weights = self._summing(flight, wave, first), self._runtime.weights[wave]
+        return {index: sum_rows(weights[index], own, factor, self.num_ranks, summed) for index, own in tables.items()}
+
     def _exchange_factors(self, flight: Reduction, wave: int, compression: PowerSGD) -> None:
         """Run PowerSGD in update order, because it starts from the previous exchange's factors and error."""
         flats = [flat for flat in flight.parcel.flats if flat is not None]
@@ -346,23 +352,26 @@ class OrderedAllReduce(AmongRanks):
             flight.parcel.layout, flats, self._runtime.weights[wave], self._summing(flight, wave, self._first)
         )
 
-    def _exchange_coarsely(self, flight: Reduction, wave: int, weight: float) -> None:
-        """Let the buckets become the mean over all parts, which together weigh ``weight``."""
+    def _exchange_coarsely(self, flight: Reduction, wave: int, tables: _Tables, weight: float) -> _Tables:
+        """Let the buckets become the mean over all parts, which weigh ``weight``. Return that of ``tables``."""
         flats = [flat for flat in flight.parcel.flats if flat is not None]
         ends = [bucket.num_elements for bucket in flight.parcel.layout.buckets]
         gradients = [flat[:end] for flat, end in zip(flats, ends, strict=True)]
         flags = [flat[end:] for flat, end in zip(flats, ends, strict=True)]
         told = [*map(self._coarse.largest, gradients), *(flag.float() for flag in flags)]
+        told = told or [self._runtime.weights[wave][0].new_zeros(1)]  # only embeddings are trained
         self._channel.put(flight, wave, self._first, torch.cat(told))
         self._channel.wait(flight, lambda: flight.has(self._first))
         summed = flight.sent[self._first].split([len(each) for each in told])
         for number, (gradient, largest) in enumerate(zip(gradients, summed, strict=False), self._first + 1):
             self._channel.put(flight, wave, number, self._coarse.pack(gradient, largest))
+        by_rows = self._exchange_rows(flight, wave, tables, flight.parcel.factor / weight)
         self._channel.wait(flight, lambda: flight.done)
         for number, (gradient, largest) in enumerate(zip(gradients, summed, strict=False), self._first + 1):
             self._coarse.unpack(gradient, flight.sent[number], largest / weight)
-        for flag, count in zip(flags, summed[len(flags) :], strict=True):
+        for flag, count in zip(flags, summed[len(flags) :], strict=False):
             flag.copy_(count)
+        return by_rows
 
     def _check(self, flight: Flight) -> None:
         """Raise in what the ranks differ.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,29 +16,52 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine import Wavelet
-from wavelet.engine.common.options import Words
+from wavelet.engine.common.options import LossFunction
 from wavelet.engine.common.step import Step
+from wavelet.engine.common.tool import Tool, ToolLoss, Words
+from wavelet.integrations.gradient import RecordedBatch
+from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import refuse_asynchronous, replaced
+from wavelet.waves.checks.user_code import UserCode
 
 
-class AsynchronousLoop:
+class AsynchronousLoop(Tool):
     """Until ``stack`` closes, the model's forward and ``accelerator.backward`` run in the waves, on whole batches.
+
+    Only a batch that goes through `backward`, which needs the ``loss`` function, can have the fast path.
 
     Raises:
         ValueError: the accelerator asks for something that the rule cannot do.
     """
 
+    words = Words(
+        model="A loss must follow from what model(…) gives alone: a penalty on weights, say, belongs into its forward"
+    )
+
     def __init__(
-        self, accelerator: Accelerator, model: nn.Module, optimizer: Any, options: dict[str, Any], stack: ExitStack
+        self,
+        accelerator: Accelerator,
+        model: nn.Module,
+        optimizer: Any,
+        loss: LossFunction | None,
+        options: dict[str, Any],
+        stack: ExitStack,
     ) -> None:
         precision = accelerator.mixed_precision
         refuse_asynchronous(options, optimizer.optimizer, {precision: precision not in ("no", "bf16")})
         accumulate = accelerator.gradient_accumulation_steps
         given = {"waves": 1 if accumulate % 2 else 2, "accumulate": accumulate, "divide": False, **options}
+        asks_for_plain = options.get("waves") == 1 or options.get("microbatches") == 1 or "divide" in options
+        if loss is not None and not asks_for_plain and options.get("trim", True):
+            given.setdefault("skip", True)  # which whole batches have only on request, and the kernels with it
+        self._users_loss = loss
+        self._result: Any = None
+        self.is_in_backward = False
         self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
         self._clip = given.get("clip_grad_norm")
         self._norm = math.nan  # in the last update that told it
-        self.engine = Wavelet(accelerator.unwrap_model(model), optimizer.optimizer, self._loss, **given)
+        own_loss = ToolLoss(self._loss, partial(UserCode.of, loss), self)
+        self.engine = Wavelet(accelerator.unwrap_model(model), optimizer.optimizer, own_loss, **given)
         self._step: Any = None  # a batch between its forward and its backward
         self._is_left_out = False  # whether gradients were cleared since that forward
         self._num_open = 0  # batches since the last update
@@ -58,10 +83,54 @@ class AsynchronousLoop:
             stack.enter_context(each)
         stack.callback(self._leave_out)
 
+    @property
+    def takes_batch(self) -> bool:
+        """Whether `backward` may gain anything, and no forward of the loop awaits its own backward."""
+        return self._model.training and self._step is None and self.engine.runtime.options.tuning.skip
+
+    def backward(self, batch: Any) -> Any:
+        """Submit a batch to the waves, and return the result of the loss function."""
+        self._begin_batch()
+        self.is_in_backward = True
+        try:
+            step = self.engine.step(batch)
+        finally:
+            self.is_in_backward = False
+        result, self._result = self._result, None
+        self._end_batch(step)
+        return result
+
+    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+        if self.is_in_backward:
+            self._part = RecordedBatch(self.engine.runtime, batch, self._compute)
+
+    def against_extra_calls(self) -> str:
+        return "" if self.is_in_backward else "the fast path needs loss= and waves.backward(batch)"
+
+    def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
+        if self.is_in_backward:
+            self._result, _ = self._part.finish(loss, outputs, microbatches)
+            del self._part
+        return {}
+
+    def _compute(self, batch: Any, recording: Recording) -> Any:
+        assert self._users_loss is not None
+        recording.notes["weight"] = None  # ``accelerator.backward`` would not get one either
+        return self._users_loss(self._model, batch)
+
     def _run(self, *args: Any, **kwargs: Any) -> Any:
         """Stand in for the model's forward."""
+        if self.is_in_backward:
+            return self._replica(*args, **kwargs)
         if not (self._model.training and torch.is_grad_enabled()):
             return self._forward(*args, **kwargs)
+        self._begin_batch()
+        if self._step is not None:  # once more for the same loss
+            return self._replica(*args, **kwargs)
+        self._step = greenlet(self.engine.step)  # which runs until `_loss` has the outputs
+        return self._resumed((args, kwargs))
+
+    def _begin_batch(self) -> None:
         if self._is_updated:
             raise ValueError(
                 "no optimizer.step() has followed accelerator.backward(), and the waves have updated all the same: "
@@ -74,28 +143,23 @@ class AsynchronousLoop:
                     "leave batches out before their forward."
                 )
             self._leave_out()
-        if self._step is not None:  # once more for the same loss
-            return self._replica(*args, **kwargs)
-        self._step = greenlet(self.engine.step)  # which runs until `_loss` has the outputs
-        return self._resumed((args, kwargs))
 
-    def _loss(self, replica: nn.Module, batch: Any) -> Tensor:
-        """Go back to the user's loop with the outputs, until it has a loss."""
+    def _loss(self, replica: nn.Module, batch: Any) -> Any:
+        """Call the user's function, or go back to the user's loop with the outputs until it has a loss."""
         self._replica = replica
+        if self.is_in_backward:
+            return self._part.loss(batch)
         args, kwargs = batch
-        loss: Tensor = getcurrent().parent.switch(replica(*args, **kwargs))
-        return loss
-
-    _loss.words = Words(  # type: ignore[attr-defined]
-        model="A loss must follow from what model(…) gives alone: a penalty on weights, say, belongs into its forward"
-    )
+        return getcurrent().parent.switch(replica(*args, **kwargs))
 
     def _backward(self, loss: Tensor, **_: Any) -> None:
         if self._step is None:
             raise ValueError(
                 "accelerator.backward() has no forward before it: call model(…) itself, and not its layers alone."
             )
-        step: Step = self._resumed(loss)
+        self._end_batch(self._resumed(loss))
+
+    def _end_batch(self, step: Step) -> None:
         self._step, self._is_left_out = None, False
         self._num_open += 1
         if self._accelerator.sync_gradients:

@@ -6,6 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,18 +16,29 @@ from torch.optim import Optimizer
 from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
-from wavelet.engine.common.options import Words
+from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations.asynchronous.views import metrics_of, view_of
+from wavelet.integrations.gradient import RecordedBatch
+from wavelet.integrations.lightning_steps import recording_logs, user_code
+from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_check_copy, refuse_asynchronous
+from wavelet.waves.loss import detached
 
 
-class AsynchronousLightningSteps:
+class AsynchronousLightningSteps(Tool):
     """Takes over the strategy's training step, backward and optimizer step.
 
     Raises:
         ValueError: the module or the Trainer asks for something that the rule cannot do.
     """
+
+    words = Words(
+        weight="return {} as 'weight' beside 'loss'",
+        whole="accumulate_grad_batches={} and WaveletStrategy(divide=False)",
+        model="training_step must reach its layers as attributes of self, not by a function that holds them",
+    )
+    shares_attributes = True
 
     def __init__(self, module: Any, options: dict[str, Any], is_overridden: Callable[[str, Any], bool]) -> None:
         trainer = module.trainer
@@ -49,7 +61,7 @@ class AsynchronousLightningSteps:
         self.engine = Wavelet(
             module,
             trainer.optimizers[0],
-            self._loss,
+            ToolLoss(self._loss, partial(user_code, module), self),
             accumulate=trainer.accumulate_grad_batches,
             clip_grad_norm=trainer.gradient_clip_val or math.inf,
             **options,
@@ -95,32 +107,42 @@ class AsynchronousLightningSteps:
         self._num_open = 0
         return result
 
+    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+        self._log_for(batch)
+        is_first = replica not in self._seen_as
+        if is_first:
+            self._seen_as[replica] = view_of(self._module, replica)
+        view, tables = self._seen_as[replica]
+        for table in tables:
+            table.follow()
+        self._part = RecordedBatch(self.engine.runtime, batch, partial(self._compute, view, is_first=is_first))
+
+    def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
+        result, _ = self._part.finish(loss, outputs, microbatches)
+        del self._part
+        self._num_losses += result is not None
+        if not isinstance(result, Mapping):
+            return {}
+        return {key: detached(value) for key, value in result.items() if key not in ("loss", "weight")}
+
     def _loss(self, replica: nn.Module, batch: Any) -> Any:
         if is_check_copy(self.engine, replica):
             return _step_for_check(replica, batch, self._numbers)
-        self._log_for(batch)
-        first = replica not in self._seen_as
-        if first:
-            self._seen_as[replica] = view_of(self._module, replica)
-        module, held = self._seen_as[replica]
-        for each in held:
-            each.follow()
-        looks = refuse_hidden_state(self._module, metrics_of(self._module)) if first else nullcontext()
-        with self._precision.train_step_context(), looks:
-            output = module.training_step(batch, *self._numbers)
+        return self._part.loss(batch)
+
+    def _compute(self, view: Any, batch: Any, recording: Recording, *, is_first: bool) -> Any:
+        runtime = self.engine.runtime
+        is_watched = is_first and runtime.runner is None
+        looks = refuse_hidden_state(self._module, metrics_of(self._module)) if is_watched else nullcontext()
+        with recording_logs(self._module, runtime, recording), looks:
+            output = view.training_step(batch, *self._numbers)
         if output is None:  # as Lightning has it, there is nothing to learn from these samples
             if not rule_named(self.engine.update).whole_rounds:
                 raise ValueError(f"{self.engine.update!r} cannot leave out a batch for which training_step gives None.")
-            trained = next(parameter for parameter in replica.parameters() if parameter.requires_grad)
-            return {"loss": trained.flatten()[:0].sum(), "weight": 0.0}
-        self._num_losses += 1
+            recording.notes["weight"] = 0.0
+        elif isinstance(output, Mapping):
+            recording.notes["weight"] = output.get("weight")
         return output
-
-    _loss.words = Words(  # type: ignore[attr-defined]
-        weight="return {} as 'weight' beside 'loss'",
-        whole="accumulate_grad_batches={} and WaveletStrategy(divide=False)",
-        model="training_step must reach its layers as attributes of self, not by a function that holds them",
-    )
 
     def _log_for(self, batch: Any) -> None:
         """Values that are logged now count by the samples of this batch, or part."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -18,10 +18,14 @@ from transformers import TrainerCallback
 
 from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine import Wavelet
-from wavelet.engine.common.options import Words
+from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations import trl
+from wavelet.integrations.gradient import RecordedBatch
+from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import has_gradients, is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
+from wavelet.integrations.trainer_steps import is_original, recording_logs, user_code
+from wavelet.waves.checks.user_code import UserCode
 from wavelet.waves.loss import num_targets
 
 _OWN_BACKWARD = (
@@ -30,16 +34,22 @@ _OWN_BACKWARD = (
 )
 
 
-class AsynchronousTrainerSteps:
+class AsynchronousTrainerSteps(Tool):
     """Takes over the backward, the clipping and the optimizer step of a Trainer, until ``stack`` closes.
 
     Attributes:
-        is_trying: whether the loss runs only for a check, of which nothing is logged.
+        is_trying: whether the loss runs only on a copy of the model, of which nothing is logged.
         norm: returns the last gradient norm; None inside a loss.
 
     Raises:
         ValueError: the Trainer asks for something that the rule cannot do.
     """
+
+    words = Words(
+        weight="override loss_weight(inputs) to give {}",
+        whole="gradient_accumulation_steps={} and wavelet_options={{'divide': False}}",
+        model="compute_loss must use the model that it is given, and not self.model",
+    )
 
     def __init__(self, trainer: Any, optimizer: Optimizer, options: dict[str, Any], stack: ExitStack) -> None:
         _check(trainer, optimizer, options)
@@ -53,7 +63,7 @@ class AsynchronousTrainerSteps:
         self.engine = Wavelet(
             trainer.model,
             optimizer,
-            self._loss,
+            ToolLoss(self._loss, self._user_code, self),
             accumulate=args.gradient_accumulation_steps,
             clip_grad_norm=max(0, args.max_grad_norm or 0) or math.inf,  # the norm is logged without clipping too
             compile=bool(args.torch_compile),
@@ -83,6 +93,21 @@ class AsynchronousTrainerSteps:
             share = self._num_averaging * num_items / (float(num_items_in_batch) or math.nan)
         return torch.tensor(step.loss * share, device=trainer.args.device)
 
+    def begin_part(self, replica: nn.Module, batch: Any) -> None:
+        self._metrics: trl.Parts = {}
+        self._part = RecordedBatch(self.engine.runtime, batch, partial(self._compute, replica))
+
+    def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
+        _, recordings = self._part.finish(loss, outputs, microbatches)
+        del self._part
+        trl.merge_metrics(self._trainer, recordings, self._metrics)
+        return {}
+
+    def _user_code(self) -> UserCode:
+        """The ``training_step`` of a base class runs inside the loss too."""
+        step, compute_loss = self._trainer._base_training_step(), self._trainer.compute_loss
+        return user_code(self._trainer, compute_loss if is_original(step, "transformers") else (compute_loss, step))
+
     def _outermost_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = step(*args, **kwargs)
         if not self._has_begun and has_gradients(self._trainer.model):
@@ -94,38 +119,46 @@ class AsynchronousTrainerSteps:
             raise ValueError(_OWN_BACKWARD)
         self._taken.append(loss)
 
-    def _loss(self, model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
-        """Run the Trainer's own step up to its backward, as if the update had no other batches or ranks."""
+    def _loss(self, model: nn.Module, inputs: dict[str, Any]) -> Any:
+        if not is_check_copy(self.engine, model):
+            return self._part.loss(inputs)
+        # Such a check keeps its modes, and leaves the user's counters alone.
+        with replaced(model, "train", lambda *_: model), trl.separate_metrics(self._trainer):
+            loss, weight = self._step_until_backward(model, inputs, is_trying=True)
+        return {"loss": loss, "weight": weight}
+
+    def _compute(self, replica: nn.Module, inputs: dict[str, Any], recording: Recording) -> Tensor:
+        with recording_logs(self._trainer, inputs, recording, self._metrics):
+            loss, recording.notes["weight"] = self._step_until_backward(replica, inputs, is_trying=False)
+        return loss
+
+    def _step_until_backward(
+        self, model: nn.Module, inputs: dict[str, Any], *, is_trying: bool
+    ) -> tuple[Tensor, float | None]:
+        """Return the loss of the Trainer's own step and its weight, as if the update had no other batches or ranks."""
         trainer = self._trainer
         num_items, weight = trainer._num_items(inputs), trainer.loss_weight(inputs)
         told = num_items * self._num_averaging if num_items is not None and self._counts else None
         window, trainer.current_gradient_accumulation_steps = trainer.current_gradient_accumulation_steps, 1
-        self.is_trying, self.norm = is_check_copy(self.engine, model), None
+        self.is_trying, self.norm = is_trying, None
         taken = self._taken = []
         try:
             with ExitStack() as stack:
                 if trainer.accelerator.mixed_precision == "bf16":  # Accelerate casts the forward alone
                     forward = torch.autocast(trainer.args.device.type, torch.bfloat16)(model.forward)
                     stack.enter_context(replaced(model, "forward", convert_outputs_to_fp32(forward)))
-                if self.is_trying:  # a check keeps its modes, and leaves the user's counters alone
-                    stack.enter_context(replaced(model, "train", lambda *_: model))
-                    stack.enter_context(trl.separate_metrics(trainer))
-                (copy.copy(trainer) if self.is_trying else trainer)._plain_training_step(model, inputs, told)
+                (copy.copy(trainer) if is_trying else trainer)._base_training_step()(model, inputs, told)
         finally:
             trainer.current_gradient_accumulation_steps, self.is_trying = window, False
             self._taken = None
         if len(taken) != 1:
             raise ValueError(_OWN_BACKWARD)
         (loss,) = taken
+        if not rule_named(self.engine.update).whole_rounds:
+            return loss, None
         if not trainer._has_loss_weight and num_targets(loss) is not None:
-            weight = None  # the engine sees what the loss is a mean over
-        return {"loss": loss, "weight": weight if rule_named(self.engine.update).whole_rounds else None}
-
-    _loss.words = Words(  # type: ignore[attr-defined]
-        weight="override loss_weight(inputs) to give {}",
-        whole="gradient_accumulation_steps={} and wavelet_options={{'divide': False}}",
-        model="compute_loss must use the model that it is given, and not self.model",
-    )
+            return loss, None  # the engine sees what the loss is a mean over
+        return loss, weight
 
 
 def _check(trainer: Any, optimizer: Optimizer, options: dict[str, Any]) -> None:

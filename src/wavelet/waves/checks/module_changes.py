@@ -23,7 +23,7 @@ from wavelet._utils._torch.modules import watching_modules
 from wavelet._utils._torch.tensors import storage_id
 from wavelet._utils._torch.wrappers import involves_other_ranks
 from wavelet.exchange.transport.fsdp import is_sharded
-from wavelet.waves.module_contents import Change, ModuleContents
+from wavelet.waves.module_contents import Change, ModuleContents, Withheld
 from wavelet.waves.module_tree import ModuleTree
 from wavelet.waves.outputs import leaves_of
 from wavelet.waves.refusal import Code, Refusal, Refused
@@ -73,7 +73,8 @@ class ModuleChanges:
         """Yield the parameters of the model and of the modules that have joined it."""
         yield from self._tree.named_parameters
         for module in self.called:
-            yield from module.named_parameters(prefix=type(module).__name__)
+            named = module.named_parameters(prefix=type(module).__name__)
+            yield from ((name, parameter) for name, parameter in named if not isinstance(parameter, Withheld))
 
     def add_all(self, modules: Iterable[nn.Module]) -> None:
         """Add the modules that the loss reaches, since a call of any method but their forward goes unnoticed."""
@@ -212,7 +213,8 @@ def is_outside_ddp(module: nn.Module, model_ids: Container[int]) -> bool:
     """Whether a call of the module would involve other ranks, given the ids of the model's modules."""
     if not isinstance(module, nn.parallel.DistributedDataParallel) or id(module) in model_ids:
         return False
-    is_bypassed = "forward" in vars(module) and id(module.module) in model_ids  # by an integration
+    wraps_model = id(module.module) in model_ids or isinstance(next(module.parameters()), Withheld)
+    is_bypassed = "forward" in vars(module) and wraps_model  # by an integration
     return not is_bypassed and involves_other_ranks(module)
 
 

@@ -170,6 +170,10 @@ class Reach:
             else:
                 self._open(heapq.heappop(self._unopened)[-1])
 
+    def named_among(self, attributes: Mapping[str, Any]) -> set[str]:
+        """Return those of an object's attributes that any reached code names."""
+        return self._names.attributes.among(attributes)
+
     def _layers(self) -> Iterator[Named]:
         """Yield the model, and what rule 6 adds."""
         yield Named("model", self._tree.root)

@@ -58,7 +58,7 @@ class UserCode(NamedTuple):
     @classmethod
     def behind(cls, loss: Any) -> UserCode:
         """Return it for the loss function of an engine."""
-        return loss.locate() if type(loss) is WrappedLoss else cls.of(loss)
+        return loss.locate() if issubclass(type(loss), WrappedLoss) else cls.of(loss)
 
     @classmethod
     def of(cls, function: Any) -> UserCode:

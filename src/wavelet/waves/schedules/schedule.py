@@ -89,6 +89,9 @@ class Schedule:
             What the model does not compute on, such as the labels of audio, counts as left.
         batches: how many whole batches of one update have overlapped, this one included. The ``microbatch`` of an
             action is then the index of a batch.
+        overlap: under an asynchronous rule, what is left of a batch when the next one begins. With ``"backward"``,
+            the paper's schedule, that is its backward and all that follows. With ``"exchange"``, it has had all threads
+            for its forward and backward, and at most its exchange and update are left. It is empty if nothing can be.
     """
 
     name: str
@@ -102,6 +105,7 @@ class Schedule:
     audit: Audit | None = None
     kept: float = 1.0
     batches: int = 1
+    overlap: str = ""
 
     @property
     def saved(self) -> float:
@@ -125,7 +129,9 @@ class Schedule:
         """Whether a part of the reason prevents a larger gain."""
         if finding.startswith(_PASSED):
             return False
-        if finding == WHOLE_BY_OPTIONS and self.batches > 1:  # that is how the user asks for the overlap
+        if finding == WHOLE_BY_OPTIONS and (
+            self.batches > 1 or self.overlap
+        ):  # that is how the user asks for the overlap
             return False
         return not (self._gains() and finding.endswith(_WOULD_NOT_PAY))
 

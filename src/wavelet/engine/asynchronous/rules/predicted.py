@@ -175,7 +175,8 @@ class Predicted(WholeRounds):
             self._predictor.use_fused_kernel(gradients)
             norm = self._largest_norm(hyper_parameters)
             norm = None if norm == math.inf else norm
-            self._predictor.step(gradients, hyper_parameters, norm, keeps=total is self._total)
+            with self._calling_hooks(wave):
+                self._predictor.step(gradients, hyper_parameters, norm, keeps=total is self._total)
         if self.loss_scale is not None:
             self.loss_scale.follow(wave)
 

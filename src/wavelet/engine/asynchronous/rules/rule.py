@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
 import torch
@@ -60,6 +62,8 @@ class UpdateRule(ABC):
         self.shared: list[int] = []
         """The weights that have not been trained yet, for which all waves share one storage."""
         self.after_update: Callable[[int], object] | None = None  # of a wave whose weights are the newest
+        self.hook_lock = threading.Lock()
+        """Held by an update that may call the user's code."""
         self._num_folded = [0] * self.num_waves
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self.optimizers = self._make_optimizers(list(user_parameters), optimizer)
@@ -110,6 +114,11 @@ class UpdateRule(ABC):
                 for wave in self.weights:
                     wave[index].data = parameter.data
 
+    def fuse_steps(self) -> None:
+        """Use the fused kernel where the default rule would."""
+        for copy in self.optimizers:
+            copy.fuse_steps()
+
     def separate(self) -> None:
         """Give each wave its own copy of the shared weights, since some are now trained. All waves must be idle."""
         for index in self.shared:
@@ -148,11 +157,14 @@ class UpdateRule(ABC):
         counted = loss if share.size == 1 else loss * share.size
         return counted if self.loss_scale is None else self.loss_scale.scale(counted, wave)
 
-    def add_left(self, wave: int, left: Gradients, share: Share) -> None:
-        """Add gradients that a loss function has left by a backward of its own, counted as `scaled` counts the loss."""
-        scale = 1.0 if self.loss_scale is None else 1 / self.loss_scale.inverse(wave)
-        if share.size * scale != 1:
-            multiply_(left, share.size * scale)
+    def factor(self, wave: int, size: float) -> float:
+        """Return what `scaled` multiplies by, for a share of this size."""
+        return size * (1.0 if self.loss_scale is None else 1 / self.loss_scale.inverse(wave))
+
+    def add_left(self, wave: int, left: Gradients, factor: float) -> None:
+        """Add a multiple of gradients that were computed on the caller's thread to those of ``wave``."""
+        if factor != 1:
+            multiply_(left, factor)
         total = take_gradients(self.weights[wave])
         add_(total, left)
         give_gradients(self.weights[wave], total)
@@ -187,10 +199,11 @@ class UpdateRule(ABC):
         self.optimizer_of(wave).grad_norm = None  # of an update that may not be made
         # What the update frees may belong to another stream, which would reuse it while this one still reads it.
         self._device.share(self.optimizer_of(wave).replaceable())
-        self._update(wave, gradients, hyper_parameters)
-        if self.after_update is not None and gradients is not None:
-            with torch.no_grad():
-                self.after_update(wave)
+        with self._calling_hooks(wave):
+            self._update(wave, gradients, hyper_parameters)
+            if self.after_update is not None and gradients is not None:
+                with torch.no_grad():
+                    self.after_update(wave)
         if self.loss_scale is not None:
             self.loss_scale.updated([wave], finite=gradients is not None)
         self.exchange.updated(wave)
@@ -293,6 +306,10 @@ class UpdateRule(ABC):
         for wave, gradients in zip(self.weights, kept["gradients"], strict=True):
             for parameter, gradient in zip(wave, gradients, strict=True):
                 parameter.grad = gradient
+
+    def _calling_hooks(self, wave: int) -> AbstractContextManager[Any]:
+        has_hooks = self.after_update is not None or self.optimizer_of(wave).is_observed()
+        return self.hook_lock if has_hooks else nullcontext()
 
     def _take(self, wave: int) -> tuple[Gradients, Share]:
         """Take the gradient sum for the update of ``wave``, together with this rank's share of it."""

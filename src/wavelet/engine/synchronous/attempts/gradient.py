@@ -221,7 +221,7 @@ class BatchGradient:
         weighs_microbatches = self._split.weighting == REPORTED
         if weight is not None or not (weighs_microbatches or self._request.counts_targets):
             return weight
-        targets = num_targets(loss, scaled=weighs_microbatches, waits=True)
+        targets = num_targets(loss, scaled=weighs_microbatches or self._request.counts_scaled, waits=True)
         return len(microbatch.rows) if targets and not self._split.counts_targets else targets
 
     def _needs_backward_of_zero(self, *, is_last: bool) -> bool:

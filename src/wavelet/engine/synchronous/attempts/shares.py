@@ -33,6 +33,7 @@ class GradientRequest(NamedTuple):
         scales_own: whether the factor also applies to what the loss function leaves in ``.grad`` by itself.
         counts_targets: whether ``factor`` needs the targets of a whole batch too.
         on_spoiled: called with an error after which ``.grad`` holds a part of this batch's gradient for good.
+        counts_scaled: whether a multiple of a cross-entropy has targets too, as it has in a part of a batch.
     """
 
     factor: Callable[[float | None, float | None], float]
@@ -41,6 +42,7 @@ class GradientRequest(NamedTuple):
     scales_own: bool = False
     counts_targets: bool = False
     on_spoiled: Callable[[BaseException], None] | None = None
+    counts_scaled: bool = False
 
     @classmethod
     def constant(cls, factor: float, multiplier: Tensor | None = None) -> GradientRequest:
@@ -99,6 +101,10 @@ class Shares:
             self._finish(estimate)
         return share * estimate
 
+    def reported(self) -> tuple[float | None, float | None]:
+        """Return the ``"weight"`` and the targets of the whole batch, as the request's ``factor`` gets them."""
+        return total_of(self._weights), total_of([result.reported for result in self.results])
+
     def has_earlier_share(self) -> bool:
         """Whether any microbatch before the latest has counted."""
         return any(self._shares[:-1])
@@ -118,6 +124,5 @@ class Shares:
         total = total or 1.0
         self._shares = [share / total for share in self._shares]
         self.outputs = merge_outputs(self.results, verdict.evidence.outputs if verdict else None)
-        targets = total_of([result.reported for result in self.results])
-        self.factor = self._request.factor(total_of(self._weights), targets)
+        self.factor = self._request.factor(*self.reported())
         self.correction = self.factor / (estimate * total)

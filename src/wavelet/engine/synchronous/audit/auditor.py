@@ -67,10 +67,10 @@ class Auditor(CheckClock):
             do not change it, since they are compared with the same run of the plain loop.
     """
 
-    def __init__(self, workspace: Workspace, device: Device) -> None:
+    def __init__(self, workspace: Workspace, device: Device, records: ByKind[AuditRecord] | None = None) -> None:
         self._workspace = workspace
         self._device = device
-        self.records = ByKind(AuditRecord)
+        self.records = ByKind(AuditRecord) if records is None else records
         self.is_watched = False
         self.is_comparing_real_run = False
         self.began_with_whole_batch = False

@@ -44,6 +44,7 @@ from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.builders import Tail
 from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
 from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
 FEATURES: list[type[AttemptFeature]] = []
@@ -70,7 +71,7 @@ class Chooser:
 
     Args:
         model, device, options, waves: the engine's.
-        verdicts: to share with other choosers, if there are any.
+        first: the chooser of another replica of the model, whose verdicts this one shares.
 
     Attributes:
         verdicts: about splitting, for each kind of batch.
@@ -79,19 +80,22 @@ class Chooser:
     """
 
     def __init__(
-        self, model: Model, device: Device, options: Options, waves: int, verdicts: ByKind[Verdict] | None = None
+        self, model: Model, device: Device, options: Options, waves: int, first: Chooser | None = None
     ) -> None:
         self._model = model
         self._options = options
         self._waves = waves
         self._is_cpu = isinstance(device, Cpu)
-        self._shortcuts = Shortcuts()
+        self._shortcuts: Shortcuts = first._shortcuts if first else Shortcuts()
         self._has_warned_of_calls = False
         self._has_warned_of_16_bits = False
-        self._feature_verdicts = {feature: ByKind(feature.verdict_type) for feature in FEATURES}
-        self.verdicts = ByKind(Verdict) if verdicts is None else verdicts
+        self._feature_verdicts: dict[type[AttemptFeature], ByKind[Any]] = (
+            first._feature_verdicts if first else {feature: ByKind(feature.verdict_type) for feature in FEATURES}
+        )
+        self.verdicts: ByKind[Verdict] = first.verdicts if first else ByKind(Verdict)
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
-        self.fast_paths = FastPaths(model, device, options, self.verdicts)
+        of_fast_path = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
+        self.fast_paths: FastPaths = FastPaths(model, device, options, of_fast_path, self.verdicts)
 
         tuning = options.tuning
         has_budget = options.request is not None

@@ -54,7 +54,14 @@ class FastPaths:
         verdicts: about the fast path, for each kind of batch.
     """
 
-    def __init__(self, model: Model, device: Device, options: Options, of_splitting: ByKind[Verdict]) -> None:
+    def __init__(
+        self,
+        model: Model,
+        device: Device,
+        options: Options,
+        verdicts: ByKind[SkipVerdict],
+        of_splitting: ByKind[Verdict],
+    ) -> None:
         self._of_splitting = of_splitting
         self._model = model
         self._options = options
@@ -63,7 +70,7 @@ class FastPaths:
         self._unsupported: dict[Feature, Refusal] = {}  # by this version of torch, and so not stored
         precision = precision_of_checks(options)
         self.skipper = Skipper(model.module, options.loss, device, model.others, precision, has_one_forward=True)
-        self.verdicts = ByKind(SkipVerdict)
+        self.verdicts = verdicts
 
     def wants_skipping(self, context: BatchContext) -> bool:
         """Whether the options allow skipping, and there are tokens or features that can be skipped."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -60,19 +60,23 @@ def _gathered(norm: Any) -> Any:
 
 
 def step(optimizer: Optimizer, *, fused: bool, closure: Callable[[], Any] | None = None) -> None:
-    """Step each optimizer. Its groups say ``fused`` only meanwhile, so what it saves loads into the plain loop.
-
-    ``closure`` computes the gradient again, and goes to an optimizer that asks for it.
-    """
+    """Step each optimizer. ``closure`` computes the gradient again, and goes to one that asks for it."""
     for member in members(optimizer):
-        groups = [group for group in member.param_groups if is_fused(member, group)] if fused else []
-        for group in groups:
-            group["fused"] = True
-        try:
+        with fusing(member) if fused else nullcontext():
             step_with_optional_closure(member, closure)
-        finally:
-            for group in groups:
-                group["fused"] = None
+
+
+@contextmanager
+def fusing(optimizer: Optimizer) -> Iterator[None]:
+    """Surround a step. The groups say ``fused`` only meanwhile, so what is saved loads into the plain loop."""
+    groups = [group for member in members(optimizer) for group in member.param_groups if is_fused(member, group)]
+    for group in groups:
+        group["fused"] = True
+    try:
+        yield
+    finally:
+        for group in groups:
+            group["fused"] = None
 
 
 @contextmanager

@@ -1,0 +1,57 @@
+"""What ``engine.schedule`` says under an asynchronous rule."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+from typing import NamedTuple
+
+from wavelet.waves.schedules import Schedule
+
+IN_TURN = (
+    "the waves run one after the other, because NCCL needs one order of all collectives: set "
+    "NCCL_LAUNCH_ORDER_IMPLICIT=1 before the process group is made, which needs NCCL 2.26 or later"
+)
+_WHAT_OVERLAPS = {
+    "backward": "each forward runs beside another wave's backward",
+    "exchange": "one wave computes while another exchanges and updates",
+}
+_NOTHING_TO_HIDE = "the waves take turns with all threads, since there is no other rank to wait for"
+
+
+class PartSchedule(NamedTuple):
+    """How a part of a batch has run, and whether its backward was done before its wave got it."""
+
+    schedule: Schedule
+    is_computed: bool
+
+
+def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, is_serialized: bool) -> Schedule:
+    """Add to the schedule of a ``rule`` how the parts of the last batch have run.
+
+    ``is_serialized`` says that the backend makes each forward wait for all earlier collectives.
+    """
+    if not parts:
+        return rule
+    schedules = [part.schedule for part in parts]
+    overlap = "exchange" if any(part.is_computed for part in parts) else "backward"
+    clause = _WHAT_OVERLAPS[overlap]
+    if rule.waves == 1:
+        overlap, clause = "", ""
+    elif is_serialized:
+        overlap, clause = "", IN_TURN
+    elif overlap == "exchange" and not has_ranks:
+        clause = _NOTHING_TO_HIDE
+    findings = (finding for schedule in schedules for finding in schedule.reason.split("; "))
+    return replace(
+        rule,
+        microbatches=max(rule.microbatches, sum(schedule.microbatches for schedule in schedules)),
+        trimmed=any(schedule.trimmed for schedule in schedules),
+        kept=fmean(schedule.kept for schedule in schedules),
+        computed=fmean(schedule.computed for schedule in schedules),
+        rewritten=tuple(sorted({name for schedule in schedules for name in schedule.rewritten})),
+        audit=schedules[-1].audit,
+        overlap=overlap,
+        reason="; ".join(dict.fromkeys(filter(None, (rule.reason, clause, *findings)))),
+    )

@@ -1,0 +1,158 @@
+"""Warning of state that each replica has for itself, and that no longer is what the user's model holds.
+
+Only weights, buffers and some scalar attributes pass between the model and its replicas. This looks at all else that
+the user's code reaches in them, as `Reach` finds it: containers, objects, arrays, plain tensors and other scalars.
+
+1. Something is reported if a replica's copy differs from the model's, and either has changed since the last look.
+2. The first look at a replica follows its first forward, so whatever that has set up is no change.
+3. A tensor that a forward has put in the place of another is a result or a cache. `hidden_state` refuses one that is
+   also read.
+
+For example, ``self.queue.append(keys)`` in a forward is reported after the second forward of a replica, and
+``model.settings.alpha = 0.1`` in the training loop at the next look.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+import numpy
+from torch import Tensor, nn
+
+from wavelet._utils.text.warnings import TrainingWarning, warn
+from wavelet.devices.fingerprint import fingerprints
+from wavelet.engine.asynchronous.replica import Replica
+from wavelet.waves.buffers_and_attributes import OF_EVERY_MODULE, Attributes, is_simple
+from wavelet.waves.checks.loss_state import MAX_BYTES
+from wavelet.waves.checks.places import is_plain_tensor
+from wavelet.waves.checks.reach import Reach, own_attributes
+from wavelet.waves.module_tree import ModuleTree
+
+_MAX_DISTANCE = 64
+"""The forwards of a replica between two looks double up to this. A look takes a few milliseconds."""
+
+
+class _Held(NamedTuple):
+    """The object that holds some state, and a plain value that changes with that state."""
+
+    holder: Any
+    summary: Any
+
+
+class PrivateState:
+    """Compares the replicas with the ``model`` from which they were just made, and whose ``attributes`` they follow."""
+
+    def __init__(self, loss: Any, model: nn.Module, replicas: Sequence[Replica], attributes: Attributes) -> None:
+        self._loss = loss
+        self._model = model
+        self._replicas = replicas
+        self._attributes = attributes
+        self._reported: set[str] = set()
+        self._of_model = [_summaries(self._read(model))] * len(replicas)  # at the last look at each replica
+        self._of_replica: dict[int, dict[str, Any]] = {}
+        holders = (held.holder for replica in replicas for held in self._read(replica.model).values())
+        self._first_tensors = WeakValueDictionary({id(value): value for value in holders if type(value) is Tensor})
+
+    def after_forward(self, wave: int, num_forwards: int) -> None:
+        """Look at the replica of a wave, if that is due after so many forwards of it."""
+        if num_forwards.bit_count() == 1 or num_forwards % _MAX_DISTANCE == 0:
+            self._look(wave)
+
+    def look_at_all(self) -> None:
+        """Take a last look at the replicas that have run. All waves must be idle."""
+        for wave in self._of_replica:
+            self._replicas[wave].set_attributes(self._attributes)
+            self._look(wave, only_replica=True)
+
+    def _look(self, wave: int, *, only_replica: bool = False) -> None:
+        """With ``only_replica``, a change to the model does not count, since it may have followed the last batch."""
+        in_model, in_replica = self._read(self._model), self._read(self._replicas[wave].model)
+        of_model, of_replica = _summaries(in_model), _summaries(in_replica)
+        earlier_model, earlier_replica = self._of_model[wave], self._of_replica.get(wave, of_replica)
+        self._of_model[wave], self._of_replica[wave] = of_model, of_replica
+        shared = {id(held.holder) for held in in_model.values()}
+        for name, (holder, summary) in in_replica.items():
+            is_result = type(holder) is Tensor and id(holder) not in self._first_tensors
+            if id(holder) in shared or is_result or name not in of_model or summary == of_model[name]:
+                continue
+            if summary != earlier_replica.get(name, summary):
+                self._report(name, "changes during training", "so no wave sees the changes of another, nor do you")
+            elif of_model[name] != earlier_model.get(name) and not only_replica:
+                self._report(name, "was changed after the engine was made", "which keeps the old value")
+
+    def _report(self, name: str, change: str, consequence: str) -> None:
+        variable = name.partition("[")[0]
+        if variable not in self._reported:
+            self._reported.add(variable)
+            warn(
+                f"{variable!r} {change}, but each wave's replica has its own copy of it, {consequence}. Unless it is "
+                "only a cache, keep it in a buffer or outside the model, or use update='synchronous'.",
+                TrainingWarning,
+            )
+
+    def _read(self, model: nn.Module) -> dict[str, _Held]:
+        """Return by name all that the loss would reach with this model. Of equal names, the model's own comes first."""
+        tree = ModuleTree(model)
+        reach = Reach(self._loss, tree)
+        found = [*self._attributes_in(reach, tree), *_data_in(reach, tree)]
+        return dict(reversed(found))
+
+    def _attributes_in(self, reach: Reach, tree: ModuleTree) -> Iterator[tuple[str, _Held]]:
+        passed_on = {(id(tree.modules[index]), name) for index, name in self._attributes.passed_on()}
+        modules = [(f"model.{path}".rstrip("."), module) for path, module in tree.named_modules]
+        objects = [(owner.name, owner.value) for owner in reach.owners if _is_in_model(owner.name)]
+        for path, owner in (*modules, *objects):
+            held = own_attributes(owner)
+            for name in sorted(reach.named_among(held) - OF_EVERY_MODULE):
+                if is_plain_tensor(value := held[name]):
+                    yield f"{path}.{name}", _Held(value, _checksum(value))
+                elif is_simple(value) and (id(owner), name) not in passed_on:
+                    yield f"{path}.{name}", _Held(owner, repr(value))
+
+
+def _data_in(reach: Reach, tree: ModuleTree) -> Iterator[tuple[str, _Held]]:
+    for name, container in reach.containers:
+        if _is_in_model(name):
+            yield name, _Held(container, _outline(container))
+    for name, container in reach.large_containers:
+        if _is_in_model(name):
+            yield name, _Held(container, len(container))
+    buffers = set(map(id, tree.buffers.values()))
+    for name, value in reach.values:
+        if _is_in_model(name) and id(value) not in buffers and (is_plain_tensor(value) or type(value) is numpy.ndarray):
+            yield name, _Held(value, _checksum(value))
+
+
+def _is_in_model(name: str) -> bool:
+    """Torch's own tables hold the engine's hooks, and what the waves pass on."""
+    return name.startswith("model.") and OF_EVERY_MODULE.isdisjoint(name.replace("[", ".").split("."))
+
+
+def _outline(container: Any) -> Any:
+    """Return its plain items, and the checksums of its tensors. Other objects have names of their own."""
+
+    def summary(item: Any) -> Any:
+        if is_plain_tensor(item):
+            return _checksum(item)
+        return repr(item) if is_simple(item) else None
+
+    if isinstance(container, dict):
+        return [(summary(key), summary(item)) for key, item in list(dict.items(container))]
+    items = list(map(summary, list(container)))
+    return set(items) if isinstance(container, set) else items
+
+
+def _checksum(values: Any) -> int | None:
+    """Large tables are left out, and so are tensors on a GPU, for which the host would wait."""
+    if values.nbytes > MAX_BYTES:
+        return None
+    if isinstance(values, Tensor):
+        return fingerprints([values])[0] if values.is_cpu and values.numel() and not values.is_quantized else None
+    return None if values.dtype.hasobject else zlib.crc32(values.tobytes())
+
+
+def _summaries(found: Mapping[str, _Held]) -> dict[str, Any]:
+    return {name: held.summary for name, held in found.items()}

@@ -1,0 +1,188 @@
+"""Computing a wave's gradient with the default rule's `Runner`, and so with its skipping, kernels and audits.
+
+A rule decides which weights a batch sees and what becomes of its gradient, but not what runs at the same time. So each
+batch can have either of two schedules, and ranks need not agree on it:
+
+1. If the runner chooses any feature, it runs the forward and the backward on the caller's thread, with all threads, and
+   verifies them. The wave's thread then only exchanges and updates, beside the next batch.
+2. Otherwise the batch has the paper's schedule. `Forward` runs its forward, and the wave's thread its backward.
+
+    1.  tick-wave | forward, backward | exchange, update  | forward, backward |
+        tock-wave                     | forward, backward | exchange, update  |
+
+    2.  tick-wave | forward | backward, exchange, update | forward |
+        tock-wave           | forward | backward, exchange, update |
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from wavelet._utils.phases import Phase, listening
+from wavelet.devices import Device, make_own_device
+from wavelet.engine.asynchronous.hidden_state import plain_tensors
+from wavelet.engine.asynchronous.validation import needs_plain_forwards
+from wavelet.engine.asynchronous.wave import Wave, WaveGroup
+from wavelet.engine.common.options import Options
+from wavelet.engine.optimizers import together
+from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.engine.synchronous.model import Model
+from wavelet.engine.synchronous.ranks.peers import Peers
+from wavelet.engine.synchronous.runner import Runner
+from wavelet.exchange import Alone
+from wavelet.waves.batch import cost
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.microbatches.split import TOO_SMALL
+from wavelet.waves.schedules import Schedule
+from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
+
+NUM_WATCHED_FORWARDS = 2
+"""Of each replica. The first may only set up the state that the second reads."""
+
+
+class Computed(NamedTuple):
+    """A batch whose gradient is in its replica's ``.grad``, and the loss from which its last backward has started."""
+
+    shares: Shares
+    last_loss: Tensor | None
+
+
+def against_runners(options: Options, model: nn.Module, device: Device) -> str:
+    """Return why all batches of an engine have the paper's schedule, or an empty string."""
+    tuning = options.tuning
+    has_kernel = tuning.fast_dropout or any(tuning.is_on(kernel.option) for kernel in KERNELS)
+    if tuning.microbatches == 1 and not (tuning.skip or has_kernel):
+        return WHOLE_BY_OPTIONS
+    if setting := needs_plain_forwards(options, model):
+        return f"an asynchronous rule has no fast path with {setting}"
+    if device.device.type != "cpu" and not tuning.forces_microbatches:
+        return "a GPU keeps the paper's schedule"
+    return ""
+
+
+class Runners:
+    """One runner for each replica. They share their verdicts, so that a check or an audit of one holds for all.
+
+    Args:
+        waves, device, options: the engine's.
+        obstacle: what `against_runners` has returned.
+
+    Attributes:
+        checkers: all that call the loss without training.
+        running: the runner that has the current batch, if one has.
+        schedule: how the last batch that was offered has run, apart from the other waves.
+    """
+
+    def __init__(self, waves: WaveGroup, device: Device, options: Options, obstacle: str) -> None:
+        self._waves = waves
+        self._device = device
+        self._options = options
+        self._runners: list[Runner] = []
+        for wave in () if obstacle else waves.waves:
+            model = Model(wave.replica.model, together(None), compile=False)
+            own_device = make_own_device(model.device)
+            first = self._runners[0] if self._runners else None
+            self._runners.append(Runner(model, together(None), own_device, Alone(), options, waves.num_waves, first))
+        self.checkers = [checker for runner in self._runners for checker in runner.checkers]
+        self.schedule = Schedule("serial", reason=obstacle)
+        self.running: Runner | None = None
+
+    def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> Computed | None:
+        """Compute the gradient of a wave's part of batch ``number``, unless that would be the plain loop's way."""
+        if not self._runners:
+            return None
+        runner = self._runners[wave.index]
+        context = BatchContext(batch, runner.workspace.model, self._options.tuning, number)
+        if obstacle := self._against(context):
+            if obstacle != self.schedule.reason:
+                self.schedule = Schedule("serial", reason=obstacle)
+            return None
+        peers = _OtherWaves(on_begin=self._wait_for_backwards)
+        with self._running(runner):
+            shares = runner.run_unless_plain(context, request, peers)
+        self.schedule = runner.schedule
+        self._tell_others(runner.workspace.model)
+        return None if shares is None else Computed(shares, peers.last_loss)
+
+    def note_watched(self) -> None:
+        """Note a read of ``engine.checking``."""
+        for runner in self._runners:
+            runner.auditor.note_watched()
+
+    def close(self) -> None:
+        """End their threads."""
+        for runner in self._runners:
+            runner.close()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what decides how later batches run."""
+        return {"in_place": self._runners[0].findings()} if self._runners else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore that. Up to 0.5.0, an engine has saved at most its verdicts on splitting."""
+        if self._runners:
+            self._runners[0].load_findings(state.get("in_place") or {"verdicts": state.get("verdicts", {})})
+
+    def _against(self, context: BatchContext) -> str:
+        """Return why the runner is not even asked, or an empty string."""
+        if context.tuning.forces_microbatches:
+            return ""
+        if cost.is_tiny(context.model.size, context.elements):  # it would notice the change of threads
+            return TOO_SMALL.text
+        if obstacle := self._options.tool.against_extra_calls():
+            return obstacle
+        # Only a plain forward shows whether it reads such a tensor, since the runner's snapshots read them all.
+        is_watched = self._waves.num_waves > 1 and context.number < NUM_WATCHED_FORWARDS * self._waves.num_waves
+        if is_watched and (name := next(iter(plain_tensors(context.model.module)), None)):
+            return f"the first batches run plainly, to show whether {name!r} carries state between them"
+        return ""
+
+    @contextmanager
+    def _running(self, runner: Runner) -> Iterator[None]:
+        """Keep the user's code on other threads still, since undoing a call of the loss would undo its changes too."""
+        caller = threading.get_ident()
+
+        @contextmanager
+        def before_check(phase: Phase) -> Iterator[None]:
+            if threading.get_ident() == caller:
+                self._wait_for_backwards()
+            yield
+
+        with self._waves.without_update_hooks(), listening(before_check), self._device.with_all_threads():
+            self.running = runner
+            try:
+                yield
+            finally:
+                self.running = None
+
+    def _wait_for_backwards(self) -> None:
+        self._waves.wait(lambda: not self._waves.in_backward)
+
+    def _tell_others(self, source: Model) -> None:
+        """Pass on what a check or a forward has shown about the loss, which the other replicas may never check."""
+        for model in (runner.workspace.model for runner in self._runners):
+            if source.need_for_one_call is not None:
+                model.note_need_for_one_call(source.need_for_one_call)
+            for key, module in list(source.others.items()):
+                if key not in model.others and not _has_weights_of(source, module):
+                    model.note_outside(module)
+
+
+class _OtherWaves(Peers):
+    """No other rank sees an attempt, since a gradient is sent only after its verification."""
+
+    last_loss: Tensor | None = None
+
+    def inspect(self, loss: Tensor) -> None:
+        self.last_loss = loss
+
+
+def _has_weights_of(model: Model, outside: nn.Module) -> bool:
+    """Whether a module stands for a part of one replica, as the views for Lightning do."""
+    return not set(map(id, model.parameters)).isdisjoint(map(id, outside.parameters()))
