@@ -253,13 +253,17 @@ def between_steps(rank, size, cases):
         with gpu() as (machine, communicator), pytest.MonkeyPatch.context() as patch:
             patch.setattr(transport, "ordering_of", lambda backend, ordering=ordering: ordering)
             options = {"update": update, "exchange": exchange, "streams": "separate"}
-            with wavelet.Wavelet(model, adam(model.parameters()), models.loss, **options) as engine:
+            is_serialized = ordering == "execution" and update != "synchronous"
+            with pytest.warns(wavelet.ScheduleWarning, match="ORDER_IMPLICIT=1") if is_serialized else contextlib.nullcontext():
+                engine = wavelet.Wavelet(model, adam(model.parameters()), models.loss, **options)
+            with engine:
                 for batch in data(rank, 5):
                     step = engine.step(batch)
                     count, is_done = len(communicator.sizes), step.done
                     step.wait()
                     launched.append(is_done and count == len(communicator.sizes))
                     follows.append(communicator.stream.clock <= machine.default.clock)
+            assert ("one after the other" in str(engine.schedule)) == is_serialized
             assert count and not machine.faults
             assert communicator.stream.clock <= machine.default.clock | machine.done
         found.append((all(launched), all(follows)))

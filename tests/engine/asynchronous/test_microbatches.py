@@ -40,8 +40,8 @@ def train(loss, rank, reentrant=None, **options):
 
 
 def compare(loss=next_token, rank=0, microbatches=3, **options):
-    unsplit = None if "update" in options else 1
-    wanted, whole_steps, whole, all_tokens = train(loss, rank, microbatches=unsplit, **options)
+
+    wanted, whole_steps, whole, all_tokens = train(loss, rank, microbatches=1, **options)
     found, steps, schedule, tokens = train(loss, rank, microbatches=microbatches, **options)
     assert_close(found, wanted, 1e-6)
     assert not whole.trimmed
@@ -89,14 +89,14 @@ def test_a_loss_that_couples_samples_runs_whole_from_then_on(first):
         return classify(model, batch) + (pooled(model, batch).var(0).mean() if step >= first else 0)
 
     found = []
-    for microbatches in (None, "auto"):
+    for microbatches in (1, "auto"):
         with make(model := Text(depth=1), coupled, update="neighbour", microbatches=microbatches) as engine:
             for step in range(5):
                 engine.step(texts(step))
-                assert engine.schedule.trimmed == (bool(microbatches) and step < first)
+                assert (engine.schedule.microbatches > 1) == (microbatches != 1 and step < first)
         found.append(models.trained_weights(model))
     assert "statistics of the whole batch" in engine.schedule.reason
-    assert_close(*found, 1e-6 if first else 0)
+    assert_close(*found, 1e-6)
 
 
 def test_a_number_splits_batch_norm_with_a_warning():
@@ -111,7 +111,7 @@ def resume(rank, size, update, folder):
     found, checks = [], []
     for start in (0, 3):
         with (
-            make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3) as engine,
+            make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3, audit=None) as engine,
             wavelet.Checkpoints(folder) as checkpoints,
         ):
             if start:

@@ -63,6 +63,7 @@ class PrivateState:
 
     def look_at_all(self) -> None:
         """Take a last look at the replicas that have run. All waves must be idle."""
+        self._attributes.look()
         for wave in self._of_replica:
             self._replicas[wave].set_attributes(self._attributes)
             self._look(wave, only_replica=True)

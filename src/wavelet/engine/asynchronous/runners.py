@@ -46,7 +46,7 @@ NUM_WATCHED_FORWARDS = 2
 """Of each replica. The first may only set up the state that the second reads."""
 
 
-class Computed(NamedTuple):
+class ComputedPart(NamedTuple):
     """A batch whose gradient is in its replica's ``.grad``, and the loss from which its last backward has started."""
 
     shares: Shares
@@ -93,7 +93,7 @@ class Runners:
         self.schedule = Schedule("serial", reason=obstacle)
         self.running: Runner | None = None
 
-    def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> Computed | None:
+    def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> ComputedPart | None:
         """Compute the gradient of a wave's part of batch ``number``, unless that would be the plain loop's way."""
         if not self._runners:
             return None
@@ -108,7 +108,12 @@ class Runners:
             shares = runner.run_unless_plain(context, request, peers)
         self.schedule = runner.schedule
         self._tell_others(runner.workspace.model)
-        return None if shares is None else Computed(shares, peers.last_loss)
+        return None if shares is None else ComputedPart(shares, peers.last_loss)
+
+    def note_outside(self, module: nn.Module) -> None:
+        """Have the attributes of a module that is no replica restored after each call that does not count."""
+        for runner in self._runners:
+            runner.workspace.model.note_outside(module)
 
     def note_watched(self) -> None:
         """Note a read of ``engine.checking``."""
@@ -169,9 +174,8 @@ class Runners:
         for model in (runner.workspace.model for runner in self._runners):
             if source.need_for_one_call is not None:
                 model.note_need_for_one_call(source.need_for_one_call)
-            for key, module in list(source.others.items()):
-                if key not in model.others and not _has_weights_of(source, module):
-                    model.note_outside(module)
+            for module in list(source.others.values()):
+                model.note_outside(module)
 
 
 class _OtherWaves(Peers):
@@ -181,8 +185,3 @@ class _OtherWaves(Peers):
 
     def inspect(self, loss: Tensor) -> None:
         self.last_loss = loss
-
-
-def _has_weights_of(model: Model, outside: nn.Module) -> bool:
-    """Whether a module stands for a part of one replica, as the views for Lightning do."""
-    return not set(map(id, model.parameters)).isdisjoint(map(id, outside.parameters()))

@@ -87,7 +87,9 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     exchange.attach(Setting.of(sync))
     runners = Runners(waves, device, options, obstacle)
     private_state = None
-    if not options.tool.shares_attributes:
+    if options.tool.shares_attributes:
+        runners.note_outside(model)
+    else:
         private_state = PrivateState(options.loss, model, replicas, user_state.attributes)
     forward = Forward(
         options, device, buffers, user_state, exchange, runners, private_state, weighs=make_rule.whole_rounds

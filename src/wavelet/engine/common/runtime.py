@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -21,7 +21,6 @@ from wavelet.waves.progress_events import Event
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
-    from wavelet.engine.synchronous.runner import Runner
     from wavelet.waves.checks.rehearsal import CheckClock
     from wavelet.waves.memory.plan import Plan
 
@@ -48,6 +47,18 @@ class Scheduling:
     def note_loaded(self) -> None:
         """Accept the count of steps that a loaded state has."""
         self._step_count = None
+
+
+class LossCaller(Protocol):
+    """What a runner says about its current call of the loss. `Runtime` documents these."""
+
+    is_skipping: bool
+
+    @property
+    def is_comparing_real_run(self) -> bool: ...
+
+    @property
+    def is_auditing_whole_batch(self) -> bool: ...
 
 
 class Runtime(ABC):
@@ -90,7 +101,7 @@ class Runtime(ABC):
 
     @property
     @abstractmethod
-    def runner(self) -> Runner | None:
+    def runner(self) -> LossCaller | None:
         """What calls the loss for the current batch; None for a plain forward of an asynchronous rule."""
 
     @property
@@ -119,15 +130,12 @@ class Runtime(ABC):
     @property
     def is_comparing_real_run(self) -> bool:
         """Whether an audit compares the call that counts, which must then return the outputs of a rehearsal."""
-        return self.runner is not None and self.runner.auditor.is_comparing_real_run
+        return self.runner is not None and self.runner.is_comparing_real_run
 
     @property
     def is_auditing_whole_batch(self) -> bool:
         """Whether the loss is called by the audit of a batch that is neither split nor skips, on either side."""
-        if self.runner is None:
-            return False
-        auditor = self.runner.auditor
-        return auditor.began_with_whole_batch and (auditor.checking or auditor.is_comparing_real_run)
+        return self.runner is not None and self.runner.is_auditing_whole_batch
 
     @property
     def num_checks(self) -> int:

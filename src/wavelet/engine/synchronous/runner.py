@@ -91,6 +91,16 @@ class Runner:
         self.batch_number = 0
         self.is_skipping = False
 
+    @property
+    def is_comparing_real_run(self) -> bool:
+        """Whether an audit compares the attempt that counts."""
+        return self.auditor.is_comparing_real_run
+
+    @property
+    def is_auditing_whole_batch(self) -> bool:
+        """Whether either side of the audit of a batch that is neither split nor skips is running."""
+        return self.auditor.began_with_whole_batch and (self.auditor.checking or self.is_comparing_real_run)
+
     def run(self, context: BatchContext, request: GradientRequest, peers: Peers) -> Shares:
         """Run a batch, and return its loss and outputs."""
         return self._run(context, request, peers, declines_plain=False).gradient.shares

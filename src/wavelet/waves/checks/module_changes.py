@@ -56,6 +56,7 @@ class ModuleChanges:
             self._tree.update()  # as `contents` does
         self._snapshots = [Snapshot(self._tree.contents() if covers_model else ())]
         self._seen = self._tree.by_id.copy()  # holding them keeps their ids unique
+        self._captured_dicts: set[int] = set()  # the ids of the other modules' ``__dict__``
         self.called: list[nn.Module] = []
         self.calls: dict[int, nn.Module] = {}
         for module in others:
@@ -190,6 +191,9 @@ class ModuleChanges:
         # What DDP, FSDP and lazy modules change belongs to state elsewhere, so it cannot be undone here.
         if isinstance(outermost, nn.parallel.DistributedDataParallel) or is_sharded(outermost):
             return
+        if id(vars(outermost)) in self._captured_dicts:  # it is a view of a known module, with a replica's weights
+            return
+        self._captured_dicts.update(id(vars(module)) for _, module in new)
         contents = ModuleContents(new)
         if any(is_lazy(tensor) for _, tensor in (*contents.parameters, *contents.buffers)):
             return

@@ -22,6 +22,13 @@ def serial(microbatches: int, threads: int) -> Schedule:
 def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "shared") -> Schedule:
     """Run each forward beside the backwards before it, with at most ``waves`` microbatches in memory.
 
+        tick-wave | forward 1 | backward 1 | forward 3  | backward 3 |
+        tock-wave             | forward 2  | backward 2 | forward 4  | backward 4 |
+
+    `wavelet.waves.executor` runs this. For whole batches, `wavelet.engine.synchronous.overlap.overlapper` chooses it,
+    and `wavelet.waves.overlap.valley` keeps each forward within the memory that the backward frees. The paper's rule,
+    which overlaps across updates, is `wavelet.engine.asynchronous.rules.neighbour`.
+
     The first forward runs alone and takes all threads. ``tail`` says how the last backward uses the threads that
     become idle. With ``"shared"``, the wave before it takes over weight gradients. With ``"alone"``, it waits and takes
     all threads, which suits frozen weights, where a backward ends together with the forward beside it.

@@ -1,0 +1,196 @@
+"""Through each tool, an asynchronous rule skips padding, and trains and logs as it does without the fast path."""
+
+import lightning
+import pytest
+import torch
+from accelerate import Accelerator
+from torch.nn import functional as F
+from torch.utils.data import DataLoader
+from torchmetrics.classification import MulticlassAccuracy
+from transformers import TrainingArguments
+
+from tests.engine.asynchronous.test_fast_path import (
+    RULES,
+    assert_same_updates,
+    assert_skip,
+    classify_images,
+    convolutional,
+    images,
+    send_predictions_exactly,
+    serial,
+    sgd,
+)
+from tests.exchange.ranks import command
+from tests.support.models import trained_weights
+from tests.support.texts import WORDS, Text, assert_close, classify, pooled, schedule_as_large, texts
+from wavelet.integrations.accelerate import Waves
+from wavelet.integrations.lightning import WaveletStrategy
+from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
+
+from . import test_user_state as stateful
+from .compare import ARGUMENTS, assert_same_logs
+
+pytestmark = [pytest.mark.usefixtures("large_models"), pytest.mark.filterwarnings("error::wavelet.TrainingWarning")]
+NUM_BATCHES = 8
+
+
+def through_trainer(model, loss, batches, folder, **options):
+    class Own(WaveletTrainer):
+        def get_train_dataloader(self):
+            return DataLoader(batches, batch_size=None)
+
+        def compute_loss(self, model, inputs, **_):
+            value = loss(model, inputs)
+            self.log({"twice": 2 * value.item()})
+            return value
+
+    arguments = TrainingArguments(str(folder), **ARGUMENTS, lr_scheduler_type="constant", max_grad_norm=0)
+    trainer = Own(model, arguments, optimizers=(sgd(model.parameters()), None), wavelet_options=options)
+    trainer.train()
+    return trainer.state.log_history, trainer.last_schedule
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, model, loss):
+        super().__init__()
+        self.model, self.loss = model, loss
+
+    def training_step(self, batch, index):
+        value = self.loss(self.model, batch)
+        self.log("twice", 2 * value, on_epoch=True)
+        return value
+
+    def configure_optimizers(self):
+        return sgd(self.parameters())
+
+
+def through_lightning(model, loss, batches, folder, kind=Module, **options):
+    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    trainer = lightning.Trainer(accelerator="cpu", strategy=WaveletStrategy(**options), max_epochs=1, **quiet)
+    trainer.fit(kind(model, loss), DataLoader(batches, batch_size=None))
+    return [{name: value.item() for name, value in trainer.callback_metrics.items()}], trainer.strategy.last_schedule
+
+
+def through_accelerate(model, loss, batches, folder, **options):
+    accelerator, logs = Accelerator(cpu=True, gradient_accumulation_steps=2), []
+    model, optimizer = accelerator.prepare(model, sgd(model.parameters()))
+    with Waves(accelerator, model, optimizer, loss=loss, **options) as waves:
+        for batch in batches:
+            with accelerator.accumulate(model):
+                logs.append({"loss": waves.backward(batch).item()})
+                optimizer.step()
+                optimizer.zero_grad()
+    return logs, waves.last_schedule
+
+
+TOOLS = through_trainer, through_lightning, through_accelerate
+
+
+def batches_of(rank):
+    return [
+        {name: field for name, field in texts(10 * step + rank).items() if name != "labels"}
+        for step in range(NUM_BATCHES)
+    ]
+
+
+def compare(train, make, loss, batches_of_ranks, rank, update, folder):
+    model, batches = make(), batches_of_ranks[rank]
+    wanted_logs, paper = train(make(), loss, batches, folder, update=update, microbatches=1)
+    logs, schedule = train(model, loss, batches, folder, update=update)
+    wanted = serial(make(), loss, batches_of_ranks, update, accumulate=2 if train is through_accelerate else 1)
+    assert_same_updates(make(), trained_weights(model), wanted)
+    assert_same_logs(wanted_logs, logs)
+    assert (paper.overlap, paper.computed, paper.rewritten) == ("backward", 1, ())
+    return schedule
+
+
+@pytest.mark.parametrize("update", RULES)
+@pytest.mark.parametrize("train", TOOLS)
+def test_texts(train, update, tmp_path):
+    assert_skip([compare(train, Text, classify, [batches_of(0)], 0, update, tmp_path)])
+
+
+@pytest.mark.parametrize("train", TOOLS)
+def test_images(train, tmp_path):
+    schedule = compare(train, convolutional, classify_images, [list(map(images, range(4)))], 0, "neighbour", tmp_path)
+    assert "fast convolutions" in schedule.rewritten
+
+
+@pytest.mark.parametrize("train", [stateful.through_trainer, stateful.through_lightning, stateful.through_accelerate])
+def test_the_users_state_and_logs_are_those_of_the_tool_alone(train, tmp_path):
+    """With one wave, no gradient is delayed."""
+    schedule = stateful.compare(train, tmp_path, {"update": "delayed", "waves": 1, "skip": True})
+    assert schedule.computed < 1
+    assert schedule.audit.batch == stateful.NEW_LINE_AT, "an attempt was abandoned"
+
+
+def test_a_lightning_module_keeps_its_metric_and_its_list(tmp_path):
+    class Keeps(Module):
+        def __init__(self, model, loss):
+            super().__init__(model, loss)
+            self.accuracy, self.losses = MulticlassAccuracy(WORDS, average="micro"), []
+
+        def training_step(self, batch, index):
+            scores = pooled(self.model, batch)
+            self.accuracy(scores, batch["classes"])
+            value = F.cross_entropy(scores, batch["classes"])
+            self.losses.append(value.item())
+            return value
+
+        def on_train_epoch_end(self):
+            self.log_dict({"accuracy": self.accuracy.compute(), "sum": sum(self.losses)})
+            assert self.accuracy.update_count == len(self.losses) == NUM_BATCHES
+
+    wanted, _ = through_lightning(Text(), None, batches_of(0), tmp_path, Keeps, update="neighbour", microbatches=1)
+    logs, schedule = through_lightning(Text(), None, batches_of(0), tmp_path, Keeps, update="neighbour")
+    assert_same_logs(wanted, logs)
+    assert_skip([schedule])
+
+
+def compare_sft(folder, update):
+    from .test_derived_trainers import llama, rows, tokenizer, trl  # which may skip this test
+
+    trainers = []
+    for options in ({"microbatches": 1}, {}):
+        torch.manual_seed(0)
+        trainer = type("InWaves", (WaveletMixin, trl.SFTTrainer), {})(
+            model=llama(),
+            args=trl.SFTConfig(str(folder), **ARGUMENTS),
+            train_dataset=rows(96, "prompt", "completion"),
+            processing_class=tokenizer(),
+            wavelet_options={"update": update, **options},
+        )
+        trainer.train()
+        trainers.append(trainer)
+    assert_close(*(trained_weights(trainer.model) for trainer in trainers))
+    assert_same_logs(*(trainer.state.log_history for trainer in trainers))
+    assert_skip([trainer.last_schedule])
+
+
+@pytest.mark.parametrize("update", ["neighbour", "predicted"])
+def test_trl(update, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    compare_sft(tmp_path, update)
+
+
+def on_ranks(folder):
+    schedule_as_large()
+    send_predictions_exactly()
+    rank = Accelerator(cpu=True).process_index
+
+    def without_unused():
+        model = Text(depth=1)
+        del model.unused
+        return model
+
+    for train, update in (
+        (through_accelerate, "delayed"),
+        (through_trainer, "neighbour"),
+        (through_trainer, "predicted"),
+    ):
+        assert_skip([compare(train, without_unused, classify, [batches_of(0), batches_of(1)], rank, update, folder)])
+
+
+@pytest.mark.distributed
+def test_two_ranks(tmp_path):
+    command(tmp_path, function=on_ranks)
