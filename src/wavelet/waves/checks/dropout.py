@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import sys
-from types import FrameType
+import traceback
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +27,7 @@ from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.tensors import storage_id, tree_leaves
 
 _PASSES_OPERATORS_ON = ("torch._", "torch.utils.", "wavelet.waves.", "wavelet._utils.")
-"""The modules whose frames lie between an operator's caller and the sandbox."""
+"""The modules whose frames lie between an operator's caller and the first dispatch mode."""
 _ROUNDING = 1e-6
 """``keep`` may have passed through float32 on one of its two ways."""
 
@@ -115,10 +115,11 @@ def _multiplies(name: str, args: tuple[Any, ...], mask: Tensor) -> bool:
 
 
 def _is_called_by_torch_nn() -> bool:
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
+    """The answer must not depend on the modes above the sandbox, which differ between the runs that are compared."""
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    modes = [depth for depth, frame in enumerate(frames) if frame.f_code.co_name == "__torch_dispatch__"]
+    for frame in frames[max(modes, default=-1) + 1 :]:
         module = str(frame.f_globals.get("__name__"))
-        if not module.startswith(_PASSES_OPERATORS_ON):
+        if frame.f_code.co_name != "__torch_function__" and not module.startswith(_PASSES_OPERATORS_ON):
             return module.startswith("torch.nn.")
-        frame = frame.f_back
     return False
