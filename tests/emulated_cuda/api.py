@@ -52,15 +52,17 @@ def _clone(storage):
 
 def replace():
     torch.UntypedStorage.clone = _clone
-    torch.Tensor.record_stream = lambda tensor, stream: None  # all streams are one
+    only_stream = torch.Stream(stream_id=0, device_index=0, device_type=1)  # the type is CUDA
+    torch.Tensor.record_stream = lambda tensor, _: torch._C.TensorBase.record_stream(tensor, only_stream)
     torch.distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's timer for CUDA is not built
     answers = {
         **dict.fromkeys(("_lazy_init", "set_device", "empty_cache")),
-        **dict.fromkeys(("is_available", "is_initialized", "is_bf16_supported"), True),
+        **dict.fromkeys(("is_available", "is_initialized"), True),
         **dict.fromkeys(("stream", "device"), nullcontext()),
         **dict.fromkeys(("current_stream", "default_stream"), Stream()),
         "device_count": 1,
         "current_device": 0,
+        "memory_stats": {"num_alloc_retries": 0},
         "is_current_stream_capturing": False,
         "get_allocator_backend": "native",
         "get_device_name": PROPERTIES.name,
@@ -74,6 +76,7 @@ def replace():
         "reset_peak_memory_stats": lambda *_: gpu.native.reset_peak(),
         "mem_get_info": lambda *_: (_BYTES - gpu.native.allocated_bytes(), _BYTES),
         "synchronize": lambda *_: gpu.wait(),
+        "is_bf16_supported": lambda including_emulation=True: including_emulation or PROPERTIES.major >= 8,
         "Stream": Stream,
         "Event": Event,
     }

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,6 +19,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.tensors import without_dispatch_modes
 from wavelet.devices.cpu import flushes_denormals
 from wavelet.devices.device import Device, HostValue
 from wavelet.devices.streams import Streams
@@ -29,6 +31,20 @@ def _workspace_bytes(capability: tuple[int, int]) -> int:
     if not sizes:
         sizes = [(4096, 8)] if capability >= (9, 0) else [(4096, 2), (16, 8)]
     return sum(int(kibibytes) * int(count) for kibibytes, count in sizes) * 1024
+
+
+def _record_stream(tensors: Iterable[Tensor], stream: torch.cuda.Stream) -> None:
+    """Keep their memory, once it is freed, until ``stream`` has run what was launched before."""
+    with without_dispatch_modes():  # the schema declares a write, which a check would copy the tensor to undo
+        for tensor in tensors:
+            if not tensor.is_cpu:
+                tensor.record_stream(stream)
+
+
+def _allow_recording_own_stream() -> None:
+    """``cudaMallocAsync`` warns that this has no effect, but torch does not tell which stream has made a tensor."""
+    if torch.cuda.get_allocator_backend() == "cudaMallocAsync":
+        warnings.filterwarnings("ignore", "Called record_stream on tensor whose original", module=re.escape(__name__))
 
 
 class _Arriving(HostValue):
@@ -74,6 +90,8 @@ class Cuda(Device):
         self._retired: list[tuple[int, list[Tensor]]] = []
         self._kept: list[deque[tuple[torch.cuda.Event, object]]] = [deque() for _ in range(num_waves)]
         self._flush = False
+        if self._separate:
+            _allow_recording_own_stream()
 
     def enter(self) -> None:
         self._flush = flushes_denormals()
@@ -131,9 +149,8 @@ class Cuda(Device):
 
     def _read_on(self, stream: torch.cuda.Stream, tensors: Iterable[Tensor]) -> None:
         """Their memory belongs to another stream, and the caller frees them, whenever it likes."""
-        for tensor in tensors if self._separate else ():
-            if not tensor.is_cpu:
-                tensor.record_stream(stream)
+        if self._separate:
+            _record_stream(tensors, stream)
 
     def after_turns(self, wave: int) -> None:
         if self._last_turn is not None:
@@ -212,6 +229,7 @@ class TwoStreams(Streams):
         self._last_additions: dict[int, object] = {}  # by the id of the leaf
         self._replaced: list[Tensor | None] = []
         self.share_memory = torch.cuda.get_allocator_backend() == "cudaMallocAsync"
+        _allow_recording_own_stream()
 
     @contextmanager
     def update(self) -> Iterator[None]:
@@ -243,10 +261,7 @@ class TwoStreams(Streams):
 
     def keep_for_backward(self, tensors: Iterable[Tensor]) -> None:
         # The allocator knows only the stream on which a tensor was made, which is the other one for a cached table.
-        stream = torch.cuda.current_stream(self._device)
-        for tensor in tensors:
-            if not tensor.is_cpu:
-                tensor.record_stream(stream)
+        _record_stream(tensors, torch.cuda.current_stream(self._device))
 
     def mark(self) -> object:
         event = torch.cuda.Event()

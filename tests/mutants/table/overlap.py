@@ -161,8 +161,8 @@ MUTANTS = [
     Mutant(
         "streams-saved",
         CUDA,
-        "if not tensor.is_cpu:\n                tensor.record_stream(stream)\n\n    def mark",
-        "pass\n\n    def mark",
+        "_record_stream(tensors, torch.cuda.current_stream(self._device))",
+        "pass",
         f"{TESTS}/test_streams.py::test_no_forward_takes_the_memory_of_a_cached_table_that_a_backward_reads",
     ),
     Mutant("streams-additions", CUDA, "self.follow(self._last_additions.get(id(leaf)))", "pass", ORDERED),

@@ -1,5 +1,6 @@
 """Two CUDA streams: their order on the stand-in, and their gradient on the emulated GPU."""
 
+import warnings
 from functools import lru_cache
 from unittest import mock
 
@@ -9,6 +10,7 @@ from torch import nn
 
 import wavelet
 from tests.devices.cuda_stand_in import install
+from tests.emulated_cuda import gpu
 from tests.emulated_cuda.worker import on_cuda
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
@@ -144,3 +146,33 @@ def test_two_streams_with_skipping_under_autocast():
         assert engine.schedule.computed < 1
         with pytest.warns(wavelet.ScheduleWarning, match="A single batch uses the current stream"):
             engine.backward(batches[0])
+
+
+@on_cuda
+def test_an_audit_neither_copies_nor_refuses_what_is_recorded_for_a_stream():
+    frozen = nn.Sequential(*(nn.Linear(512, 512) for _ in range(16))).requires_grad_(False)
+    model = nn.Sequential(nn.LayerNorm(512), frozen).cuda()
+    model.register_buffer("gains", torch.ones(1, 512).cuda())
+
+    def loss(model, batch):
+        return (model(batch) * model.gains.expand_as(batch)).square().mean()
+
+    before = torch.cuda.memory_allocated()
+    with wavelet.Wavelet(model, None, loss, streams="separate") as engine, gpu.counting() as counts:
+        for _ in range(2):
+            engine.backward_many([torch.randn(8, 512) for _ in range(4)])
+    assert engine.schedule.batches == 4
+    assert counts.peak - before < 0.5 * sum(weight.nbytes for weight in frozen.parameters())
+
+
+def test_only_the_users_own_needless_record_stream_warns(machine, monkeypatch):
+    def record_stream(tensor, stream):
+        warnings.warn("Called record_stream on tensor whose original creation stream matches", stacklevel=2)
+
+    machine.backend = "cudaMallocAsync"
+    monkeypatch.setattr(torch.Tensor, "record_stream", record_stream)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        TwoStreams(torch.device("cuda")).keep_for_backward([torch.ones(1)])
+        torch.ones(1).record_stream(machine.default)
+    assert [warning.filename for warning in caught] == [__file__]
