@@ -24,6 +24,11 @@ PATIENCE = 600.0
 Ordering = Literal["none", "launch", "execution"]
 
 
+def prefer_launch_order() -> None:
+    """Let waves overlap under NCCL, unless the user has decided. NCCL reads this once, so no communicator may exist."""
+    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+
+
 def ordering_of(backend: str) -> Ordering:
     """Return what must have one order on all ranks among the collectives of different groups of this backend."""
     if backend == "gloo":

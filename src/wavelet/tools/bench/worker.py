@@ -82,7 +82,11 @@ def process_group(rendezvous: str, rank: int, ranks: int, backend: str = "gloo")
     """
     import torch.distributed as dist
 
+    from wavelet.exchange.transport.ranks import prefer_launch_order
+
     if ranks > 1:
+        if "nccl" in backend:
+            prefer_launch_order()
         if sys.platform.startswith("linux"):
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         dist.init_process_group(backend, init_method=f"file://{rendezvous}", rank=rank, world_size=ranks)

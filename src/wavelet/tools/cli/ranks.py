@@ -99,6 +99,8 @@ def meet() -> Iterator[None]:
     import torch
     import torch.distributed as dist
 
+    from wavelet.exchange.transport.ranks import prefer_launch_order
+
     store, rank, size = next(dist.rendezvous("env://"))  # type: ignore[attr-defined]
     # The store of torchrun outlives a restart, and in it the addresses of the ranks of before (seen in torch 2.13).
     attempt = dist.PrefixStore(f"attempt {os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)  # type: ignore[attr-defined]
@@ -107,6 +109,7 @@ def meet() -> Iterator[None]:
         if (local := int(os.environ.get("LOCAL_RANK", "0"))) < torch.cuda.device_count():
             torch.cuda.set_device(local)  # for a job that puts its model on "cuda"
         backend = "cpu:gloo,cuda:nccl"
+        prefer_launch_order()
     dist.init_process_group(backend, store=attempt, rank=rank, world_size=size)
     with contextlib.ExitStack() as quiet:
         if not is_first():
