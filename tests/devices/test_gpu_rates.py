@@ -52,3 +52,12 @@ def test_an_amd_gpu_is_not_taken_for_the_nvidia_card_of_the_same_capability():
         unknown = possible_rates(CUDA)
     with as_gpu(9, 0, 104), mock.patch.object(torch.version, "hip", "6.4"):
         assert possible_rates(CUDA) == unknown
+
+
+@pytest.mark.parametrize("capability", [(7, 0), (7, 5), (8, 0), (8, 6), (8, 9), (9, 0), (10, 0), (12, 0)])
+@on_cuda
+def test_bfloat16_has_the_rate_of_float32_before_capability_8(capability):
+    with as_gpu(*capability, 30):
+        (rates,) = possible_rates(CUDA)
+    assert rates.in_16_bits(torch.float16) == rates.half
+    assert rates.in_16_bits(torch.bfloat16) == (rates.float32 if capability[0] < 8 else rates.half)

@@ -20,6 +20,11 @@ class GpuRates(NamedTuple):
     half: float
     bandwidth: float
 
+    def in_16_bits(self, dtype: torch.dtype) -> float:
+        """Tensor cores got bfloat16 together with TF32. A card without them computes it in float32."""
+        is_emulated = dtype == torch.bfloat16 and self.tf32 == self.float32
+        return self.float32 if is_emulated else self.half
+
 
 class _Card(NamedTuple):
     multiprocessors: int

@@ -49,16 +49,24 @@ class PlainLoop:
         model: a wrapper of the job's model to call instead of it.
         accumulate: batches for one update, which uses the mean of their gradients.
         compile: compile the model as a whole.
+        grad_scaler: for float16.
     """
 
     def __init__(
-        self, job: Job, *, model: torch.nn.Module | None = None, accumulate: int = 1, compile: bool = False
+        self,
+        job: Job,
+        *,
+        model: torch.nn.Module | None = None,
+        accumulate: int = 1,
+        compile: bool = False,
+        grad_scaler: torch.amp.GradScaler | None = None,
     ) -> None:
         self._job = job
         self._model: Any = job.model if model is None else model
         if compile:
             self._model = torch.compile(self._model)
         self._accumulate = accumulate
+        self._scaler = grad_scaler or torch.amp.GradScaler(enabled=False)
         self._pending = 0
         self._device = next((parameter.device for parameter in job.model.parameters()), torch.device("cpu"))
 
@@ -66,7 +74,7 @@ class PlainLoop:
         with autocasting(self._device, self._job.autocast):
             value = self._job.loss(self._model, move(batch, self._device))
         loss: torch.Tensor = value["loss"] if isinstance(value, Mapping) else value
-        loss.backward()
+        self._scaler.scale(loss).backward()
         self._pending += 1
         if self._pending == self._accumulate:
             self._update()
@@ -91,13 +99,15 @@ class PlainLoop:
 
     def _update(self) -> None:
         parameters = list(self._job.model.parameters())
+        self._scaler.unscale_(self._job.optimizer)
         if self._pending > 1:
             for parameter in parameters:
                 if parameter.grad is not None:
                     parameter.grad.div_(self._pending)
         if self._job.clip_grad_norm is not None:
             torch.nn.utils.clip_grad_norm_(parameters, self._job.clip_grad_norm)
-        self._job.optimizer.step()
+        self._scaler.step(self._job.optimizer)
+        self._scaler.update()
         self._job.optimizer.zero_grad(set_to_none=True)
         if self._job.scheduler is not None:
             self._job.scheduler.step()

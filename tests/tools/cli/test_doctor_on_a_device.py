@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import wavelet
+from tests.emulated_cuda.api import PROPERTIES
 from tests.emulated_cuda.worker import on_cuda
 from wavelet.tools.cli.app import run
 
@@ -51,13 +52,24 @@ def test_on_a_gpu_it_compares_six_ways_in_two_precisions():
         assert "asynchronous" in rows["tick-tock, the paper's rule", precision]["schedule"]
 
 
+@on_cuda
+def test_a_t4_is_tested_in_float16():
+    with mock.patch.multiple(PROPERTIES, major=7, minor=5):
+        code, printed, rows = doctor("cuda")
+    assert code == 0, printed
+    assert {precision for _, precision in rows} == {"float32", "fp16"}
+    assert "less work on tokens" in rows["always skipping", "fp16"]["schedule"]
+
+
 def test_on_the_cpu_a_wrong_gradient_fails_the_command():
     with wavelet.testing.as_large_model():
         code, _, rows = doctor("cpu")
     assert code == 0
     assert 0 < rows["default", "float32"]["gradient_error"] < 1e-5
     backward = wavelet.Wavelet.backward
-    with mock.patch.object(wavelet.Wavelet, "backward", lambda engine, batch: backward(engine, batch, scale=1.1)):
+    with mock.patch.object(
+        wavelet.Wavelet, "backward", lambda engine, batch, scale: backward(engine, batch, scale=1.1)
+    ):
         code, printed, _ = doctor("cpu")
     assert (code, printed.count("1e-01 (wrong)")) == (1, 1)
 

@@ -99,6 +99,25 @@ def test_bf16():
     assert train("job.py --bf16")["losses"] == pytest.approx(expected, rel=1e-5) != exact
 
 
+@pytest.mark.parametrize("flags", ["", "--plain"])
+def test_fp16_scales_the_loss(flags):
+    job, scaler, expected = load("job.py"), torch.amp.GradScaler("cpu"), []
+    for batch in itertools.islice(LoaderPosition(job.loader), 8):
+        with torch.autocast("cpu", torch.float16):
+            loss = job.loss(job.model, batch)
+        scaler.scale(loss).backward()
+        scaler.step(job.optimizer)
+        scaler.update()
+        job.optimizer.zero_grad()
+        expected.append(loss.item())
+    assert 2**8 < scaler.get_scale() < 2**16  # it has skipped some updates, which a run without scaling would make
+    assert train(f"job.py --fp16 --steps 8 {flags}")["losses"] == pytest.approx(expected, rel=1e-5)
+
+
+def test_two_precisions_are_refused(refused):
+    assert "give one of them" in refused("train", "job.py", "--bf16", "--fp16")
+
+
 def test_validation_before_training_and_after_each_epoch_changes_nothing(capsys):
     job = load("encoder", batch_size=4, fine_tuning=FineTuning("a.csv", "a.csv", learning_rate=0.01))
     expected = [job.evaluate().loss]

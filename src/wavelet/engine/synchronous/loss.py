@@ -32,3 +32,11 @@ def precision_of_checks(options: Options) -> Precision:
 def is_autocast(model: Model, options: Options) -> bool:
     """Whether the engine or its caller has the loss computed under autocast."""
     return options.autocast is not None or torch.is_autocast_enabled(model.device.type)
+
+
+def half_dtype(model: Model, options: Options) -> torch.dtype:
+    """Return the dtype of the loss's 16-bit products. An autocast inside the loss is taken for float16, the fastest."""
+    if is_autocast(model, options):
+        return options.autocast or torch.get_autocast_dtype(model.device.type)
+    has_bfloat16 = model.has_16_bit_weights and any(weight.dtype == torch.bfloat16 for weight in model.parameters)
+    return torch.bfloat16 if has_bfloat16 else torch.float16

@@ -33,6 +33,9 @@ PLAIN, DEFAULT, ALWAYS, BUDGET = "plain loop", "default", "always skipping", "ha
 EXACT, PAPERS_RULE = "tick-tock, exact", "tick-tock, the paper's rule"
 _NUM_OVERLAPPED = 4
 """The batches whose mean gradient is compared under tick-tock. An engine's first two batches do not overlap."""
+_PRECISIONS = {None: "float32", torch.bfloat16: "bf16", torch.float16: "fp16"}
+_FP16_LOSS_SCALE = 1024.0
+"""It keeps small gradients from vanishing in float16, and lets those up to 64 stay finite."""
 
 
 @dataclass(frozen=True)
@@ -62,16 +65,17 @@ class _Way:
     ) -> None:
         self._job, self._dtype, self.engine, self._lifts = job, dtype, engine, lifts
         self.device = next(job.model.parameters()).device
+        self._scale = _FP16_LOSS_SCALE if dtype == torch.float16 else 1.0
 
     def backward(self, batch: Any) -> None:
         self._job.model.zero_grad()
         if self.engine is not None:
             with as_large_model() if self._lifts else nullcontext():
-                self.engine.backward(batch)
+                self.engine.backward(batch, scale=self._scale)
             return
         with autocasting(self.device, self._dtype):
             loss = split_result(self._job.loss(self._job.model, move(batch, self.device)))[0]
-        loss.backward()
+        (loss * self._scale).backward()
 
     def gradient_error(self, batches: Sequence[Any], plain: _Way) -> float | None:
         """Return the distance from the plain loop's gradient of the first batch."""
@@ -118,7 +122,7 @@ class _Overlapping(_Way):
     def _run(self, batches: Sequence[Any]) -> None:
         assert self.engine is not None
         self._job.model.zero_grad()
-        self.engine.backward_many(batches, scale=1 / len(batches))
+        self.engine.backward_many(batches, scale=self._scale / len(batches))
 
 
 class _Asynchronous(_Way):
@@ -135,10 +139,10 @@ class _Asynchronous(_Way):
 
 
 def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[str], object]) -> Iterator[WayResult]:
-    """Yield the outcomes in float32 and, on a GPU that has it, under bf16 autocast; ``tell`` hears what runs."""
+    """Yield the outcomes in float32 and, on a GPU, under 16-bit autocast; ``tell`` hears what runs."""
     is_gpu = next(job.model.parameters()).is_cuda
-    for dtype in (None, torch.bfloat16) if is_gpu and torch.cuda.is_bf16_supported() else (None,):
-        precision = "float32" if dtype is None else "bf16"
+    for dtype in (None, _fast_half()) if is_gpu else (None,):
+        precision = _PRECISIONS[dtype]
         with _ways(job, batches, dtype, tell) as ways:
             errors = {}
             for name, way in list(ways.items()):
@@ -164,6 +168,10 @@ def check_device(job: Job, batches: Sequence[Any], rounds: int, tell: Callable[[
                     "" if way.engine is None else str(way.engine.schedule),
                     way.reserved_bytes(batches),
                 )
+
+
+def _fast_half() -> torch.dtype:
+    return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
 
 
 def _relative_error(found: Tensor, wanted: Tensor) -> float:

@@ -14,6 +14,8 @@ from wavelet.tools.cli.options import CommandError, RuleOption
 from wavelet.tools.report.progress import tell
 
 if TYPE_CHECKING:
+    from torch.amp import GradScaler
+
     from wavelet.jobs import FineTuning, Job
 
 
@@ -35,6 +37,7 @@ class ValidateOption(str, enum.Enum):
 LrSchedule = Annotated[ScheduleOption, typer.Option(help="Keep the learning rate, or let it fall to 0 by the end.")]
 LrWarmup = Annotated[str, typer.Option(help="Updates in which the learning rate rises from 0: a number, or as 5%.")]
 Bf16 = Annotated[bool, typer.Option("--bf16", help="Compute in bfloat16 under autocast. The weights stay as they are.")]
+Fp16 = Annotated[bool, typer.Option("--fp16", help="The same in float16, with loss scaling, for a T4 or V100.")]
 Validate = Annotated[
     ValidateOption | None,
     typer.Option(
@@ -51,11 +54,15 @@ class Recipe:
         CommandError: the options make no sense.
     """
 
-    def __init__(self, shape: ScheduleOption, warmup: str, *, bf16: bool, update: RuleOption | None) -> None:
+    def __init__(
+        self, shape: ScheduleOption, warmup: str, *, bf16: bool, fp16: bool, update: RuleOption | None
+    ) -> None:
         parsed = re.fullmatch(r"(\d{1,9})|(\d\d?(?:\.\d+)?) ?%", warmup.strip())
         if parsed is None:
             raise CommandError(f"--lr-warmup {warmup} makes no sense: give a number of updates, or a share such as 5%")
-        self._shape, self._bf16 = shape, bf16
+        if bf16 and fp16:
+            raise CommandError("--bf16 and --fp16 are two precisions: give one of them")
+        self._shape, self._bf16, self._fp16 = shape, bf16, fp16
         self._num_warmup, self._percent_warmup = int(parsed[1] or 0), float(parsed[2] or 0)
         self._needs_length = shape is not ScheduleOption.constant or self._percent_warmup > 0
         self._has_schedule = self._needs_length or self._num_warmup > 0
@@ -77,6 +84,8 @@ class Recipe:
 
         if self._bf16:
             job = replace(job, autocast=torch.bfloat16)
+        if self._fp16:
+            job = replace(job, autocast=torch.float16)
         if not self._has_schedule:
             return job, None
         if job.scheduler is not None:
@@ -89,6 +98,12 @@ class Recipe:
             raise CommandError(f"the warm-up would take all {num_updates} updates of the run: give less to --lr-warmup")
         schedule = RateSchedule(self._shape.value, num_warmup, num_updates)
         return replace(job, scheduler=schedule.scheduler(job.optimizer)), str(schedule)
+
+    def grad_scaler(self, job: Job) -> GradScaler | None:
+        """Return what keeps small gradients from vanishing under ``--fp16``."""
+        import torch
+
+        return torch.amp.GradScaler(next(job.model.parameters()).device.type) if self._fp16 else None
 
 
 def resume_learning_rate(job: Job, settings: FineTuning | None) -> None:

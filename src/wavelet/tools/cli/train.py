@@ -38,6 +38,7 @@ from wavelet.tools.cli.options import (
 from wavelet.tools.cli.ranks import is_first, num_ranks, seed_rank
 from wavelet.tools.cli.recipe import (
     Bf16,
+    Fp16,
     LrSchedule,
     LrWarmup,
     Recipe,
@@ -116,6 +117,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     lr_schedule: LrSchedule = ScheduleOption.constant,
     lr_warmup: LrWarmup = "0",
     bf16: Bf16 = False,
+    fp16: Fp16 = False,
     validate: Validate = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Check the data and the model, and stop.")] = False,
     batch_size: BatchSize = None,
@@ -182,7 +184,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     }
     _check(given(context, *_NOT_PLAIN), options, plain, steps, epochs)
     at = _check_saving(save, resume, given(context, "every", "resume", "keep"))
-    recipe = Recipe(lr_schedule, lr_warmup, bf16=bf16, update=update)
+    recipe = Recipe(lr_schedule, lr_warmup, bf16=bf16, fp16=fp16, update=update)
     if not (keeps_weights or dry_run):
         tell("The trained weights will be discarded. To keep them, give --output PATH.")
 
@@ -227,7 +229,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     if plain:
         options |= {"waves": 1, "update": "plain", "resync": None, "trim": False}
     agreement = str(choice or "AllReduce()") if num_ranks() > 1 else None
-    loop = _loop(loaded, options, compile, choice)
+    loop = _loop(loaded, options, compile, choice, recipe)
     stop, saver = StopSignal(), None
     if save is not None:
         assert isinstance(loop, WavesLoop)  # --plain does not know --save
@@ -265,7 +267,14 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
 
     options |= train_results.decided(loop, outcome)
     if target:  # before anything is printed, which can fail
-        settings = {"compile": compile, **options, "exchange": agreement, "bf16": bf16, "lr_schedule": schedule}
+        settings = {
+            "compile": compile,
+            **options,
+            "exchange": agreement,
+            "bf16": bf16,
+            "fp16": fp16,
+            "lr_schedule": schedule,
+        }
         target.write(train_results.document(loaded, seed, loop, settings, outcome))
     try:
         train_results.show_result(loaded, loop, options, outcome, agreement)
@@ -419,7 +428,7 @@ def _check(typed: list[str], options: dict[str, Any], plain: bool, steps: int | 
         )
 
 
-def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | None) -> Loop:
+def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | None, recipe: Recipe) -> Loop:
     """The plain loop or the engine.
 
     Raises:
@@ -431,5 +440,5 @@ def _loop(job: Job, options: dict[str, Any], compile: bool, exchange: Choice | N
         raise CommandError("--streams separate is for a GPU: add --device cuda, or leave it out")
     if options["update"] != "plain":
         with refusing(ValueError):
-            return WavesLoop(job, **options, compile=compile, exchange=exchange)
-    return PlainLoop(job, accumulate=options["accumulate"], compile=compile)
+            return WavesLoop(job, **options, compile=compile, exchange=exchange, grad_scaler=recipe.grad_scaler(job))
+    return PlainLoop(job, accumulate=options["accumulate"], compile=compile, grad_scaler=recipe.grad_scaler(job))

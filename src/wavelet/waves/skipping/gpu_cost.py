@@ -45,12 +45,24 @@ class GpuWorkload(NamedTuple):
     operators: int
     is_half: bool
 
-    def is_faster(self, elements: int, computed: float, microbatches: int, *, is_cast: bool, gpu: torch.device) -> bool:
-        """Whether a batch is predicted to be faster on ``gpu`` if it computes only this share of the products."""
+    def is_faster(
+        self,
+        elements: int,
+        computed: float,
+        microbatches: int,
+        *,
+        is_cast: bool,
+        gpu: torch.device,
+        half: torch.dtype = torch.float16,
+    ) -> bool:
+        """Whether a batch is predicted to be faster on ``gpu`` if it computes only this share of the products.
+
+        ``half`` is the dtype of what it computes in 16 bits, if anything.
+        """
         if not cost.MIN_WORK:  # `wavelet.testing.as_large_model`
             return True
         return all(
-            self._speedup(rates, elements, computed, microbatches, is_cast=is_cast) > cost.AS_FAST
+            self._speedup(rates, elements, computed, microbatches, half, is_cast=is_cast) > cost.AS_FAST
             for rates in possible_rates(gpu)
         )
 
@@ -58,9 +70,11 @@ class GpuWorkload(NamedTuple):
         """Estimate what the plain loop keeps for the backward."""
         return self._bytes(self.saved, elements, is_cast=is_cast)
 
-    def _speedup(self, rates: GpuRates, elements: int, computed: float, microbatches: int, *, is_cast: bool) -> float:
+    def _speedup(
+        self, rates: GpuRates, elements: int, computed: float, microbatches: int, half: torch.dtype, *, is_cast: bool
+    ) -> float:
         """Return the plain loop's seconds over those with skipping. A pass takes the longer of host and GPU."""
-        product_seconds = elements * self.products / (EFFICIENCY * self._product_rate(rates, is_cast=is_cast))
+        product_seconds = elements * self.products / (EFFICIENCY * self._product_rate(rates, half, is_cast=is_cast))
         # An operator reads about as much as it writes. Packing adds about what the packed operators save.
         moved_bytes = 2 * self._bytes(self.written, elements, is_cast=is_cast)
         traffic_seconds = moved_bytes / (EFFICIENCY * rates.bandwidth)
@@ -74,10 +88,10 @@ class GpuWorkload(NamedTuple):
         backward = _BACKWARD_COST * max(host_seconds, gpu_seconds)
         return plain / (forward + backward + STALL)
 
-    def _product_rate(self, rates: GpuRates, *, is_cast: bool) -> float:
+    def _product_rate(self, rates: GpuRates, half: torch.dtype, *, is_cast: bool) -> float:
         """Return the GPU's peak rate for matrix products in the precision that the forward uses."""
         if self.is_half or is_cast:
-            return rates.half
+            return rates.in_16_bits(half)
         return rates.tf32 if _allows_tf32() else rates.float32
 
     def _bytes(self, per_element: float, elements: int, *, is_cast: bool) -> float:
