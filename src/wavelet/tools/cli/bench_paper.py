@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
 from statistics import geometric_mean, median
 from typing import Any
 
 import torch
 
 from wavelet._utils.text.tables import mebibytes, significant
+from wavelet.tools.bench.launch import RunFailed
 from wavelet.tools.bench.paper import data_parallel
 from wavelet.tools.bench.paper.models import MODELS
+from wavelet.tools.bench.paper.sizing import gpu_need
 from wavelet.tools.bench.paper.task import DATA_PARALLEL, MODEL_PARALLEL, PaperTask, run_task
 from wavelet.tools.bench.provenance import bench_header
 from wavelet.tools.bench.scripts import print_markdown, spread
@@ -37,6 +41,7 @@ def bench_paper(
 
     Raises:
         CommandError: a model or the device is unknown, or no model could be built.
+        RunFailed: an experiment has, after all others have run.
     """
     for name in names:
         if name not in MODELS:
@@ -45,24 +50,38 @@ def bench_paper(
     tasks = [task for task in tasks if only is None or task.experiment == _EXPERIMENTS[only]]
     if not tasks:
         raise CommandError("model parallelism needs vgg-19-bn or bert, and a CPU or two GPUs")
+    if device == "cuda" and batch_size is None:
+        tasks = list(map(_fitted_to_gpus, tasks))
     header = bench_header()
     finished: list[dict[str, Any]] = []
+    failed: list[dict[str, Any]] = []
+
+    def save() -> None:
+        if target:
+            target.write({**header, "paper": finished, "means": means_of(finished), "failed": failed})
+
     for task in tasks:
-        title = f"{MODELS[task.model].title}, {task.experiment}"
-        with measuring(title):
-            result = run_task(task)
+        title = _title_of(task)
+        try:
+            with measuring(title):
+                result = run_task(task)
+        except RunFailed as failure:
+            failed.append({**asdict(task), "reason": failure.reason})
+            save()
+            _show_failure(task, failure)
+            continue
         if "missing" in result:
             tell(f"{title} is left out: {result['missing']}. Install it with: pip install 'wavelet-train[paper]'")
             continue
         finished.append(result)
-        if target:
-            target.write({**header, "paper": finished, "means": means_of(finished)})
+        save()
         _show(title, result)
+    if finished:
+        _show_means(finished, header["machine"]["cpu"])
+    if failed:
+        raise RunFailed("no result for " + ", ".join(f"{task['model']} ({task['experiment']})" for task in failed))
     if not finished:
         raise CommandError("no model could be built: pip install 'wavelet-train[paper]'")
-    print(f"\nMeasured on {finished[0]['gpu'] or header['machine']['cpu']}.")
-    for system, mean in means_of(finished).items():
-        print(f"Geometric mean of {system}: {mean:.2f} × {data_parallel.BASELINES[system]}")
 
 
 def means_of(results: Sequence[Mapping[str, Any]]) -> dict[str, float]:
@@ -99,12 +118,49 @@ def _tasks(
                 yield PaperTask(experiment, name, batch_size or samples, width, device, num_ranks, threads, rounds)
 
 
+def _fitted_to_gpus(task: PaperTask) -> PaperTask:
+    """Return the task with batches that are computed to fit the smallest of its GPUs."""
+    try:
+        need = gpu_need(MODELS[task.model], task.ranks, is_partitioned=task.experiment == MODEL_PARALLEL)
+    except ImportError:  # its worker says what is missing
+        return task
+    gpu_bytes = min(torch.cuda.get_device_properties(rank).total_memory for rank in range(task.ranks))
+    samples = need.fitted(task.samples, gpu_bytes)
+    if samples < task.samples:
+        tell(
+            f"{_title_of(task)} gets batches of {samples}, because those of {task.samples} are computed to need "
+            f"{need.bytes_for(task.samples) / 1e9:.1f} GB of a GPU's {gpu_bytes / 1e9:.1f}. --batch-size overrides it."
+        )
+    return replace(task, samples=samples)
+
+
+def _title_of(task: PaperTask) -> str:
+    return f"{MODELS[task.model].title}, {task.experiment}"
+
+
+def _show_failure(task: PaperTask, failure: RunFailed) -> None:
+    is_full = "OutOfMemoryError" in failure.reason or "out of memory" in failure.reason
+    if not is_full:
+        print(failure.details, file=sys.stderr)
+    tell(f"{_title_of(task)} has failed: {failure.reason}", sys.stderr)
+    if is_full and task.samples > 1:
+        tell(f"Try {task.model} with --batch-size {task.samples // 2}.", sys.stderr)
+
+
+def _show_means(results: Sequence[Mapping[str, Any]], cpu: str) -> None:
+    gpu = results[0]["gpu"]
+    print(f"\nMeasured on {gpu or cpu}.")
+    for system, mean in means_of(results).items():
+        if not (gpu and system in data_parallel.SAME_ON_GPU):
+            print(f"Geometric mean of {system}: {mean:.2f} × {data_parallel.BASELINES[system]}")
+
+
 def _speeds(rows: Mapping[str, Any], system: str, baseline: str) -> list[float]:
     return speedups(rows[system]["seconds_per_sample"], over=rows[baseline]["seconds_per_sample"])
 
 
 def _show(title: str, result: Mapping[str, Any]) -> None:
-    rows = result["rows"]
+    rows = {system: row for system, row in result["rows"].items() if "same_as" not in row}
     is_data_parallel = result["experiment"] == DATA_PARALLEL
     baselines = data_parallel.BASELINES if is_data_parallel else dict.fromkeys(rows, next(iter(rows)))
     table = [
@@ -123,3 +179,5 @@ def _show(title: str, result: Mapping[str, Any]) -> None:
     for system, row in rows.items():
         if row["schedule"]:
             print(f"{system}: {row['schedule']}", flush=True)
+        if retries := row["num_alloc_retries"]:
+            print(f"{system} was slowed by a full GPU (num_alloc_retries: {retries}): lower --batch-size.", flush=True)

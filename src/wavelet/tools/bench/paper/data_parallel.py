@@ -32,6 +32,8 @@ _OPTIONS: dict[str, dict[str, Any]] = {
     EXACT_WITH_KERNELS: {**_KERNELS, "fused": False, "microbatches": 1},
 }
 """With ``microbatches=1`` the batches overlap even if that does not pay. All have the plain loop's optimizer."""
+SAME_ON_GPU = dict.fromkeys((CHOSEN, DEFAULT, EXACT_WITH_KERNELS), EXACT)
+"""A GPU runs none of the kernels, and overlaps whenever it has two streams. So there one engine stands for all four."""
 BASELINES = {**dict.fromkeys((ACCUMULATED, *_OPTIONS), ACCUMULATED), PLAIN: PLAIN, PAPERS_RULE: PLAIN}
 """Each system is compared with the plain loop that makes as many updates."""
 
@@ -42,6 +44,7 @@ def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: i
     seeds = range(rank * BATCHES_PER_UPDATE, (rank + 1) * BATCHES_PER_UPDATE)
     batches = [paper_model.batch(size, seed, device) for seed in seeds]
     samples = num_ranks * len(batches) * size.samples
+    repeated = SAME_ON_GPU if device.type == "cuda" else {}
     with ExitStack() as stack:
 
         def engine_for(**options: Any) -> tuple[nn.Sequential, Wavelet]:
@@ -54,15 +57,19 @@ def compare(paper_model: PaperModel, size: Size, device: torch.device, rounds: i
         train_plainly = partial(_train_plainly, plain, sgd(model), batches)
         systems = {ACCUMULATED: PaperSystem(partial(train_plainly, BATCHES_PER_UPDATE), samples, model)}
         for name, options in _OPTIONS.items():
+            if name in repeated:
+                continue
             model, engine = engine_for(accumulate=BATCHES_PER_UPDATE, **options)
             systems[name] = PaperSystem(partial(engine.step_many, batches), samples, model, engine)
         systems[PLAIN] = PaperSystem(partial(train_plainly, 1), samples, systems[ACCUMULATED].model)
         # This rule never pauses in a real run, so a longer turn halves what filling and draining its waves costs.
-        model, engine = engine_for(update="neighbour", **WITHOUT_SKIPPING_OR_KERNELS)
+        model, engine = engine_for(update="neighbour", microbatches=1, **WITHOUT_SKIPPING_OR_KERNELS)
         systems[PAPERS_RULE] = PaperSystem(partial(_train_in_turn, engine, 2 * batches), 2 * samples, model, engine)
         for system in systems.values():
             warm_up(system, device)
-        return measure(systems, device, rounds)
+        rows = measure(systems, device, rounds)
+    rows |= {name: {**rows[measured], "same_as": measured} for name, measured in repeated.items()}
+    return {name: rows[name] for name in BASELINES}
 
 
 def _train_plainly(model: nn.Module, optimizer: torch.optim.Optimizer, batches: Sequence[Batch], count: int) -> None:

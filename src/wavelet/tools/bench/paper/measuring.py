@@ -39,31 +39,52 @@ class PaperSystem(NamedTuple):
     engine: Wavelet | None = None
 
 
+class _Turn(NamedTuple):
+    """The highest figures among the ranks. The peak is that beyond the weights, one gradient and the optimizer."""
+
+    seconds: float
+    peak: int | None
+    num_alloc_retries: int
+
+
 def warm_up(system: PaperSystem, device: torch.device) -> None:
     """Run the turns that are not timed."""
+    if device.type == "cuda":
+        torch.cuda.empty_cache()
     for _ in range(_WARMUP_TURNS):
         _turn(system, device)
 
 
 def measure(systems: Mapping[str, PaperSystem], device: torch.device, rounds: int) -> dict[str, dict[str, Any]]:
     """Return for each system the seconds per sample of each round, its highest step memory, and its schedule."""
-    turns = take_turns(systems, rounds, lambda name, _: _turn(systems[name], device))
+    turns = take_turns(systems, rounds, lambda name, _: _timed_turn(systems[name], device))
     rows = {}
     for name, system in systems.items():
-        seconds, peaks = zip(*turns[name], strict=True)
-        if device.type == "cuda":  # the timed turns find what all systems have reserved, which keeps them fast
-            torch.cuda.empty_cache()
-            peaks = (_turn(system, device)[1],)
+        seconds, peaks, retries = zip(*turns[name], strict=True)
         rows[name] = {
             "seconds_per_sample": [turn / system.samples for turn in seconds],
             "step_bytes": None if None in peaks else max(peaks),
+            "num_alloc_retries": sum(retries),
             "schedule": system.engine and str(system.engine.schedule),
         }
     return rows
 
 
-def _turn(system: PaperSystem, device: torch.device) -> tuple[float, int | None]:
-    """Return the slowest rank's seconds, and the highest peak beyond the weights, one gradient and the optimizer."""
+def _timed_turn(system: PaperSystem, device: torch.device) -> _Turn:
+    """A GPU keeps a pool for each stream. The other systems' are freed, and an untimed turn fills this one's."""
+    if device.type == "cuda":
+        torch.cuda.empty_cache()
+        _turn(system, device)
+    return _turn(system, device)
+
+
+def _num_alloc_retries(device: torch.device) -> int:
+    """Return how often a full GPU has had to free its cache and allocate again, which stalls it."""
+    return int(torch.cuda.memory_stats(device).get("num_alloc_retries", 0)) if device.type == "cuda" else 0
+
+
+def _turn(system: PaperSystem, device: torch.device) -> _Turn:
+    earlier_retries = _num_alloc_retries(device)
     threads = torch.get_num_threads()
     wait_for(device)
     before = begin_peak(device)
@@ -74,6 +95,7 @@ def _turn(system: PaperSystem, device: torch.device) -> tuple[float, int | None]
 
     gradient_bytes = sum(map(bytes_of, system.model.parameters()))
     peak = None if before is None else read_peak(device, reserved=True) - before - gradient_bytes
+    retries = _num_alloc_retries(device) - earlier_retries
     if not dist.is_initialized():
-        return seconds, peak
-    return max(gather(seconds)), None if peak is None else max(gather(peak))
+        return _Turn(seconds, peak, retries)
+    return _Turn(max(gather(seconds)), None if peak is None else max(gather(peak)), max(gather(retries)))

@@ -62,7 +62,8 @@ def cuts_for(works: Sequence[float], count: int) -> list[int]:
 
 
 @torch.no_grad()
-def _works_of(model: nn.Sequential, inputs: Tensor) -> list[float]:
+def works_of(model: nn.Sequential, inputs: Tensor) -> list[float]:
+    """Return the operations of each unit's forward."""
     works: list[float] = []
     for unit in model:
         with FlopCounterMode(display=False) as counter:
@@ -74,7 +75,7 @@ def _works_of(model: nn.Sequential, inputs: Tensor) -> list[float]:
 def _pipeline(model: nn.Sequential, batch: Batch, num_microbatches: int, device: torch.device) -> PaperSystem:
     rank, num_ranks = dist.get_rank(), dist.get_world_size()
     inputs, targets = batch
-    cuts = cuts_for(_works_of(model, inputs[:2]), num_ranks)
+    cuts = cuts_for(works_of(model, inputs[:2]), num_ranks)
     partition = nn.Sequential(*list(model)[cuts[rank] : cuts[rank + 1]])
     stage = PipelineStage(partition, rank, num_ranks, device)
     schedule = ScheduleGPipe(stage, num_microbatches, loss_fn=F.cross_entropy)
