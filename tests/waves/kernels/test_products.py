@@ -147,3 +147,15 @@ def test_under_a_budget_trained_layers_stay_with_torch():
     with wavelet.Wavelet(model, None, classify, budget="8MiB") as engine:
         assert_plain(engine, model, classify, texts(), path="split skipping")
     assert "fast products" not in engine.schedule.rewritten
+
+
+def test_a_deferred_layer_may_be_read_first_inside_a_transform():
+    def loss(model, batch):
+        scores = logits(model, batch)
+        scaled = torch.vmap(lambda factor: scores * factor)(torch.ones(2)).mean(0)
+        return F.cross_entropy(scaled.flatten(0, 1), batch["labels"].flatten())
+
+    model = mostly_frozen()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        assert_plain(engine, model, loss, texts(), path="split skipping")
+    assert "fast products" in engine.schedule.rewritten

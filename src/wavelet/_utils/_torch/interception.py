@@ -17,6 +17,7 @@ from wavelet._utils.blame import delegate
 
 without_modes = torch._C.DisableTorchFunction
 outside_transforms = torch._C._DisableFuncTorch
+is_in_transform = torch._C._are_functorch_transforms_active
 saved_tensor_hooks: Callable[[], Any] = partial(torch._C._autograd._top_saved_tensors_default_hooks, True)
 """Returns the innermost hooks of this thread, or None."""
 
@@ -68,7 +69,10 @@ def not_intercepting() -> Iterator[None]:
 
 
 def apply_own(function: type[Function], *args: Any) -> torch.Tensor:
-    """Apply a custom function of ours in a handler, without the listener and torch's Python code for ``torch.func``."""
+    """Apply a custom function of ours, without the listener and torch's Python code for ``torch.func``.
+
+    No transform may be active. The mode must be off, as it is in a handler and wherever a deferred tensor is computed.
+    """
     output: torch.Tensor = _NATIVE_APPLY(function, *args)
     return output
 
@@ -98,7 +102,7 @@ def has_forward_derivatives() -> bool:
 
 def is_out_of_reach() -> bool:
     """Whether this is the forward of a custom function, inference mode, or a ``torch.func`` transform."""
-    return not torch._C._is_fwd_grad_enabled() or torch._C._are_functorch_transforms_active()
+    return not torch._C._is_fwd_grad_enabled() or is_in_transform()
 
 
 def within_reach() -> AbstractContextManager[None]:

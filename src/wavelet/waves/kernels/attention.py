@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from wavelet._utils._torch import processor
-from wavelet._utils._torch.interception import not_intercepting
+from wavelet._utils._torch.interception import apply_own
 from wavelet._utils._torch.tensors import version_of, watch_for_writes, without_dispatch_modes
 from wavelet.devices.attention.function import Arguments, RangedAttention, Settings, after_autocast, are_readable
 from wavelet.devices.attention.native import native_attention
@@ -184,9 +184,7 @@ class FastAttention(Kernel):
             rows=rows,
         )
         query, key, value = map(after_autocast, tensors)
-        with not_intercepting():  # it is no function of the user's
-            output: Tensor = RangedAttention.apply(query, key, value, mask, settings)  # type: ignore[no-untyped-call]
-        return output
+        return apply_own(RangedAttention, query, key, value, mask, settings)
 
     def _mask_and_ranges(self, call: Arguments) -> tuple[Tensor | None, Ranges]:
         mask = None if call.attn_mask is None else _in_four_dimensions(after_autocast(call.attn_mask))

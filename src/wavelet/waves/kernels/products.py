@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from wavelet._utils._torch import processor
-from wavelet._utils._torch.interception import not_intercepting, without_modes
+from wavelet._utils._torch.interception import apply_own, without_modes
 from wavelet._utils._torch.modules import own_parameter
 from wavelet._utils._torch.tensors import is_plain_memory, without_dispatch_modes
 from wavelet.devices.products import native
@@ -69,10 +69,9 @@ class LinearCall(NamedTuple):
 
     def computed_by(self, function: type[torch.autograd.Function], dtype: torch.dtype) -> Tensor:
         """Return the result of a function that takes the bias, a matrix of tokens in ``dtype``, and the weight."""
-        with not_intercepting():  # it is no function of the user's
-            tokens = self.inputs.flatten(0, -2).to(dtype)
-            result: Tensor = function.apply(self.bias, tokens, self.weight, self.transposes)
-            return result if self.inputs.dim() == 2 else result.view(*self.inputs.shape[:-1], result.size(-1))
+        tokens = self.inputs.flatten(0, -2).to(dtype)
+        result = apply_own(function, self.bias, tokens, self.weight, self.transposes)
+        return result if self.inputs.dim() == 2 else result.view(*self.inputs.shape[:-1], result.size(-1))
 
 
 class FastProducts(Kernel):

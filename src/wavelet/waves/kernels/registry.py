@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from wavelet._utils._torch.interception import is_in_transform
 from wavelet.waves.graph import Graph
 from wavelet.waves.kernels.activations import FusedGelu
 from wavelet.waves.kernels.attention import FastAttention
@@ -21,6 +22,8 @@ KERNELS: list[type[Kernel]] = [FastConvolutions, ChannelsLast, FastAttention, Fa
 
 def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Return the result of a linear layer that skips tokens, by the first kernel that takes it, or else by torch."""
+    if is_in_transform():  # a deferred layer runs where it is first read, and no kernel has rules for ``torch.func``
+        return func(*args, **kwargs)
     for kernel in KERNELS:
         if kernel.feature in ledger.parts and (result := kernel.multiply(ledger, func, args, kwargs)) is not None:
             return result
