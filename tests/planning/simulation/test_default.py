@@ -43,6 +43,22 @@ def test_more_ranks_use_more_rows(hosts, used):
     assert simulate(workload, hosts).sent_bytes == pytest.approx(2 * (hosts - 1) / hosts * (3e6 + 1000 + used * 3e6))
 
 
+@pytest.mark.parametrize(
+    ("num_waves", "rate", "seconds"),
+    [(1, 1e6, 6.5 + 6), (2, 2e6, 6.5), (2, 0.5e6, 12)],
+    ids=["nothing leaves during the backward", "computing is longer", "sending is longer"],
+)
+def test_a_second_wave_on_the_fast_path_computes_while_the_first_sends(num_waves, rate, seconds):
+    strategy = strategies.fast_waves(Workload(LAYERS, schedules.serial(1, 1), (1,)), num_waves, 25e6)
+    assert simulate_strategy(strategy, LAYERS, Cluster(2, Link(rate, 0)), 1).seconds == pytest.approx(seconds)
+
+
+def test_a_prediction_costs_an_update_and_half_a_byte_for_each_weight():
+    strategy = strategies.fast_waves(Workload(LAYERS, schedules.serial(1, 1), (1,)), 2, 25e6, predicts=True)
+    outcome = simulate_strategy(strategy, LAYERS, Cluster(2, Link(1e9, 0)), 1)
+    assert (outcome.seconds, outcome.sent_bytes) == pytest.approx((6.5 + 0.5, 6e6 * (1 + 1 / 8)))
+
+
 def test_many_ranks_wait_for_the_longest_batch():
     workload = Workload(replace(LAYERS, update=0, variation=(0.5, 1.5)), schedules.serial(1, 1), (1,))
     assert [simulate(workload, hosts, 1e15).seconds for hosts in (1, 64)] == pytest.approx([6, 9])

@@ -3,7 +3,8 @@
 *Naive*: everything one after the other. *Wait-free backpropagation* (Zhang et al., "Poseidon", 2017), as DDP does it:
 gradients leave in buckets while the backward goes on, and the next batch is fetched meanwhile. *The default*: the
 actions of the engine's own schedule, with buckets leaving during the last backward. *Asynchronous waves*: as DDP, and
-up to K batches compute beside each other. *Local SGD*: each rank alone, the mean of the weights every H iterations.
+up to K batches compute beside each other; on the fast path, one computes while the others exchange and update.
+*Local SGD*: each rank alone, the mean of the weights every H iterations.
 *DreamDDP* (Tang et al., 2026): each iteration some of the layers' weights, beside the backward.
 """
 
@@ -19,9 +20,10 @@ import torch
 from wavelet import exchange
 from wavelet.exchange.buckets import LEAST_BYTES, NUM_BUCKETS
 from wavelet.exchange.compression.codecs import codec_of
+from wavelet.exchange.compression.gradients import Coarse
 from wavelet.exchange.partial_sync import MARGIN, least_bytes, partial_sync
 from wavelet.planning.simulation.cluster import Cluster
-from wavelet.planning.simulation.dag import COMPUTE, Dag, Task, TaskKind, make_buckets
+from wavelet.planning.simulation.dag import COMPUTE, Dag, SimulatedBucket, Task, TaskKind, make_buckets
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.workload import Workload
 from wavelet.waves.memory.interlock import Interlock
@@ -34,6 +36,9 @@ DEFAULT = "Wavelet default"
 
 MAX_PERIOD = 1000
 """Every iteration of two periods is simulated."""
+
+_NUM_PACKED = 2**16
+"""So many numbers are packed to find a compression's ratio, which its padding then hardly changes."""
 
 
 @dataclass(frozen=True)
@@ -104,12 +109,9 @@ def default(workload: Workload, bucket_bytes: float) -> SimulatedStrategy:
     actions = [each for each in workload.schedule.actions if each.kind != "weights"]
     shares = [sum(workload.shares[index] for index in (each.microbatch, *each.joins)) for each in actions]
     tail = 1 + max(place for place, each in enumerate(actions) if each.kind == "forward")
-    by_rows = {each.layer for each in workload.embeddings}
 
     def build(dag: Dag, num_iterations: int) -> None:
-        layers, used = dag.layers, workload.gradient_bytes(dag.cluster.num_ranks)
-        dense = replace(layers, bytes=tuple(0 if layer in by_rows else size for layer, size in enumerate(used)))
-        buckets = make_buckets(dense, min(bucket_bytes, max(dense.size / NUM_BUCKETS, LEAST_BYTES)))
+        layers, buckets = dag.layers, _dense_buckets(workload, bucket_bytes)
         ready = _Ready(dag)
         for number in range(num_iterations):
             last = [*ready.fetched(number), *ready.after]
@@ -119,16 +121,72 @@ def default(workload: Workload, bucket_bytes: float) -> SimulatedStrategy:
             ready.forwards += last
             backward_done = dag.backward(number, last[0], [bucket.left for bucket in buckets], share=sum(shares[tail:]))
             last = [backward_done[layers.num_layers], *dag.exchanges(number, buckets, backward_done)]
-            for each in workload.embeddings:
-                mask = dag.exchange(number, each.num_rows, last)
-                last = [dag.exchange(number, used[each.layer], [mask])]
-            ready.after = [dag.update(number, last)]
+            ready.after = [dag.update(number, _exchange_rows(dag, number, workload, last))]
 
     return SimulatedStrategy(DEFAULT, build)
 
 
+def fast_waves(workload: Workload, num_waves: int, bucket_bytes: float, *, predicts: bool = False) -> SimulatedStrategy:
+    """Model an asynchronous rule whose ``overlap`` is ``"exchange"``. Simulate it with the workload's layers.
+
+    One wave computes at a time. It sends nothing before its backward has ended, and updates beside the next wave.
+
+    Args:
+        workload: the default's.
+        num_waves: K.
+        bucket_bytes: as in `make_buckets`.
+        predicts: whether the waves divide each batch, and all but the last send a coarse gradient for a prediction.
+            The time that packing it takes is left out.
+    """
+    num_parts = num_waves if predicts else 1
+
+    def build(dag: Dag, num_iterations: int) -> None:
+        buckets, coarse_share = _dense_buckets(workload, bucket_bytes), _coarse_share(dag.cluster.num_ranks)
+        ready = _Ready(dag)
+        updates: list[int] = []
+        for turn in range(num_iterations * num_parts):
+            number, part = divmod(turn, num_parts)
+            fetched = ready.fetched(number) if part == 0 else []
+            free = [updates[turn - num_waves]] if turn >= num_waves else []
+            forward_done = dag.add("forward", number, COMPUTE, sum(dag.layers.forward) / num_parts, [*fetched, *free])
+            if part == 0:
+                ready.forwards.append(forward_done)
+            last = list(dag.backward(number, forward_done, (), share=1 / num_parts).values())
+            sent_share = coarse_share if part < num_parts - 1 else 1.0
+            if predicts:  # the batch's sum is formed in the wave's turn
+                last += updates[-1:]
+            for bucket in buckets:
+                last = [dag.exchange(number, sent_share * bucket.size, last)]
+            last = _exchange_rows(dag, number, workload, last)
+            updates.append(dag.update(number, [*last, *updates[-1:]], lane=COMPUTE + 1))
+
+    return SimulatedStrategy(f"Wavelet (K={num_waves})", build, waves=num_waves)
+
+
+def _dense_buckets(workload: Workload, bucket_bytes: float) -> list[SimulatedBucket]:
+    """Return the engine's buckets, which leave out the embeddings that are sent by rows."""
+    layers, by_rows = workload.layers, {embedding.layer for embedding in workload.embeddings}
+    dense = replace(layers, bytes=tuple(0 if layer in by_rows else size for layer, size in enumerate(layers.bytes)))
+    return make_buckets(dense, min(bucket_bytes, max(dense.size / NUM_BUCKETS, LEAST_BYTES)))
+
+
+def _exchange_rows(dag: Dag, iteration: int, workload: Workload, after: list[int]) -> list[int]:
+    """Exchange each embedding's mask and then its used rows. Return what the update waits for."""
+    used = workload.gradient_bytes(dag.cluster.num_ranks)
+    for embedding in workload.embeddings:
+        mask = dag.exchange(iteration, embedding.num_rows, after)
+        after = [dag.exchange(iteration, used[embedding.layer], [mask])]
+    return after
+
+
+def _coarse_share(num_ranks: int) -> float:
+    """Return the size of a prediction's gradient relative to one in float32."""
+    coarse, numbers = Coarse(num_ranks), torch.ones(_NUM_PACKED)
+    return coarse.pack(numbers, coarse.largest(numbers)).nbytes / numbers.nbytes
+
+
 def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = None) -> SimulatedStrategy:
-    """The asynchronous rules: forwards in program order, K batches in flight, exchanges and updates in batch order.
+    """The paper's schedule: forwards in program order, K batches in flight, exchanges and updates in batch order.
 
     Args:
         num_waves: K.
@@ -230,7 +288,7 @@ def of_exchange(chosen: exchange.Strategy, name: str) -> SimulatedStrategy:
         raise ValueError(f"{name} is not simulated: give a strategy under which all ranks have one period, a number")
     if period > MAX_PERIOD:
         raise ValueError(f"{name} is not simulated: the period can be at most {MAX_PERIOD:,}")
-    codec, numbers = codec_of(chosen.compress), torch.zeros(2**16)
+    codec, numbers = codec_of(chosen.compress), torch.zeros(_NUM_PACKED)
     share = 1.0 if codec is None else len(codec.pack(numbers)) / numbers.nbytes
 
     def mix(dag: Dag, iteration: int, size: float, after: Iterable[int]) -> int:
