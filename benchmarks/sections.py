@@ -33,6 +33,7 @@ _TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 6 --cases"
 _SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
+_TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
@@ -101,6 +102,12 @@ SECTIONS = {
         "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
         "--json benchmarks/papers/paper/larger.json --force"
     ),
+    **{f"two_hosts-{model}": f"{_TWO_HOSTS} --models {model}" for model in ("resnet-50", "minilm")},
+    **{
+        f"two_hosts-{model}": f"{_TWO_HOSTS} --rounds 3 --models {model}"
+        for model in ("resnet-101", "vgg-16", "vgg-19-bn", "bert")
+    },
+    "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
     "valley-margins": "benchmarks/papers/valley/run.py",
     "valley-readings": "benchmarks/papers/valley/readings.py DATA",
     "related-timed": f"{_RELATED} gossip biased osdp",
@@ -120,7 +127,7 @@ SECTIONS = {
 """Python's arguments for each section. A section should take at most about ten minutes on two cores."""
 EXTRA_PACKAGES = dict.fromkeys(("trainers-qlora", "start-qlora"), Path(sys.prefix, "quantized"))
 """The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
-NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model"), "torchvision")
+NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", "two_hosts-vgg-16", "two_hosts-vgg-19-bn"), "torchvision")
 """Without its package, such a section would leave out some models, and replace the stored result with a part of it."""
 
 

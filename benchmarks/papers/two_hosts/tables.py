@@ -1,0 +1,84 @@
+"""Prints stored results as Markdown. A figure is the median and the range over the rounds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from wavelet.tools.bench.scripts import print_markdown, spread
+from wavelet.tools.bench.turns import speedups
+
+Case = dict[str, Any]
+LINKS = "unlimited", "limited"
+TITLES = {
+    "ddp": "DDP",
+    "ddp-2": "DDP, accumulating 2",
+    "default": "default",
+    "default-2": "default, accumulate=2",
+    "neighbour": "neighbour",
+    "predicted": "predicted",
+    "no-kernels": "neighbour, microbatches=1",
+}
+
+
+def turns_of(case: Case, link: str, system: str, *, beside: str | None = None) -> list[dict[str, Any]]:
+    """Return a system's turns in its first group, or in that of ``beside``. A run that failed may have none."""
+    return next((group[link].get(system, []) for group in case["groups"] if (beside or system) in group[link]), [])
+
+
+def seconds_of(case: Case, link: str, system: str, *, beside: str | None = None) -> list[float]:
+    """Return the seconds for a batch in each of those turns."""
+    return [turn["seconds"] for turn in turns_of(case, link, system, beside=beside)]
+
+
+def speed_of(case: Case, link: str, system: str, *, over: str = "ddp") -> list[float]:
+    """Return a system's relative speed in each round. Different groups are compared through their own turns of DDP."""
+    if paired := seconds_of(case, link, over, beside=system):
+        return speedups(seconds_of(case, link, system), over=paired)
+    if over == "ddp":
+        return []
+    ours, theirs = speed_of(case, link, system), speed_of(case, link, over)
+    return [own / other for own, other in zip(ours, theirs, strict=False)]
+
+
+def _speeds(case: Case, link: str) -> dict[str, str]:
+    seconds = seconds_of(case, link, "ddp")
+    others = {title: spread(speed_of(case, link, system)) for system, title in TITLES.items() if system != "ddp"}
+    return {"rounds": str(len(seconds)), "DDP, s": spread(seconds), **others}
+
+
+def _shares(case: Case, link: str) -> dict[str, str]:
+    alone = {system: seconds_of(case, link, system) for system in ("plain", "computing", "sending")}
+    longer = map(max, alone["computing"], alone["sending"])
+    return {
+        **{f"{system}, s": spread(seconds) for system, seconds in alone.items()},
+        "kernels: computing × plain": spread(speed_of(case, link, "computing", over="plain")),
+        "waves: neighbour × default": spread(speed_of(case, link, "neighbour", over="default")),
+        "neighbour's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "neighbour"))),
+    }
+
+
+def _calibration(case: Case) -> dict[str, str]:
+    return {
+        "Mbit/s": f"{case['bits_per_second']['limited'] / 1e6:.0f}",
+        "gradient, MB": f"{case['gradient_bytes'] / 1e6:.0f}",
+        "its all-reduce, s": f"{case['calibration']['all_reduce_seconds']:.2f}",
+        "a plain batch, s": f"{case['calibration']['plain_seconds']:.2f}",
+        "DDP's buckets, MB": f"{case['bucket_mb']:g}",
+    }
+
+
+def _print(title: str, cases: list[Case], rows: list[dict[str, str]]) -> None:
+    cells = [[case["title"], *row.values()] for case, row in zip(cases, rows, strict=True)]
+    print_markdown(title, ["", *rows[0]], cells)
+
+
+def report(cases: list[Case]) -> None:
+    """Print the tables of one or more models, and the schedules that ran."""
+    _print("The limited link", cases, [_calibration(case) for case in cases])
+    for link in LINKS:
+        _print(f"Speed relative to DDP, {link} link", cases, [_speeds(case, link) for case in cases])
+        _print(f"Computing and sending alone, {link} link", cases, [_shares(case, link) for case in cases])
+    for case in cases:
+        print(f"\n{case['title']}, on {case['machine']['cpu']} at {case['versions']['git_commit']}:\n")
+        for system, schedule in case["schedules"].items():
+            print(f"- {TITLES.get(system, system)}: {schedule}")

@@ -1,0 +1,88 @@
+"""Draws when one of two hosts computed and sent over the limited link, in one wave and in two.
+
+python docs/pictures/two_hosts.py [RESULTS] [--png FILE]
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from pathlib import Path
+from typing import Any
+
+import palette
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+
+STORED = Path(__file__).resolve().parents[2] / "benchmarks" / "papers" / "two_hosts" / "results.json"
+PNG = Path(__file__).with_suffix(".png")
+ROWS = "computing", "sending", "updating"
+TOCK = "#56b99c"
+"""A lighter shade of Wavelet's colour, since blue and orange mean forward and backward in the other pictures."""
+PANELS = {
+    "default": ("One wave, the default", (palette.BASELINE,)),
+    "neighbour": ('Two waves, update="neighbour"', (palette.WAVELET, TOCK)),
+}
+Span = tuple[float, float]
+
+
+def on_the_link(exchanges: list[list[Span]]) -> list[list[Span]]:
+    """Join the collectives of each exchange where they overlap, and cut off their wait for an earlier exchange."""
+    busy_until, result = 0.0, []
+    for collectives in exchanges:
+        spans: list[Span] = []
+        for queued, arrived in sorted(collectives):
+            start = spans.pop()[0] if spans and queued <= busy_until else max(queued, busy_until)
+            busy_until = max(busy_until, arrived)
+            spans.append((start, busy_until))
+        result.append(spans)
+    return result
+
+
+def draw_timeline(axes: Axes, timeline: dict[str, Any], colors: tuple[str, ...]) -> None:
+    for row, activity in enumerate(ROWS):
+        batches = on_the_link(timeline[activity]) if activity == "sending" else [[span] for span in timeline[activity]]
+        for number, spans in enumerate(batches):
+            bars = [(start, end - start) for start, end in spans]
+            color = colors[number % len(colors)]
+            axes.broken_barh(bars, (row - 0.4, 0.8), facecolor=color, edgecolor="white", linewidth=0.5)
+            if activity != "updating":  # whose bars are too narrow
+                start, width = max(bars, key=lambda bar: bar[1])
+                ink = "black" if color == TOCK else "white"
+                axes.text(start + width / 2, row, str(number + 1), color=ink, ha="center", va="center", size=8)
+    axes.set_yticks(range(len(ROWS)), ROWS)
+    axes.invert_yaxis()
+    axes.spines[["top", "right", "left"]].set_visible(False)
+    axes.tick_params(left=False, labelsize=9)
+
+
+def draw(case: dict[str, Any]) -> Figure:
+    figure = Figure(figsize=(8, 3.4), layout="constrained")
+    panels = figure.subplots(len(PANELS), sharex=True)
+    for axes, (system, (title, colors)) in zip(panels, PANELS.items(), strict=True):
+        timeline = case["timelines"][system]
+        draw_timeline(axes, timeline, colors)
+        axes.set_title(
+            f"{title}: {len(timeline['sending'])} batches in {timeline['seconds']:.1f} s", loc="left", size=10
+        )
+    panels[-1].set(xlabel="seconds", xlim=(0, None))
+    waves = [Patch(color=palette.WAVELET), Patch(color=TOCK)]
+    panels[-1].legend(
+        waves, palette.WAVES, loc="lower right", bbox_to_anchor=(1, 0.95), ncols=2, frameon=False, fontsize=9
+    )
+    rate = case["bits_per_second"]["limited"] / 1e6
+    figure.suptitle(f"{case['title']}, on one of two hosts with a link of {rate:.0f} Mbit/s", fontsize=11)
+    return figure
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("results", type=Path, nargs="?", default=STORED)
+    parser.add_argument("--png", type=Path, default=PNG)
+    given = parser.parse_args()
+    draw(json.loads(given.results.read_text(encoding="utf-8"))["cases"]["resnet-50"]).savefig(given.png, dpi=130)
+
+
+if __name__ == "__main__":
+    main()
