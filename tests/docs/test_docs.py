@@ -123,6 +123,14 @@ def test_a_strategy_of_ones_own_trains_two_ranks():
     assert float(losses[-1]) < 0.1 * float(losses[0])
 
 
+@pytest.mark.distributed
+def test_the_papers_rule_trains_two_ranks_with_the_kernels():
+    text = ranks.command(EXAMPLES / "paper_rule.py", "--steps", 4, function=_script)
+    assert len(re.findall(r"^batch \d+: loss \d", text, re.MULTILINE)) == 4
+    assert "fast convolutions" in text
+    assert "overlap: exchange" in text
+
+
 def test_own_loop_goes_on_where_it_was_saved(tmp_path):
     """Bitwise: the same accuracies as a run that never stopped, on the same weights."""
     never_stopped = run_script(tmp_path, EXAMPLES / "own_loop.py", "--epochs", 2, "--save", "a.pt")
