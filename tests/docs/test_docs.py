@@ -127,7 +127,7 @@ def test_a_strategy_of_ones_own_trains_two_ranks():
 def test_the_papers_rule_trains_two_ranks_with_the_kernels():
     text = ranks.command(EXAMPLES / "paper_rule.py", "--steps", 4, function=_script)
     assert len(re.findall(r"^batch \d+: loss \d", text, re.MULTILINE)) == 4
-    assert "fast convolutions" in text
+    assert "faster kernels" in text
     assert "overlap: exchange" in text
 
 

@@ -105,7 +105,7 @@ class Experiment:
                 self.result["timelines"][name] = system.without_checks(record)
             self.result["schedules"][name] = str(system.engine.schedule)
             if system.is_asynchronous:
-                self.result["overlaps"][name] = getattr(system.engine.schedule, "overlap", "backward")
+                self.result["overlaps"][name] = system.engine.schedule.overlap
             system.engine.close()
 
     def _warmed_up(self, name: str) -> System:
