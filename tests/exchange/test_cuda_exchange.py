@@ -254,7 +254,11 @@ def between_steps(rank, size, cases):
             patch.setattr(transport, "ordering_of", lambda backend, ordering=ordering: ordering)
             options = {"update": update, "exchange": exchange, "streams": "separate"}
             is_serialized = ordering == "execution" and update != "synchronous"
-            with pytest.warns(wavelet.ScheduleWarning, match="ORDER_IMPLICIT=1") if is_serialized else contextlib.nullcontext():
+            with (
+                pytest.warns(wavelet.ScheduleWarning, match="ORDER_IMPLICIT=1")
+                if is_serialized
+                else contextlib.nullcontext()
+            ):
                 engine = wavelet.Wavelet(model, adam(model.parameters()), models.loss, **options)
             with engine:
                 for batch in data(rank, 5):

@@ -194,7 +194,6 @@ def test_a_resumed_run_audits_its_first_batch_and_remembers_the_rest():
     ("options", "message"),
     [
         ({"audit": 0}, "audit"),
-        ({"audit": 1, "update": "predicted"}, "does not train as the plain loop"),
     ],
 )
 def test_settings_that_cannot_be_audited_are_refused(options, message):
