@@ -61,3 +61,12 @@ def test_bfloat16_has_the_rate_of_float32_before_capability_8(capability):
         (rates,) = possible_rates(CUDA)
     assert rates.in_16_bits(torch.float16) == rates.half
     assert rates.in_16_bits(torch.bfloat16) == (rates.float32 if capability[0] < 8 else rates.half)
+
+
+@on_cuda
+def test_a_t4_skips_in_bfloat16_as_in_float32():
+    config = transformers.BertConfig(vocab_size=50, hidden_size=384, intermediate_size=1536, num_hidden_layers=2)
+    model = transformers.BertForSequenceClassification(config).to(CUDA).eval()
+    with as_gpu(7, 5, 4), wavelet.Wavelet(model, None, loss, autocast=torch.bfloat16) as engine:
+        engine.backward(batch_of("bert", 0, 32))
+    assert "predicted to gain nothing" not in engine.schedule.reason, engine.schedule

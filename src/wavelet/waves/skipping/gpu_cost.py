@@ -53,7 +53,7 @@ class GpuWorkload(NamedTuple):
         *,
         is_cast: bool,
         gpu: torch.device,
-        half: torch.dtype = torch.float16,
+        half: torch.dtype,
     ) -> bool:
         """Whether a batch is predicted to be faster on ``gpu`` if it computes only this share of the products.
 

@@ -6,7 +6,7 @@ from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.context import BatchContext
-from wavelet.engine.synchronous.loss import is_autocast, precision_of_checks
+from wavelet.engine.synchronous.loss import half_dtype, is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import elements_of
@@ -238,6 +238,7 @@ class FastPaths:
             microbatches=len(split.microbatches),
             is_cast=is_autocast(self._model, self._options),
             gpu=self._model.device,
+            half=half_dtype(self._model, self._options),
         )
 
     def without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
