@@ -219,7 +219,7 @@ def test_activation_checkpointing_changes_nothing(tmp_path, checkpointing):
 @splits_batch_norm
 def test_a_budget_is_kept_and_changes_nothing(tmp_path):
     found = []
-    for options in ({}, {"budget": "1x"}):
+    for options in ({"microbatches": 1}, {"budget": "1x"}):  # both have the paper's schedule
         seed_everything(0, verbose=False)
         module, strategy = Deep(), WaveletStrategy(**PREDICTED, **options)
         plans = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 
 import numpy
 import torch
@@ -91,6 +92,15 @@ def mean_of_window(window: Sequence[Gradients], size: int) -> Gradients:
     if size > 1:
         divide_(total, size)
     return total
+
+
+def midpoints(older: Gradients, newer: Gradients) -> Gradients:
+    """Return the mean of a full window of two. It takes one pass over memory and not two, but rounds differently."""
+    are_dense = [_is_whole([old, new]) for old, new in zip(older, newer, strict=True)]
+    if any(are_dense):
+        foreach.lerp_(list(compress(older, are_dense)), list(compress(newer, are_dense)), 0.5)  # type: ignore[arg-type]
+    pairs = zip(older, newer, are_dense, strict=True)
+    return [old if is_dense else mean_of_window([[old], [new]], 2)[0] for old, new, is_dense in pairs]
 
 
 def _is_whole(gradients: Gradients) -> bool:

@@ -22,7 +22,7 @@ MUTANTS = [
     Mutant(
         "user-code-of-tool",
         "waves/checks/user_code.py",
-        "type(loss) is WrappedLoss",
+        "issubclass(type(loss), WrappedLoss)",
         "False",
         f"{HELPER}[through_accelerate]",
     ),

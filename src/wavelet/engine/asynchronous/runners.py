@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from wavelet._utils.phases import Phase, listening
-from wavelet.devices import Device, make_own_device
+from wavelet.devices import Cpu, Device, make_own_device
 from wavelet.engine.asynchronous.hidden_state import plain_tensors
 from wavelet.engine.asynchronous.validation import needs_plain_forwards
 from wavelet.engine.asynchronous.wave import Wave, WaveGroup
@@ -61,7 +61,7 @@ def against_runners(options: Options, model: nn.Module, device: Device) -> str:
         return WHOLE_BY_OPTIONS
     if setting := needs_plain_forwards(options, model):
         return f"an asynchronous rule has no fast path with {setting}"
-    if device.device.type != "cpu" and not tuning.forces_microbatches:
+    if not isinstance(device, Cpu) and not tuning.forces_microbatches:
         return "a GPU keeps the paper's schedule"
     return ""
 
@@ -143,9 +143,10 @@ class Runners:
         if obstacle := self._options.tool.against_extra_calls():
             return obstacle
         # Only a plain forward shows whether it reads such a tensor, since the runner's snapshots read them all.
-        is_watched = self._waves.num_waves > 1 and context.number < NUM_WATCHED_FORWARDS * self._waves.num_waves
-        if is_watched and (name := next(iter(plain_tensors(context.model.module)), None)):
-            return f"the first batches run plainly, to show whether {name!r} carries state between them"
+        if self._waves.num_waves > 1 and context.number < NUM_WATCHED_FORWARDS * self._waves.num_waves:
+            replica = context.model.module
+            if names := list(plain_tensors(replica, but=self._options.tool.unused_modules(replica))):
+                return f"the first batches run plainly, to show whether {names[0]!r} carries state between them"
         return ""
 
     @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +38,10 @@ class Tool:
 
     words = Words()
     shares_attributes = False
+
+    def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
+        """Return those modules of a replica in whose place the user's own run."""
+        return ()
 
     def begin_part(self, replica: nn.Module, batch: Any) -> None:
         """Precede all calls of the loss for a wave's part of a batch."""

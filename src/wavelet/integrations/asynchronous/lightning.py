@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -106,6 +106,9 @@ class AsynchronousLightningSteps(Tool):
             self.engine.flush()  # the last update of an epoch has fewer batches
         self._num_open = 0
         return result
+
+    def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
+        return metrics_of(replica)
 
     def begin_part(self, replica: nn.Module, batch: Any) -> None:
         self._log_for(batch)

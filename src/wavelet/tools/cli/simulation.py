@@ -27,6 +27,7 @@ from wavelet.planning.simulation.strategies import (
     SimulatedStrategy,
     default,
     dream,
+    fast_waves,
     local,
     naive,
     of_exchange,
@@ -184,7 +185,12 @@ def _powers(cluster: Cluster) -> list[int]:
 
 def usual_strategies(model: SimulatedModel, bucket_bytes: float, period: int) -> list[SimulatedStrategy]:
     """Those that every simulation compares."""
-    several = [waves(count, bucket_bytes, interlock) for count, interlock in model.interlocks.items()]
+    several = [
+        fast_waves(model.workloads["default"], count, bucket_bytes, predicts=True)
+        if model.has_fast_waves(count)
+        else waves(count, bucket_bytes, interlock)
+        for count, interlock in model.interlocks.items()
+    ]
     in_place = [default(model.workloads["default"], bucket_bytes)] if model.workloads else []
     return [naive(), wait_free(bucket_bytes), *in_place, *several, local(period), dream(period)]
 
@@ -248,10 +254,18 @@ class SimulatedModel:
     interlocks: dict[int, Any]
     workloads: dict[str, Workload] = field(default_factory=dict)
 
+    def has_fast_waves(self, count: int) -> bool:
+        """Whether so many asynchronous waves compute as the default does, which needs kernels and no budget."""
+        if count == 1 or not self.workloads or self.interlocks.get(count) is not None:
+            return False
+        return bool(self.workloads["default"].schedule.rewritten)
+
     def layers_for(self, strategy: SimulatedStrategy) -> Layers:
         """What a strategy computes. A profile times one batch, so it is scaled to the workloads' several."""
         if not self.workloads:
             return self.layers[strategy.waves]
+        if self.has_fast_waves(strategy.waves):
+            return self.workloads["default"].layers
         timed = self.workloads["default" if strategy.name == DEFAULT or strategy.of_weights else "plain"].layers
         if strategy.name in (DEFAULT, "DDP"):
             return timed

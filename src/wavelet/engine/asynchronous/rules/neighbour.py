@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch import foreach
-from wavelet.devices.gradients import Gradients, mean_of_window, of_trained
+from wavelet.devices.gradients import Gradients, mean_of_window, midpoints, of_trained
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.optimizers.hyper_parameters import HyperParameters
@@ -34,7 +34,7 @@ class Neighbour(UpdateRule):
         finite = gradients is not None
         self._window.append(gradients if gradients is not None else [None] * len(self.weights[wave]))
         if finite:
-            mean = of_trained(self.weights[wave], mean_of_window(list(self._window), self.num_waves))
+            mean = of_trained(self.weights[wave], self._mean_of_window())
         if len(self._window) == self.num_waves:
             self._device.retire([gradient for gradient in self._window.popleft() if gradient is not None])
         if finite:
@@ -43,6 +43,11 @@ class Neighbour(UpdateRule):
         if self.settings.resync is not None and self._num_updates[wave] % self.settings.resync == 0:
             self._resync(wave)
         self.newest = wave
+
+    def _mean_of_window(self) -> Gradients:
+        if self._is_fused and len(self._window) == self.num_waves == 2:
+            return midpoints(*self._window)
+        return mean_of_window(list(self._window), self.num_waves)
 
     @torch.no_grad()
     def _resync(self, wave: int) -> None:

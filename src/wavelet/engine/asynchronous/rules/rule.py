@@ -62,6 +62,7 @@ class UpdateRule(ABC):
         self.shared: list[int] = []
         """The weights that have not been trained yet, for which all waves share one storage."""
         self.after_update: Callable[[int], object] | None = None  # of a wave whose weights are the newest
+        self._is_fused = False
         self.hook_lock = threading.Lock()
         """Held by an update that may call the user's code."""
         self._num_folded = [0] * self.num_waves
@@ -115,7 +116,8 @@ class UpdateRule(ABC):
                     wave[index].data = parameter.data
 
     def fuse_steps(self) -> None:
-        """Use the fused kernel where the default rule would."""
+        """Make updates in fewer passes over memory, as with the fused kernel where the default rule would use it."""
+        self._is_fused = True
         for copy in self.optimizers:
             copy.fuse_steps()
 
