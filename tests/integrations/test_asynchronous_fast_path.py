@@ -147,6 +147,14 @@ def test_a_lightning_module_keeps_its_metric_and_its_list(tmp_path):
     assert_skip([schedule])
 
 
+@pytest.mark.parametrize("train", [through_trainer, through_lightning])
+def test_choosing_the_number_of_waves_logs_nothing(train, tmp_path, monkeypatch):
+    monkeypatch.setattr("wavelet.engine.autotune.ROUNDS", 1)
+    logs, schedule = train(Text(depth=1), classify, batches_of(0), tmp_path, update="delayed", waves="auto")
+    wanted, _ = train(Text(depth=1), classify, batches_of(0), tmp_path, update="delayed", waves=schedule.waves)
+    assert_same_logs(wanted, logs)
+
+
 def compare_sft(folder, update):
     from .test_derived_trainers import llama, rows, tokenizer, trl  # which may skip this test
 

@@ -123,14 +123,14 @@ def test_after_an_exception_the_model_has_all_updates(tmp_path):
 
 
 def test_weights_are_bitwise_those_of_the_engine_with_the_same_batches(tmp_path):
-    module = Classifier()
-    fitted(tmp_path, WaveletStrategy(**PREDICTED), module, max_epochs=1)
+    module, options = Classifier(), {**PREDICTED, "microbatches": 1}  # only the loss below could be split further
+    fitted(tmp_path, WaveletStrategy(**options), module, max_epochs=1)
 
     def loss(net, batch):
         return nn.functional.cross_entropy(net.net(batch[0]), batch[1])
 
     other = Classifier()
-    with wavelet.Wavelet(other, torch.optim.AdamW(other.parameters(), lr=0.01), loss, **PREDICTED) as engine:
+    with wavelet.Wavelet(other, torch.optim.AdamW(other.parameters(), lr=0.01), loss, **options) as engine:
         for batch in loader():
             engine.step(batch)
     models.assert_same(models.trained_weights(module), models.trained_weights(other))

@@ -47,7 +47,7 @@ def with_accelerate(folder, options):
     return waves.last_schedule
 
 
-@pytest.mark.parametrize("options", [{}, PREDICTED], ids=["synchronous", "predicted"])
+@pytest.mark.parametrize("options", [{}, {**PREDICTED, "microbatches": 1}], ids=["synchronous", "predicted"])
 @pytest.mark.parametrize("train", [with_trainer, with_lightning, with_accelerate])
 def test_one_line_for_a_run_whose_schedule_stays(train, options, tmp_path, capsys):
     schedule = train(tmp_path, options)

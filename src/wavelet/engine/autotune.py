@@ -16,13 +16,14 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, warn
+from wavelet._utils.text.warnings import BudgetWarning, ScheduleWarning, TrainingWarning, warn
 from wavelet.devices import make_device, move
 from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.asynchronous.replica import check_model, make_replicas
 from wavelet.engine.asynchronous.runtime import ReplicaRuntime
 from wavelet.engine.common.runtime import Runtime
+from wavelet.engine.common.tool import without_tool
 from wavelet.engine.optimizers import RULES
 from wavelet.waves.batch.samples import Part, Samples
 from wavelet.waves.memory import Request
@@ -56,6 +57,7 @@ def choose_waves(engine: Runtime, batch: Any) -> int:
     def make(model: nn.Module, optimizer: Optimizer, count: int, request: Request | None = None) -> ReplicaRuntime:
         alone = replace(
             options,
+            loss=without_tool(options.loss),
             settings=replace(settings, accumulate=accumulate, resync=None),
             grad_scaler=copy.deepcopy(options.grad_scaler),
             after_update=None,
@@ -174,7 +176,7 @@ def merged(profiles: dict[int, Profile], smaller: Smaller | None) -> Profile:
 def untouched(model: nn.Module) -> Iterator[None]:
     """Restore the random state and the caller's number of threads afterwards.
 
-    Budget warnings are suppressed, since the user gave no budget.
+    Budget warnings are suppressed, since the user gave no budget, and so are those about the training of copies.
     """
     device = make_device(check_model(model, num_waves=1), 1)
     state = RandomState(device)
@@ -182,6 +184,7 @@ def untouched(model: nn.Module) -> Iterator[None]:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", BudgetWarning)
             warnings.simplefilter("ignore", ScheduleWarning)
+            warnings.simplefilter("ignore", TrainingWarning)
             yield
     finally:
         state.restore()

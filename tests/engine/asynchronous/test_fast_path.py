@@ -18,6 +18,7 @@ from tests.exchange import ranks
 from tests.support import models, oracle
 from tests.support.logs import Log
 from tests.support.texts import WORDS, Text, assert_close, classify, logits, next_token, schedule_as_large, texts
+from wavelet._utils._torch.distributed import default_store
 from wavelet.engine.asynchronous import setup
 from wavelet.engine.synchronous.attempts.attempt import Attempt
 from wavelet.exchange.compression.gradients import Coarse
@@ -244,7 +245,7 @@ def test_a_check_waits_for_a_backward_whose_hook_it_would_undo():
 
 def test_a_hook_of_an_update_never_runs_beside_a_call_that_may_be_undone():
     def is_exclusive():
-        return engine.runtime.machinery.rule.hook_lock.locked()
+        return engine.runtime.machinery.rule.hook_lock.is_held_here
 
     def loss(model, batch):
         seen.append(is_exclusive())
@@ -349,6 +350,33 @@ def test_a_batch_is_computed_while_the_gradient_before_it_waits_for_another_rank
     assert not was_done
     assert_skip([schedule])
     assert "one wave computes while another exchanges" in str(schedule)
+
+
+def read_norm_in_loss(rank, size):
+    """Rank 0's last update can only begin once its next loss has."""
+    schedule_as_large()
+    steps, norms = Log(), Log()
+
+    def loss(model, batch):
+        if rank == 0 and len(steps) == NUM_STEPS - 1:
+            store.set("in the loss", "")
+            norms.append(steps[-1].grad_norm)
+        return classify(model, batch)
+
+    store = default_store()
+    with make(Text(depth=1), loss, update="delayed", clip_grad_norm=1, after_update=lambda _: None) as engine:
+        for number in range(NUM_STEPS):
+            if rank == 1 and number == NUM_STEPS - 2:
+                store.wait(["in the loss"])
+            steps.append(engine.step(texts()))
+    assert_skip([engine.schedule])
+    return set(norms), steps[-2].grad_norm
+
+
+@pytest.mark.distributed
+def test_a_loss_may_wait_for_an_update_that_has_a_hook():
+    (in_loss, norm), _ = ranks.run(read_norm_in_loss, 2)
+    assert in_loss == {norm}
 
 
 def resume(rank, size, update, folder):

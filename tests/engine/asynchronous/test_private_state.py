@@ -111,8 +111,15 @@ def test_what_one_late_forward_changes(change, name):
 @pytest.mark.parametrize(
     ("change", "name"), [*CHANGES.items(), (write_tensor, "model.weights"), (replace_tensor, "model.weights")]
 )
-def test_what_the_loop_changes(change, name):
-    assert warned_of(in_loop=lambda model, step: step == 3 and change(model, step)) == [name]
+@pytest.mark.parametrize("when", [3, LATE])
+def test_what_the_loop_changes(change, name, when):
+    assert warned_of(in_loop=lambda model, step: step == when and change(model, step)) == [name]
+
+
+def test_an_iterator():
+    model = Stateful()
+    model.numbers = iter(range(NUM_STEPS))
+    assert warned_of(lambda model, step: next(model.numbers), model=model) == ["model.numbers"]
 
 
 def test_what_passes_between_the_replicas_or_is_no_state():

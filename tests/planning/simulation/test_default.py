@@ -13,6 +13,7 @@ from wavelet.planning.simulation.comparison import simulate_strategy
 from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.recorder import record_workloads
 from wavelet.planning.simulation.workload import UsedRows, Workload
+from wavelet.tools.cli.simulation import SimulatedModel, usual_strategies
 from wavelet.waves import schedules
 
 LAYERS = Layers(forward=(1, 1), backward=(2, 2), bytes=(3e6, 3e6), update=0.5)
@@ -57,6 +58,17 @@ def test_a_prediction_costs_an_update_and_half_a_byte_for_each_weight():
     strategy = strategies.fast_waves(Workload(LAYERS, schedules.serial(1, 1), (1,)), 2, 25e6, predicts=True)
     outcome = simulate_strategy(strategy, LAYERS, Cluster(2, Link(1e9, 0)), 1)
     assert (outcome.seconds, outcome.sent_bytes) == pytest.approx((6.5 + 0.5, 6e6 * (1 + 1 / 8)))
+
+
+@pytest.mark.parametrize(
+    ("kernels", "is_on_cpu"), [(("fast attention",), True), ((), True), (("fast attention",), False)]
+)
+def test_the_command_gives_the_waves_the_defaults_speed_only_where_they_have_its_kernels(kernels, is_on_cpu):
+    plain = Workload(LAYERS.scaled(2, LAYERS.variation), schedules.serial(1, 1), (1,))
+    fast = Workload(LAYERS, replace(plain.schedule, rewritten=kernels), (1,))
+    model = SimulatedModel("net", {1: LAYERS, 2: LAYERS}, {2: None}, {"plain": plain, "default": fast}, is_on_cpu)
+    (waves,) = (strategy for strategy in usual_strategies(model, 25e6, 2) if strategy.waves == 2)
+    assert model.layers_for(waves).compute == (fast if kernels and is_on_cpu else plain).layers.compute
 
 
 def test_many_ranks_wait_for_the_longest_batch():

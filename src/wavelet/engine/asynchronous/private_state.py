@@ -7,6 +7,7 @@ the user's code reaches in them, as `Reach` finds it: containers, objects, array
 2. The first look at a replica follows its first forward, so whatever that has set up is no change.
 3. A tensor that a forward has put in the place of another is a result or a cache. `hidden_state` refuses one that is
    also read.
+4. An iterator is always reported.
 
 For example, ``self.queue.append(keys)`` in a forward is reported after the second forward of a replica, and
 ``model.settings.alpha = 0.1`` in the training loop at the next look.
@@ -17,7 +18,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
+from weakref import ProxyTypes, WeakValueDictionary
 
 import numpy
 from torch import Tensor, nn
@@ -66,22 +67,23 @@ class PrivateState:
         self._attributes.look()
         for wave in self._of_replica:
             self._replicas[wave].set_attributes(self._attributes)
-            self._look(wave, only_replica=True)
+            self._look(wave)
 
-    def _look(self, wave: int, *, only_replica: bool = False) -> None:
-        """With ``only_replica``, a change to the model does not count, since it may have followed the last batch."""
+    def _look(self, wave: int) -> None:
         in_model, in_replica = self._read(self._model), self._read(self._replicas[wave].model)
         of_model, of_replica = _summaries(in_model), _summaries(in_replica)
         earlier_model, earlier_replica = self._of_model[wave], self._of_replica.get(wave, of_replica)
         self._of_model[wave], self._of_replica[wave] = of_model, of_replica
         shared = {id(held.holder) for held in in_model.values()}
         for name, (holder, summary) in in_replica.items():
+            if issubclass(type(holder), Iterator) and id(holder) not in shared:  # whose position cannot be read
+                self._report(name, "is an iterator", "so the waves get the same items")
             is_result = type(holder) is Tensor and id(holder) not in self._first_tensors
             if id(holder) in shared or is_result or name not in of_model or summary == of_model[name]:
                 continue
             if summary != earlier_replica.get(name, summary):
                 self._report(name, "changes during training", "so no wave sees the changes of another, nor do you")
-            elif of_model[name] != earlier_model.get(name) and not only_replica:
+            elif of_model[name] != earlier_model.get(name):
                 self._report(name, "was changed after the engine was made", "which keeps the old value")
 
     def _report(self, name: str, change: str, consequence: str) -> None:
@@ -123,8 +125,12 @@ def _data_in(reach: Reach, tree: ModuleTree) -> Iterator[tuple[str, _Held]]:
             yield name, _Held(container, len(container))
     buffers = set(map(id, tree.buffers.values()))
     for name, value in reach.values:
-        if _is_in_model(name) and id(value) not in buffers and (is_plain_tensor(value) or type(value) is numpy.ndarray):
+        if not _is_in_model(name) or id(value) in buffers:
+            continue
+        if is_plain_tensor(value) or type(value) is numpy.ndarray:
             yield name, _Held(value, _checksum(value))
+        elif issubclass(type(value), Iterator) and type(value) not in ProxyTypes:
+            yield name, _Held(value, None)
 
 
 def _is_in_model(name: str) -> bool:

@@ -160,7 +160,7 @@ class Runners:
                 self._wait_for_backwards()
             yield
 
-        with self._waves.without_update_hooks(), listening(before_check), self._device.with_all_threads():
+        with self._waves.hook_lock.held(), listening(before_check), self._device.with_all_threads():
             self.running = runner
             try:
                 yield

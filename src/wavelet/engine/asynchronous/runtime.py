@@ -34,7 +34,7 @@ from wavelet.engine.common.state import check_state, common_state, load_common, 
 from wavelet.engine.common.step import Step
 from wavelet.engine.optimizers import HyperParameters
 from wavelet.engine.synchronous.runner import Runner
-from wavelet.exchange import Share
+from wavelet.exchange import Alone, Share
 from wavelet.waves.batch.samples import Part
 from wavelet.waves.memory import NewPath
 from wavelet.waves.memory.plan import Plan
@@ -62,6 +62,7 @@ class ReplicaRuntime(Runtime):
         check_fabric(model, on_replicas=True)
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
+        self.exchange = Alone()  # the ranks meet once the number of waves is known
         validation.check_asynchronous_microbatches(options, model)
         check_model(model, num_waves=1 if waves == 1 else 2)
         validation.check_optimizer_copies(optimizer, model)
@@ -106,7 +107,9 @@ class ReplicaRuntime(Runtime):
                 raise
             self._lifecycle.order_collectives()
             self._rounds.num_batches += 1
-            return StepInFlight(self._rounds.num_batches - 1, submitted, self._turns, self._division.single)
+            return StepInFlight(
+                self._rounds.num_batches - 1, submitted, self._turns, self._waves.hook_lock, self._division.single
+            )
 
     def _submit_part(self, part: Part) -> SubmittedPart:
         """Run the forward of a part, and submit its backward and update to its wave."""
@@ -313,9 +316,10 @@ class ReplicaRuntime(Runtime):
         if not self.waves:
             return Schedule("undecided")
         count = self._rule.num_parts(self.accumulate - 1)
-        schedule = Schedule(
-            "asynchronous", count, self.waves, reason=f"update={self.update!r} gives each wave a replica"
-        )
+        reason = f"update={self.update!r} gives each wave a replica"
+        if count > 1:
+            reason += " and a part of the batch"
+        schedule = Schedule("asynchronous", count, self.waves, reason=reason)
         has_ranks, is_serialized = self.exchange.num_ranks > 1, self._lifecycle.serializes_waves
         return describe(schedule, self._forward.schedules, has_ranks=has_ranks, is_serialized=is_serialized)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from wavelet.devices import HostValue
+from wavelet.engine.asynchronous.hook_lock import HookLock
 from wavelet.engine.asynchronous.wave import WaveTask
 from wavelet.engine.common.step import LostBatchError, Step
 from wavelet.waves.microbatches.merging import joined
@@ -33,18 +35,21 @@ class SubmittedPart:
 
 
 class StepInFlight(Step):
-    """What ``engine.step(batch)`` returns, right after the forward.
+    """What ``engine.step(batch)`` returns, after the forward at the earliest.
 
     Attributes:
         number: the batch's number, from 0.
     """
 
-    def __init__(self, number: int, parts: Sequence[SubmittedPart], turns: Turns, single: Collection[str]) -> None:
+    def __init__(
+        self, number: int, parts: Sequence[SubmittedPart], turns: Turns, hook_lock: HookLock, single: Collection[str]
+    ) -> None:
         self.number = number
         self._single = single  # outputs that have no entry a sample
         self._parts = parts
         self._last = parts[-1].task.number
         self._turns = turns
+        self._hook_lock = hook_lock
 
     @property
     def loss(self) -> float:
@@ -106,7 +111,8 @@ class StepInFlight(Step):
             LostBatchError: the batch was lost in a failure, which is the error's cause.
             NoProgressError: nothing has moved for the engine's ``timeout`` seconds.
         """
-        self._turns.wait(lambda: self.done or self._turns.lost(self._last), lambda: f"batch {self.number}")
+        with nullcontext() if self.done else self._hook_lock.lent():
+            self._turns.wait(lambda: self.done or self._turns.lost(self._last), lambda: f"batch {self.number}")
         self._raise_if_lost()
 
     def __repr__(self) -> str:

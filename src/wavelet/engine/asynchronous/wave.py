@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -226,7 +226,7 @@ class WaveGroup:
 
     def __init__(self, replicas: Sequence[Replica], rule: UpdateRule, device: Device, timeout: float) -> None:
         self.turns = OrderedTurns(timeout)
-        self._rule = rule
+        self.hook_lock = rule.hook_lock
         self._offers = False
         self.waves = waves = [Wave(index, replica, rule, self.turns, device) for index, replica in enumerate(replicas)]
         self.turns.doing = lambda: "; ".join(f"the {wave.name} is {wave.doing}" for wave in waves)
@@ -253,10 +253,6 @@ class WaveGroup:
     def in_backward(self) -> bool:
         """Whether any wave has a backward left to run."""
         return any(wave.in_backward for wave in self.waves)
-
-    def without_update_hooks(self) -> AbstractContextManager[Any]:
-        """Inside, no update runs that calls the user's code. Exchanges and other updates go on."""
-        return self._rule.hook_lock
 
     def is_callers_thread(self) -> bool:
         """Whether this thread submits the batches. Only that thread may lend the recomputation lock."""

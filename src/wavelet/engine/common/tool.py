@@ -60,3 +60,8 @@ class ToolLoss(WrappedLoss):
     """The loss function of an integration, with its ``tool``."""
 
     tool: Tool
+
+
+def without_tool(loss: Any) -> Any:
+    """Return the loss function for a trial on copies of the model, of which the integration must log nothing."""
+    return WrappedLoss(loss.call, loss.locate) if type(loss) is ToolLoss else loss

@@ -116,7 +116,10 @@ def check_period(period: int) -> None:
 
 
 def _legend(model: SimulatedModel) -> str:
-    rules = 'Rows with K simulate K waves under the optional asynchronous rule update="predicted", on whole batches.'
+    rules = 'Rows with K simulate K waves under the optional asynchronous rule update="predicted"'
+    rules += (
+        ", with the default's kernels." if any(map(model.has_fast_waves, model.interlocks)) else ", on whole batches."
+    )
     if model.workloads:
         return f"The default's schedule: {model.workloads['default'].schedule}. {rules}"
     return (
@@ -253,12 +256,13 @@ class SimulatedModel:
     layers: dict[int, Layers]
     interlocks: dict[int, Any]
     workloads: dict[str, Workload] = field(default_factory=dict)
+    is_on_cpu: bool = True
 
     def has_fast_waves(self, count: int) -> bool:
-        """Whether so many asynchronous waves compute as the default does, which needs kernels and no budget."""
+        """Whether so many asynchronous waves compute as the default does, which needs a CPU and no budget."""
         if count == 1 or not self.workloads or self.interlocks.get(count) is not None:
             return False
-        return bool(self.workloads["default"].schedule.rewritten)
+        return self.is_on_cpu and bool(self.workloads["default"].schedule.rewritten)
 
     def layers_for(self, strategy: SimulatedStrategy) -> Layers:
         """What a strategy computes. A profile times one batch, so it is scaled to the workloads' several."""
@@ -338,4 +342,4 @@ def model_of_profile(
             wanted = int(budget) if budget.isdecimal() else budget
             interlocks = {count: make_plan(found, wanted, count).interlock for count in counts}
         layers = {count: layers_of(found, count, interlocks.get(count)) for count in {1, *counts}}
-    return SimulatedModel(name, layers, interlocks, workloads)
+    return SimulatedModel(name, layers, interlocks, workloads, is_on_cpu=found.device == "cpu")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -15,6 +14,7 @@ from torch.optim import Optimizer
 from wavelet._utils._torch import foreach
 from wavelet.devices import Device
 from wavelet.devices.gradients import Gradients, add_, all_finite, divide_, give_gradients, multiply_, take_gradients
+from wavelet.engine.asynchronous.hook_lock import HookLock
 from wavelet.engine.asynchronous.optimizer import OptimizerCopy
 from wavelet.engine.optimizers.hyper_parameters import HyperParameters, Numbers, read_hyper_parameters
 from wavelet.engine.optimizers.loss_scale import LossScale
@@ -63,8 +63,7 @@ class UpdateRule(ABC):
         """The weights that have not been trained yet, for which all waves share one storage."""
         self.after_update: Callable[[int], object] | None = None  # of a wave whose weights are the newest
         self._is_fused = False
-        self.hook_lock = threading.Lock()
-        """Held by an update that may call the user's code."""
+        self.hook_lock = HookLock()
         self._num_folded = [0] * self.num_waves
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self.optimizers = self._make_optimizers(list(user_parameters), optimizer)
@@ -311,7 +310,7 @@ class UpdateRule(ABC):
 
     def _calling_hooks(self, wave: int) -> AbstractContextManager[Any]:
         has_hooks = self.after_update is not None or self.optimizer_of(wave).is_observed()
-        return self.hook_lock if has_hooks else nullcontext()
+        return self.hook_lock.held() if has_hooks else nullcontext()
 
     def _take(self, wave: int) -> tuple[Gradients, Share]:
         """Take the gradient sum for the update of ``wave``, together with this rank's share of it."""
