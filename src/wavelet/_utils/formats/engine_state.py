@@ -5,7 +5,8 @@ Version 6 adds the terms of the loss to each verdict of the gradient check; a ve
 Version 7 stores each refusal with its code, where earlier ones have only a text.
 Version 8 adds the features "packed attention", "widened products", "fused GELU" and "overlapping batches". Its optional
 keys are "overlap" in "in_place"; "early", "kept_in" and "casts_weights" in skipping's verdicts; and "trimmed_work" in
-those of the gradient check. A cost may end with ``is_convolutional``, and a side with ``length_field``.
+those of the gradient check. A cost may end with ``is_convolutional``, and a side with ``length_field``. An asynchronous
+rule has its findings in "in_place" too, where 0.5.0 had at most "verdicts".
 """
 
 from __future__ import annotations

@@ -26,7 +26,6 @@ from wavelet.engine.asynchronous.hidden_state import (
     refuse_written_parameters,
 )
 from wavelet.engine.asynchronous.part_weights import PartWeights
-from wavelet.engine.asynchronous.private_state import PrivateState
 from wavelet.engine.asynchronous.replica import Replica
 from wavelet.engine.asynchronous.runners import NUM_WATCHED_FORWARDS, Runners
 from wavelet.engine.asynchronous.user_state import UserState
@@ -92,7 +91,6 @@ class Forward:
         user_state: the user's model and optimizer.
         exchange: may write the buffers before a forward.
         runners: compute the gradient of a part, where they gain anything.
-        private_state: looks for what does not pass between the replicas, if there can be any such thing.
         weighs: whether a loss may say how much it counts.
 
     Attributes:
@@ -107,13 +105,11 @@ class Forward:
         user_state: UserState,
         exchange: Exchange,
         runners: Runners,
-        private_state: PrivateState | None,
         *,
         weighs: bool,
     ) -> None:
         self.buffers = buffers
         self.runners = runners
-        self.private_state = private_state
         self.schedules: list[PartSchedule] = []
         self._weighs = weighs
         self._loss = options.loss
@@ -215,8 +211,6 @@ class Forward:
                     root = loss
                 alone = root is not None and self._leaves.check(root, replica.parameters, (part.batch, moved))
                 outputs = self._tool.end_part(loss, outputs, self.runners.schedule.microbatches)
-                if self.private_state is not None:
-                    self.private_state.after_forward(wave.index, wave.num_batches + 1)
                 self._user_state.take_buffers(replica.buffers.values(), loaded)
                 replica.buffers.save(self.buffers)
                 self._user_state.attributes.left_by(replica.modules)

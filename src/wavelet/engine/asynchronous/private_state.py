@@ -57,9 +57,9 @@ class PrivateState:
         holders = (held.holder for replica in replicas for held in self._read(replica.model).values())
         self._first_tensors = WeakValueDictionary({id(value): value for value in holders if type(value) is Tensor})
 
-    def after_forward(self, wave: int, num_forwards: int) -> None:
-        """Look at the replica of a wave, if that is due after so many forwards of it."""
-        if num_forwards.bit_count() == 1 or num_forwards % _MAX_DISTANCE == 0:
+    def look_if_due(self, wave: int, num_forwards: int) -> None:
+        """Look at the replica of an idle wave, if that is due after so many forwards of it."""
+        if num_forwards.bit_count() == 1 or (num_forwards > 0 and num_forwards % _MAX_DISTANCE == 0):
             self._look(wave)
 
     def look_at_all(self) -> None:

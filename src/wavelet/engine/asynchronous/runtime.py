@@ -188,6 +188,8 @@ class ReplicaRuntime(Runtime):
         if self._user_state.trains_shared():
             self._separate()
         self._apply_modes(wave)
+        if self._private_state is not None:
+            self._private_state.look_if_due(wave.index, wave.num_batches)
         self._user_state.read_buffers()
         return self._user_state.read()
 
@@ -299,8 +301,8 @@ class ReplicaRuntime(Runtime):
                     self._lifecycle.check_open()
                     self._close_round()
                     self._lifecycle.settle()
-                    if self._forward.private_state is not None:
-                        self._forward.private_state.look_at_all()
+                    if self._private_state is not None:
+                        self._private_state.look_at_all()
             finally:
                 self._lifecycle.end()
         self._lifecycle.end()
@@ -429,7 +431,9 @@ class ReplicaRuntime(Runtime):
     def _decide(self, waves: int = 2) -> None:
         """Create the waves, once their number is known."""
         self.machinery = machinery = make_machinery(self.options, self._user_state, waves)
-        self._device, self.exchange, self._rule, self._waves, self._forward, self.memory = machinery
+        self._device, self.exchange, self._rule, self._waves, self._forward, self.memory, self._private_state = (
+            machinery
+        )
         self.waves, self._turns = machinery.waves.num_waves, machinery.waves.turns
         self._rounds = Rounds(machinery.rule, self._user_state.read())
         norms = any(isinstance(module, BatchNorm) for module in self._user_state.model.modules())

@@ -42,6 +42,7 @@ class Machinery(NamedTuple):
     waves: WaveGroup
     forward: Forward
     memory: Memory
+    private_state: PrivateState | None
 
 
 def make_machinery(options: Options, user_state: UserState, num_waves: int) -> Machinery:
@@ -91,10 +92,10 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
         runners.note_outside(model)
     else:
         private_state = PrivateState(options.loss, model, replicas, user_state.attributes)
-    forward = Forward(
-        options, device, buffers, user_state, exchange, runners, private_state, weighs=make_rule.whole_rounds
+    forward = Forward(options, device, buffers, user_state, exchange, runners, weighs=make_rule.whole_rounds)
+    return Machinery(
+        device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device), private_state
     )
-    return Machinery(device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device))
 
 
 class ReplicaSync(ExchangeRuntime):

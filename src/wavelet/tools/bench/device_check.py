@@ -185,7 +185,7 @@ def _turn(ways: dict[str, _Way], batches: Sequence[Any], name: str, _: int) -> f
 def _with_papers_rule(job: Job, dtype: torch.dtype | None) -> Wavelet:
     model, _ = copies(job.model, job.optimizer, None)
     optimizer = torch.optim.SGD([parameter for parameter in model.parameters() if parameter.requires_grad], lr=0.0)
-    return Wavelet(model, optimizer, job.loss, autocast=dtype, update="neighbour", streams="separate")
+    return Wavelet(model, optimizer, job.loss, autocast=dtype, update="neighbour", microbatches=1, streams="separate")
 
 
 @contextmanager
