@@ -15,12 +15,14 @@ nav:
   - Alternatives: alternatives.md
 - Guides:
   - Fine-tuning without code: fine-tuning.md
+  - Images: images.md
   - Trainers: trainers.md
   - Saving and resuming: checkpoints.md
   - Memory budgets: memory.md
   - GPUs: gpus.md
   - Distributed training: ranks.md
   - The paper: paper.md
+  - Troubleshooting: troubleshooting.md
 - Reference:
   - The guarantee: guarantee.md
   - Schedules: schedules.md
