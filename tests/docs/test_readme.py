@@ -61,3 +61,13 @@ def test_the_speed_of_tick_tock():
         rounds = zip(*(row["seconds_per_sample"] for row in rows), strict=True)
         speeds.append(statistics.median(plain / ours for plain, ours in rounds))
     assert f"averages {statistics.geometric_mean(speeds):.2f}× the plain loop's speed" in README
+
+
+def test_the_speed_of_the_papers_rule_on_two_hosts():
+    stored = json.loads((ROOT / "benchmarks/papers/two_hosts/results.json").read_text(encoding="utf-8"))
+    turns = stored["cases"]["resnet-50"]["groups"][0]["limited"]
+    rule, default = (
+        statistics.median(ddp["seconds"] / ours["seconds"] for ddp, ours in zip(turns["ddp"], turns[name], strict=True))
+        for name in ("neighbour", "default")
+    )
+    assert f"has {rule:.1f}× tuned DDP's speed, where the default has {default:.1f}×" in README

@@ -111,7 +111,7 @@ def resume(rank, size, update, folder):
     found, checks = [], []
     for start in (0, 3):
         with (
-            make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3, audit=None) as engine,
+            make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3, skip=False, audit=None) as engine,
             wavelet.Checkpoints(folder) as checkpoints,
         ):
             if start:

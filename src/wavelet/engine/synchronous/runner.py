@@ -70,7 +70,7 @@ class Runner:
         self._model = model
         self._device = device
         self._options = options
-        self.chooser: Chooser = Chooser(model, device, options, waves, first.chooser if first else None)
+        self.chooser: Chooser = Chooser(model, device, options, waves, first=first.chooser if first else None)
         self.planner: BudgetPlanner | None = None
         self._recovery_for: Callable[..., Recovery] = Recovery
         if options.request is not None:

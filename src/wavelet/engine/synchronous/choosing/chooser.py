@@ -71,7 +71,8 @@ class Chooser:
 
     Args:
         model, device, options, waves: the engine's.
-        first: the chooser of another replica of the model, whose verdicts this one shares.
+        verdicts: about splitting, to start from.
+        first: the chooser of another replica of the model, with which this one shares all verdicts instead.
 
     Attributes:
         verdicts: about splitting, for each kind of batch.
@@ -80,7 +81,14 @@ class Chooser:
     """
 
     def __init__(
-        self, model: Model, device: Device, options: Options, waves: int, first: Chooser | None = None
+        self,
+        model: Model,
+        device: Device,
+        options: Options,
+        waves: int,
+        verdicts: ByKind[Verdict] | None = None,
+        *,
+        first: Chooser | None = None,
     ) -> None:
         self._model = model
         self._options = options
@@ -92,7 +100,8 @@ class Chooser:
         self._feature_verdicts: dict[type[AttemptFeature], ByKind[Any]] = (
             first._feature_verdicts if first else {feature: ByKind(feature.verdict_type) for feature in FEATURES}
         )
-        self.verdicts: ByKind[Verdict] = first.verdicts if first else ByKind(Verdict)
+        verdicts = first.verdicts if first else verdicts
+        self.verdicts: ByKind[Verdict] = ByKind(Verdict) if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         of_fast_path = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
         self.fast_paths: FastPaths = FastPaths(model, device, options, of_fast_path, self.verdicts)
