@@ -459,3 +459,22 @@ def test_a_drain_and_the_batch_after_it_launch_few_kernels_and_rarely_wait(machi
     for found in (resume, drain):
         assert sum(found.values()) < 40, found
         assert sum(found[name] for name in cuda_stand_in.WAITS_FOR_DEVICE) <= 1, found
+
+
+@pytest.mark.parametrize("rule", ["neighbour", "predicted"])
+def test_the_backwards_of_forced_microbatches_are_ordered_on_their_waves_stream(machine, rule):
+    found, overlaps = [], []
+    for microbatches in (None, 2):
+        torch.manual_seed(3)
+        model = mlp(depth=1, dropout=0.0, norm=False)
+        options = {"update": rule, "streams": "separate", "microbatches": microbatches}
+        assert not train(
+            machine,
+            model,
+            data=batches(6, size=12),
+            each=lambda _, engine, __: overlaps.append(engine.schedule.overlap),
+            **options,
+        )
+        found.append(list(model.parameters()))
+    assert overlaps == 6 * ["backward"] + 6 * ["exchange"]
+    torch.testing.assert_close(*found)

@@ -155,6 +155,19 @@ def test_choosing_the_number_of_waves_logs_nothing(train, tmp_path, monkeypatch)
     assert_same_logs(wanted, logs)
 
 
+def test_a_loss_under_accelerate_switches_the_model_that_it_calls(tmp_path):
+    def with_reference(model, batch):
+        with torch.no_grad():
+            reference = model.eval()(batch["pixels"])
+        return F.mse_loss(model.train()(batch["pixels"]), reference)
+
+    model, batches = convolutional(), list(map(images, range(4)))
+    _, schedule = through_accelerate(model, with_reference, batches, tmp_path, update="predicted")
+    assert "fast convolutions" in schedule.rewritten
+    wanted = serial(convolutional(), with_reference, [batches], "predicted", accumulate=2)
+    assert_same_updates(convolutional(), trained_weights(model), wanted)
+
+
 def compare_sft(folder, update):
     from .test_derived_trainers import llama, rows, tokenizer, trl  # which may skip this test
 

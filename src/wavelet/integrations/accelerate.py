@@ -110,6 +110,7 @@ class Waves:
             finally:
                 self._is_in_batch = False
         if self._asynchronous is not None and self._asynchronous.takes_batch:
+            self._follow_ddp(self._asynchronous.engine)
             result = self._asynchronous.backward(batch)
             self._schedule_log.note(self._asynchronous.engine.schedule)
             return result
@@ -162,21 +163,27 @@ class Waves:
             self._schedule_log.note(engine.schedule)
 
         stack.enter_context(replaced(self._accelerator, "backward", backward))
-        if (wrapper := self._replaced) is None:
+        if self._replaced is None:
             return engine
         forward = self._model.forward
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            if obstacle := only_ddp_can(wrapper):
-                _refuse_beside_ddp(options, obstacle)
-            if wrapper.training and torch.is_grad_enabled():
-                wrapper.require_forward_param_sync = wrapper.require_backward_grad_sync and stands_for_ddp(engine)
-            elif wrapper.will_sync_module_buffers() and not loop.is_in_backward:  # an evaluation passes through DDP
-                engine.drain()
+            self._follow_ddp(engine)
             return forward(*args, **kwargs)
 
         stack.enter_context(replaced(self._model, "forward", run))
         return engine
+
+    def _follow_ddp(self, engine: Wavelet) -> None:
+        """Under an asynchronous rule, precede a forward that DDP would have run."""
+        if (wrapper := self._replaced) is None:
+            return
+        if obstacle := only_ddp_can(wrapper):
+            _refuse_beside_ddp(self._options, obstacle)
+        if wrapper.training and torch.is_grad_enabled():
+            wrapper.require_forward_param_sync = wrapper.require_backward_grad_sync and stands_for_ddp(engine)
+        elif wrapper.will_sync_module_buffers():  # an evaluation passes through DDP
+            engine.drain()
 
     def _start_default(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         model = self._model if self._replaced is None else self._replaced.module

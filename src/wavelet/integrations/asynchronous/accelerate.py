@@ -56,7 +56,7 @@ class AsynchronousLoop(Tool):
             given.setdefault("skip", True)  # which whole batches have only on request, and the kernels with it
         self._users_loss = loss
         self._result: Any = None
-        self.is_in_backward = False
+        self._is_in_backward = False
         self._accelerator, self._model, self._optimizer = accelerator, model, optimizer
         self._clip = given.get("clip_grad_norm")
         self._norm = math.nan  # in the last update that told it
@@ -91,39 +91,41 @@ class AsynchronousLoop(Tool):
     def backward(self, batch: Any) -> Any:
         """Submit a batch to the waves, and return the result of the loss function."""
         self._begin_batch()
-        self.is_in_backward = True
+        self._is_in_backward = True
         try:
             step = self.engine.step(batch)
         finally:
-            self.is_in_backward = False
+            self._is_in_backward = False
         result, self._result = self._result, None
         self._end_batch(step)
         return result
 
     def begin_part(self, replica: nn.Module, batch: Any) -> None:
-        if self.is_in_backward:
-            self._part = RecordedBatch(self.engine.runtime, batch, self._compute)
+        if self._is_in_backward:
+            self._part = RecordedBatch(
+                self.engine.runtime, batch, partial(self._compute, _wrapped_like(self._model, replica))
+            )
 
     def against_extra_calls(self) -> str:
-        return "" if self.is_in_backward else "the fast path needs loss= and waves.backward(batch)"
+        return "" if self._is_in_backward else "the fast path needs loss= and waves.backward(batch)"
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
-        if self.is_in_backward:
+        if self._is_in_backward:
             self._result, _ = self._part.finish(loss, outputs, microbatches)
             del self._part
         return {}
 
-    def _compute(self, batch: Any, recording: Recording) -> Any:
+    def _compute(self, model: nn.Module, batch: Any, recording: Recording) -> Any:
         assert self._users_loss is not None
         recording.notes["weight"] = None  # ``accelerator.backward`` would not get one either
-        return self._users_loss(self._model, batch)
+        return self._users_loss(model, batch)
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
         """Stand in for the model's forward."""
-        if self.is_in_backward:
-            return self._replica(*args, **kwargs)
         if not (self._model.training and torch.is_grad_enabled()):
             return self._forward(*args, **kwargs)
+        if self._is_in_backward:  # the loss function calls the loop's model, and not the one that it is given
+            return self._replica(*args, **kwargs)
         self._begin_batch()
         if self._step is not None:  # once more for the same loss
             return self._replica(*args, **kwargs)
@@ -147,7 +149,7 @@ class AsynchronousLoop(Tool):
     def _loss(self, replica: nn.Module, batch: Any) -> Any:
         """Call the user's function, or go back to the user's loop with the outputs until it has a loss."""
         self._replica = replica
-        if self.is_in_backward:
+        if self._is_in_backward:
             return self._part.loss(batch)
         args, kwargs = batch
         return getcurrent().parent.switch(replica(*args, **kwargs))
@@ -200,3 +202,14 @@ class AsynchronousLoop(Tool):
         if self._ended and (norm := self._ended[0].grad_norm) is not None:  # as of an epoch's last, with fewer batches
             self._norm = norm
         return torch.tensor(self._norm)
+
+
+def _wrapped_like(model: nn.Module, replica: nn.Module) -> nn.Module:
+    """A loss may ask for ``model.module``. So the replica of what DDP wraps gets a wrapper that only calls it."""
+    if not isinstance(model, nn.parallel.DistributedDataParallel):
+        return replica
+    wrapper = object.__new__(type(model))
+    nn.Module.__init__(wrapper)
+    wrapper.module = replica
+    vars(wrapper)["forward"] = replica.__call__
+    return wrapper

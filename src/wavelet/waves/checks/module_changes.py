@@ -217,8 +217,7 @@ def is_outside_ddp(module: nn.Module, model_ids: Container[int]) -> bool:
     """Whether a call of the module would involve other ranks, given the ids of the model's modules."""
     if not isinstance(module, nn.parallel.DistributedDataParallel) or id(module) in model_ids:
         return False
-    wraps_model = id(module.module) in model_ids or isinstance(next(module.parameters()), Withheld)
-    is_bypassed = "forward" in vars(module) and wraps_model  # by an integration
+    is_bypassed = "forward" in vars(module) and id(module.module) in model_ids  # by an integration
     return not is_bypassed and involves_other_ranks(module)
 
 
