@@ -116,7 +116,8 @@ def _multiplies(name: str, args: tuple[Any, ...], mask: Tensor) -> bool:
 
 def _is_called_by_torch_nn() -> bool:
     """The answer must not depend on the modes above the sandbox, which differ between the runs that are compared."""
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    # With this frame in the list, a reference cycle would keep the tensors of all callers alive, beyond a budget.
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
     modes = [depth for depth, frame in enumerate(frames) if frame.f_code.co_name == "__torch_dispatch__"]
     for frame in frames[max(modes, default=-1) + 1 :]:
         module = str(frame.f_globals.get("__name__"))
