@@ -17,7 +17,7 @@ FIELDS = {
     *("compile", "waves", "update", "accumulate", "resync", "steps", "samples", "timed_steps", "timed_seconds"),
     *("samples_per_second", "training_loss", "validation_loss", "validation_accuracy", "peak_resident_bytes", "losses"),
     *("budget", "plan", "resumed_from", "ranks", "exchange", "microbatches", "trim", "schedule"),
-    *("bf16", "lr_schedule", "validations"),
+    *("bf16", "fp16", "lr_schedule", "validations"),
     *("startup_seconds", "phase_seconds", "training_seconds", "steady_samples_per_second"),
 }
 

@@ -199,9 +199,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         from wavelet.waves.memory.plan import BudgetError
 
     options["waves"] = _count("--waves", waves, MAX_WAVES)
-    options["budget"] = _budget(
-        budget, options["waves"], pictures=bool(page or traced) and update not in (None, RuleOption.synchronous)
-    )
+    options["budget"] = _budget(budget)
     choice = _exchange(
         exchange,
         period=period,
@@ -365,10 +363,10 @@ def _count(option: str, text: str, limit: int) -> int | str:
     raise CommandError(f"{option} {text} makes no sense: give auto or a whole number from 1 to {limit:,}")
 
 
-def _budget(text: str | None, waves: int | str, *, pictures: bool) -> int | str | None:
-    """The engine's `budget` from what was typed; for `pictures` of an asynchronous rule, one that changes nothing."""
+def _budget(text: str | None) -> int | str | None:
+    """The engine's `budget` from what was typed."""
     if text is None:
-        return (f"{2 if waves == 'auto' else waves}x") if pictures else None
+        return None
     from wavelet.waves.memory.budget import Budget
 
     budget = int(text) if text.isdecimal() else text

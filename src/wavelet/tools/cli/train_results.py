@@ -55,15 +55,16 @@ def draw(
         least, most = (math.ceil(steps * seconds_per_batch) for steps in _STEPS_OF_A_REPORT)
         duration = f"roughly {least:,} to {most:,} s" if least > 1 else "some seconds"
         tell(f"For the report, copies of the model are measured now, which takes {duration}.")
-    if plan is None and schedule and engine.update == "synchronous":
+    if plan is None and schedule:
         try:
-            plan, spans = replay(job, batch, schedule)
+            plan, spans = replay(job, batch, schedule, engine.update, engine.accumulate)
         except ValueError as error:
             raise CommandError(f"a copy of the model could not be recorded ({error}): give --budget 2x") from error
         tell("The timeline shows a copy that repeated one batch after the run; with --budget it shows the run itself.")
+        if schedule.overlap == "exchange":
+            tell("Unlike the run, that copy had the paper's schedule, and no fast path.")
     if plan is None or schedule is None or not spans:
-        remedy = "give more --steps" if plan or engine.update == "synchronous" else "give more --steps, and --budget 2x"
-        raise CommandError(f"the run recorded too little for a report or a trace: {remedy}")
+        raise CommandError("the run recorded too little for a report or a trace: give more --steps")
     if traced:
         traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
     if page:

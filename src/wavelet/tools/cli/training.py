@@ -261,17 +261,21 @@ def _counting(source: Iterator[Any], loop: WavesLoop, schedules: Counter[Schedul
             schedules[loop.engine.schedule] += 1
 
 
-def replay(job: Job, batch: Any, schedule: Schedule) -> tuple[Plan, list[TimelineSpan]]:
-    """Record a copy of the job on one batch, with a finished run's numbers of microbatches and waves.
+def replay(job: Job, batch: Any, schedule: Schedule, update: str, accumulate: int) -> tuple[Plan, list[TimelineSpan]]:
+    """Record a copy of the job on one batch, with a finished run's rule and numbers of microbatches and waves.
 
     Only an engine with a budget records its blocks, and a budget can change how batches are split. So a run without
     one is never given one: its copy is, and a budget so large that no wave waits.
     """
-    options = {"waves": schedule.waves, "microbatches": schedule.microbatches, "trim": schedule.trimmed}
+    options: dict[str, Any] = {"microbatches": schedule.microbatches, "trim": schedule.trimmed}
+    if update != "synchronous":  # which has the paper's schedule under a budget
+        options = {"update": update, "accumulate": accumulate}
     budget = f"{schedule.waves + 1}x"
     with measuring("the timeline of a copy"), copy_of(job) as copy:
-        with WavesLoop(copy, exchange=Alone(), budget=budget, **options) as loop:
+        with WavesLoop(copy, exchange=Alone(), waves=schedule.waves, budget=budget, **options) as loop:
             drive(loop, repeat(batch), 2)  # the first batches are measured and checked
+            while loop.engine.plan is None:  # an asynchronous rule needs more of them
+                drive(loop, repeat(batch), 1)
             spans, _ = _record(loop, repeat(batch), NUM_REPLAYED, lambda *_: None)
     assert loop.engine.plan is not None
     return loop.engine.plan, spans
