@@ -102,7 +102,10 @@ SECTIONS = {
         "-m wavelet bench --paper bert --experiment model --batch-size 16 --rounds 3 "
         "--json benchmarks/papers/paper/larger.json --force"
     ),
-    **{f"two_hosts-{model}": f"{_TWO_HOSTS} --models {model}" for model in ("resnet-50", "minilm")},
+    **{
+        f"two_hosts-{model}": f"{_TWO_HOSTS} --unlimited-rounds 3 --variants --models {model}"
+        for model in ("resnet-50", "minilm")
+    },
     **{
         f"two_hosts-{model}": f"{_TWO_HOSTS} --rounds 3 --models {model}"
         for model in ("resnet-101", "vgg-16", "vgg-19-bn", "bert")
@@ -117,7 +120,8 @@ SECTIONS = {
         "benchmarks/multi_rank/failures/run.py --cases kill kill-first forward backward memory disk interrupt"
     ),
     "failures-silent": "benchmarks/multi_rank/failures/run.py --cases stop cut",
-    "asynchronous": (
+    "asynchronous-paired": "benchmarks/papers/asynchronous/run.py DATA",
+    "asynchronous-losses": (
         "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
         "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
     ),

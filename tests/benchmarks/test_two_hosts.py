@@ -19,7 +19,7 @@ from papers.two_hosts import link, run, simulate, systems, tables
 @pytest.mark.skipif(why_not() is not None, reason=f"needs_namespaces: {why_not()}")
 def test_a_tiny_model_is_measured_simulated_and_drawn(tmp_path, capsys, monkeypatch):
     path = str(tmp_path / "results.json")
-    run.main([str(tmp_path), "--models", "tiny", "--rounds", "1", "--json", path])
+    run.main([str(tmp_path), "--models", "tiny", "--rounds", "1", "--variants", "--json", path])
     printed = capsys.readouterr().out
     run.main(["--models", "tiny", "--json", path])
     assert capsys.readouterr().out == printed
@@ -28,6 +28,7 @@ def test_a_tiny_model_is_measured_simulated_and_drawn(tmp_path, capsys, monkeypa
     assert all(tables.speed_of(case, name, system) for name in tables.LINKS for system in tables.TITLES)
     sent = {system: turns[0].get("sent_bytes") for system, turns in case["groups"][0]["limited"].items()}
     shares = {"ddp": 1, "ddp-2": 0.5, "default": 1, "default-2": 0.5, "neighbour": 1, "plain": 0, "computing": 0}
+    shares |= {"hook": 1, "by-hand": 1}
     assert {system: sent[system] / case["gradient_bytes"] for system in shares} == pytest.approx(shares, abs=0.2)
 
     simulate.main([path])

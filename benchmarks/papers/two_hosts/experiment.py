@@ -12,9 +12,10 @@ from typing import Any
 
 from helpers import harness
 from papers.two_hosts import timeline
+from papers.two_hosts.by_hand import ByHand
 from papers.two_hosts.link import AdjustableLink, all_reduce_seconds
 from papers.two_hosts.models import Training, training_of
-from papers.two_hosts.systems import BUCKETS_MB, ENGINES, Ddp, System, groups_for, try_buckets
+from papers.two_hosts.systems import BUCKETS_MB, ENGINES, VARIANTS, Ddp, System, groups_for, try_buckets
 from wavelet import Wavelet
 from wavelet.devices.allocator import give_back
 from wavelet.planning.simulation.recorder import Recorder
@@ -82,8 +83,11 @@ class Experiment:
     def measure_group(self, names: Sequence[str], *, is_drawn: bool) -> None:
         """Let these engines take turns with DDP, over both links."""
         self._link.set_rate(None)
-        engines = {name: self._warmed_up(name) for name in names}
+        engines = {name: self._warmed_up(name) for name in names if name != "by-hand"}
         turns = {name: system.turn for name, system in {"ddp": System(self._ddp.step), **engines}.items()}
+        if "by-hand" in names:
+            turns["by-hand"] = ByHand(self._training).turn
+            turns["by-hand"](self._training.batches[:NUM_WARM_UP])
         if "default-2" in names:
             turns["ddp-2"] = System(self._ddp.step_accumulating).turn
         if "computing" in names:
@@ -109,7 +113,7 @@ class Experiment:
             system.engine.close()
 
     def _warmed_up(self, name: str) -> System:
-        arguments, options = (*self._training.build(), self._training.loss), ENGINES[name].options
+        arguments, options = (*self._training.build(), self._training.loss), (ENGINES | VARIANTS)[name].options
         recorder = Recorder(*arguments) if name == "computing" else None
         engine = recorder.engine if recorder else Wavelet(*arguments, **options)
         for batch in self._training.batches[:NUM_WARM_UP]:
@@ -122,11 +126,13 @@ class Experiment:
         return System(engine.step, engine, is_asynchronous="update" in options)
 
 
-def rank_main(name: str, folder: str | None, path: str, num_rounds: dict[str, int], num_steps: int) -> None:
+def rank_main(
+    name: str, folder: str | None, path: str, num_rounds: dict[str, int], num_steps: int, has_variants: bool
+) -> None:
     """Measure a model, and store what there is after each group."""
     training = training_of(name, folder, NUM_WARM_UP + max(num_rounds.values()) * num_steps)
     experiment = Experiment(training, num_rounds, num_steps)
-    for names in groups_for(experiment.result["gradient_bytes"]):
+    for names in groups_for(experiment.result["gradient_bytes"], ENGINES | VARIANTS if has_variants else ENGINES):
         gc.collect()
         give_back()
         experiment.measure_group(names, is_drawn=name in DRAWN_MODELS)

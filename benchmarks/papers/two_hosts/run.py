@@ -29,6 +29,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=6, help="over each link (6)")
     parser.add_argument("--unlimited-rounds", type=int, help="another number for the unlimited link, which may be 0")
     parser.add_argument("--steps", type=int, default=2, help="timed in a turn (2)")
+    parser.add_argument("--variants", action="store_true", help="add the paper's rule with a hook, and written by hand")
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args(arguments)
     if given.unlimited_rounds is None:
@@ -51,7 +52,7 @@ def measure(given: argparse.Namespace) -> list[str]:
     failed = []
     for name in given.models:
         started = time.monotonic()
-        if not harness.run_ranks(rank_main, None, name=name, **task):
+        if not harness.run_ranks(rank_main, None, name=name, has_variants=given.variants, **task):
             failed.append(name)
         outcome = "failed" if name in failed else "finished"
         print(f"{name} {outcome} after {(time.monotonic() - started) / 60:.1f} minutes.", file=sys.stderr)

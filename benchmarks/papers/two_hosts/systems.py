@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -43,14 +43,19 @@ ENGINES = {
     "no-kernels": Engine({"update": "neighbour", "waves": NUM_WAVES, "microbatches": 1}, 7),
 }
 """Those that are compared with each other are adjacent, so that they share a group where they fit."""
+VARIANTS = {
+    "hook": Engine({"update": "neighbour", "waves": NUM_WAVES, "after_update": lambda model: None}, 7),
+    "by-hand": Engine({}, 10),
+}
+"""The other forms of the paper's rule, which are measured on request."""
 
 
-def groups_for(model_bytes: int) -> list[list[str]]:
+def groups_for(model_bytes: int, engines: Mapping[str, Engine] = ENGINES) -> list[list[str]]:
     """Divide the engines into groups, each of which fits into memory beside DDP."""
     room = BYTES_FOR_COPIES / model_bytes - SHARED_COPIES
     groups: list[list[str]] = []
-    for name in ENGINES:
-        if groups and sum(ENGINES[member].num_copies for member in (*groups[-1], name)) <= room:
+    for name in engines:
+        if groups and sum(engines[member].num_copies for member in (*groups[-1], name)) <= room:
             groups[-1].append(name)
         else:
             groups.append([name])

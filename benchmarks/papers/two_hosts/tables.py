@@ -17,6 +17,8 @@ TITLES = {
     "neighbour": "neighbour",
     "predicted": "predicted",
     "no-kernels": "neighbour, microbatches=1",
+    "hook": "neighbour, with a hook",
+    "by-hand": "neighbour, by hand",
 }
 
 
@@ -48,12 +50,15 @@ def _speeds(case: Case, link: str) -> dict[str, str]:
 
 def _shares(case: Case, link: str) -> dict[str, str]:
     alone = {system: seconds_of(case, link, system) for system in ("plain", "computing", "sending")}
-    longer = map(max, alone["computing"], alone["sending"])
+    longer = list(map(max, alone["computing"], alone["sending"]))
     return {
         **{f"{system}, s": spread(seconds) for system, seconds in alone.items()},
         "kernels: computing × plain": spread(speed_of(case, link, "computing", over="plain")),
         "waves: neighbour × default": spread(speed_of(case, link, "neighbour", over="default")),
         "neighbour's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "neighbour"))),
+        "the bound: DDP's step / the longer": spread(speedups(longer, over=seconds_of(case, link, "ddp"))),
+        "neighbour × by hand": spread(speed_of(case, link, "neighbour", over="by-hand")),
+        "with a hook × without": spread(speed_of(case, link, "hook", over="neighbour")),
     }
 
 
