@@ -19,6 +19,7 @@ from wavelet.engine.common.options import LossFunction, Options, Tuning
 from wavelet.engine.common.runtime import Runtime
 from wavelet.engine.common.state import cloned, waves_of
 from wavelet.engine.common.step import Step
+from wavelet.engine.common.tool import tool_of
 from wavelet.engine.optimizers import Optimizers, together
 from wavelet.engine.synchronous.model import is_covered_by_ddp
 from wavelet.engine.synchronous.runtime import SynchronousRuntime
@@ -156,6 +157,7 @@ class Wavelet:
             divide=bool(divide),
             is_plain=waves == 1,
             bounded=budget is not None,
+            wants_fast_path=tool_of(loss).wants_fast_path,
             skip=skip,
             fast_dropout=fast_dropout,
             chunk_loss=chunk_loss,

@@ -37,7 +37,7 @@ def nothing(model, step):
     pass
 
 
-def warned_of(in_forward=nothing, in_loop=nothing, model=None):
+def warned_of(in_forward=nothing, in_loop=nothing, model=None, **options):
     model = model or Stateful()
 
     def loss(model, batch):
@@ -46,7 +46,8 @@ def warned_of(in_forward=nothing, in_loop=nothing, model=None):
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", wavelet.TrainingWarning)
-        with wavelet.Wavelet(model, torch.optim.SGD(model.parameters(), 0.1), loss, update="neighbour") as engine:
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with wavelet.Wavelet(model, optimizer, loss, update="neighbour", **options) as engine:
             for step in range(NUM_STEPS):
                 engine.step(torch.ones(8, 4))
                 in_loop(model, step)
@@ -114,6 +115,12 @@ def test_what_one_late_forward_changes(change, name):
 @pytest.mark.parametrize("when", [3, LATE])
 def test_what_the_loop_changes(change, name, when):
     assert warned_of(in_loop=lambda model, step: step == when and change(model, step)) == [name]
+
+
+@pytest.mark.filterwarnings("ignore::wavelet.ScheduleWarning")
+@pytest.mark.parametrize("change", [write_tensor, replace_tensor])
+def test_a_tensor_that_no_plain_forward_can_show_to_be_state(change):
+    assert warned_of(change, microbatches=2) == ["model.weights"]
 
 
 def test_an_iterator():

@@ -17,6 +17,10 @@ _WHAT_OVERLAPS = {
     "backward": "each forward runs beside another wave's backward",
     "exchange": "one wave computes while another exchanges and updates",
 }
+_UPDATE_WAITS = (
+    "one wave computes while another exchanges, whose update waits for that batch because it runs a hook or an "
+    "optimizer that is not torch's"
+)
 _NOTHING_TO_HIDE = "the waves take turns with all threads, since there is no other rank to wait for"
 
 
@@ -27,10 +31,13 @@ class PartSchedule(NamedTuple):
     is_computed: bool
 
 
-def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, is_serialized: bool) -> Schedule:
+def describe(
+    rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, is_serialized: bool, has_hooks: bool
+) -> Schedule:
     """Add to the schedule of a ``rule`` how the parts of the last batch have run.
 
-    ``is_serialized`` says that the backend makes each forward wait for all earlier collectives.
+    ``is_serialized`` says that the backend makes each forward wait for all earlier collectives, and ``has_hooks`` that
+    an update needs the `HookLock`.
     """
     if not parts:
         return rule
@@ -43,6 +50,8 @@ def describe(rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, 
         overlap, clause = "", IN_TURN
     elif overlap == "exchange" and not has_ranks:
         clause = _NOTHING_TO_HIDE
+    elif overlap == "exchange" and has_hooks:
+        clause = _UPDATE_WAITS
     findings = (finding for schedule in schedules for finding in schedule.reason.split("; "))
     return replace(
         rule,

@@ -6,7 +6,7 @@ the user's code reaches in them, as `Reach` finds it: containers, objects, array
 1. Something is reported if a replica's copy differs from the model's, and either has changed since the last look.
 2. The first look at a replica follows its first forward, so whatever that has set up is no change.
 3. A tensor that a forward has put in the place of another is a result or a cache. `hidden_state` refuses one that is
-   also read.
+   also read. Where no plain forward can show that, as with a given number of microbatches, rule 1 applies to it.
 4. An iterator is always reported.
 
 For example, ``self.queue.append(keys)`` in a forward is reported after the second forward of a replica, and
@@ -33,7 +33,7 @@ from wavelet.waves.checks.reach import Reach, own_attributes
 from wavelet.waves.module_tree import ModuleTree
 
 _MAX_DISTANCE = 64
-"""The forwards of a replica between two looks double up to this. A look takes a few milliseconds."""
+"""The forwards of a replica between two looks double up to this. A look at ResNet-50 takes about 20 ms."""
 
 
 class _Held(NamedTuple):
@@ -44,9 +44,15 @@ class _Held(NamedTuple):
 
 
 class PrivateState:
-    """Compares the replicas with the ``model`` from which they were just made, and whose ``attributes`` they follow."""
+    """Compares the replicas with the ``model`` from which they were just made, and whose ``attributes`` they follow.
 
-    def __init__(self, loss: Any, model: nn.Module, replicas: Sequence[Replica], attributes: Attributes) -> None:
+    ``refuses_state`` says whether `hidden_state` watches the first forwards.
+    """
+
+    def __init__(
+        self, loss: Any, model: nn.Module, replicas: Sequence[Replica], attributes: Attributes, *, refuses_state: bool
+    ) -> None:
+        self._refuses_state = refuses_state
         self._loss = loss
         self._model = model
         self._replicas = replicas
@@ -78,7 +84,7 @@ class PrivateState:
         for name, (holder, summary) in in_replica.items():
             if issubclass(type(holder), Iterator) and id(holder) not in shared:  # whose position cannot be read
                 self._report(name, "is an iterator", "so the waves get the same items")
-            is_result = type(holder) is Tensor and id(holder) not in self._first_tensors
+            is_result = self._refuses_state and type(holder) is Tensor and id(holder) not in self._first_tensors
             if id(holder) in shared or is_result or name not in of_model or summary == of_model[name]:
                 continue
             if summary != earlier_replica.get(name, summary):

@@ -37,7 +37,6 @@ from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.runner import Runner
 from wavelet.exchange import Alone
 from wavelet.waves.batch import cost
-from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.microbatches.split import TOO_SMALL
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
@@ -56,8 +55,7 @@ class ComputedPart(NamedTuple):
 def against_runners(options: Options, model: nn.Module, device: Device) -> str:
     """Return why all batches of an engine have the paper's schedule, or an empty string."""
     tuning = options.tuning
-    has_kernel = tuning.fast_dropout or any(tuning.is_on(kernel.option) for kernel in KERNELS)
-    if tuning.microbatches == 1 and not (tuning.skip or has_kernel):
+    if not tuning.has_fast_path:  # which it has wherever batches may be split
         return WHOLE_BY_OPTIONS
     if setting := needs_plain_forwards(options, model):
         return f"an asynchronous rule has no fast path with {setting}"

@@ -322,8 +322,13 @@ class ReplicaRuntime(Runtime):
         if count > 1:
             reason += " and a part of the batch"
         schedule = Schedule("asynchronous", count, self.waves, reason=reason)
-        has_ranks, is_serialized = self.exchange.num_ranks > 1, self._lifecycle.serializes_waves
-        return describe(schedule, self._forward.schedules, has_ranks=has_ranks, is_serialized=is_serialized)
+        return describe(
+            schedule,
+            self._forward.schedules,
+            has_ranks=self.exchange.num_ranks > 1,
+            is_serialized=self._lifecycle.serializes_waves,
+            has_hooks=self._rule.has_hooks(0),
+        )
 
     @property
     def runner(self) -> Runner | None:

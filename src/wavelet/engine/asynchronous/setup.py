@@ -91,7 +91,8 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     if options.tool.shares_attributes:
         runners.note_outside(model)
     else:
-        private_state = PrivateState(options.loss, model, replicas, user_state.attributes)
+        refuses_state = num_waves == 1 or not options.tuning.forces_microbatches
+        private_state = PrivateState(options.loss, model, replicas, user_state.attributes, refuses_state=refuses_state)
     forward = Forward(options, device, buffers, user_state, exchange, runners, weighs=make_rule.whole_rounds)
     return Machinery(
         device, exchange, rule, waves, forward, Memory(options.request, waves, rule, device), private_state

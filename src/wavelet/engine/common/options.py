@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 from torch import Tensor, nn
 
-from wavelet.engine.common.tool import Tool, ToolLoss, Words
+from wavelet.engine.common.tool import Tool, Words, tool_of
 from wavelet.engine.common.validation import check_count
 from wavelet.engine.optimizers import UpdateSettings
 from wavelet.exchange import Choice
+from wavelet.waves.kernels.registry import KERNELS
 
 if TYPE_CHECKING:
     from wavelet.waves.memory.request import Request
@@ -26,6 +27,7 @@ class Tuning:
 
     Args:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
+        changes_bits: the default of the kernels' switches, and the setting of those kernels that have none.
     """
 
     microbatches: int | Literal["auto"]
@@ -42,6 +44,7 @@ class Tuning:
     audit: int | Literal["auto"] | None = None
     fast_attention: bool = False
     fast_products: bool = False
+    changes_bits: bool = False
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -53,9 +56,14 @@ class Tuning:
         """Whether batches are split even where that does not pay."""
         return self.microbatches not in ("auto", 1)
 
+    @property
+    def has_fast_path(self) -> bool:
+        """Whether skipping or any kernel is switched on."""
+        return self.skip or self.fast_dropout or any(self.is_on(kernel.option) for kernel in KERNELS)
+
     def is_on(self, option: str | None) -> bool:
         """Return a switch of the fast path by its name, or for None the default that they all share."""
-        return self.skip or self.microbatches != 1 if option is None else bool(getattr(self, option))
+        return self.changes_bits if option is None else bool(getattr(self, option))
 
     @classmethod
     def of(
@@ -69,6 +77,7 @@ class Tuning:
         divide: bool,
         is_plain: bool,
         bounded: bool,
+        wants_fast_path: bool = False,
         skip: Any = None,
         fast_dropout: Any = None,
         chunk_loss: Any = True,
@@ -80,6 +89,8 @@ class Tuning:
     ) -> Tuning:
         """Check the arguments. With ``is_plain`` the defaults are those that keep the plain loop's bits.
 
+        ``wants_fast_path`` gives whole batches the defaults of those that may be split.
+
         Raises:
             ValueError: naming the first that makes no sense.
         """
@@ -90,23 +101,15 @@ class Tuning:
         if not divide and microbatches not in (None, "auto", 1):
             raise ValueError(f"divide=False keeps batches whole, but microbatches={microbatches}: leave one out.")
 
-        count: int | Literal["auto"]
-        if not divide:
-            count = 1
-        elif microbatches is not None:
-            count = microbatches
-        elif is_plain and not bounded:  # a budget may need microbatches even in one wave
-            count = 1
-        else:
-            count = "auto"
-        may_split = count != 1
+        count = number_of_microbatches(microbatches, divide=divide, is_plain=is_plain, bounded=bounded)
+        is_fast = count != 1 or wants_fast_path
 
         _check_switch("trim", trim)
         fused = _switch("fused", fused, default=not is_plain)
         _check_switch("all_threads", all_threads)
-        skip = _switch("skip", skip, default=trim and may_split)
+        skip = _switch("skip", skip, default=trim and is_fast)
         # Kernels round differently, so they are on by default only where the plain loop's bits are given up anyway.
-        changes_bits = skip or may_split
+        changes_bits = skip or is_fast
         channels_last = _switch("channels_last", channels_last, default=changes_bits or fast_convolutions is True)
         tuning = cls(
             microbatches=count,
@@ -123,10 +126,22 @@ class Tuning:
             audit=audit,
             fast_attention=_switch("fast_attention", fast_attention, default=changes_bits),
             fast_products=_switch("fast_products", fast_products, default=changes_bits),
+            changes_bits=changes_bits,
         )
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")
         return tuning
+
+
+def number_of_microbatches(
+    microbatches: int | Literal["auto"] | None, *, divide: bool, is_plain: bool, bounded: bool
+) -> int | Literal["auto"]:
+    """Return what the arguments of an engine ask for, where 1 also means the plain loop's bits."""
+    if not divide:
+        return 1
+    if microbatches is not None:
+        return microbatches
+    return 1 if is_plain and not bounded else "auto"  # a budget may need microbatches even in one wave
 
 
 def _switch(name: str, value: bool | None, *, default: bool) -> bool:
@@ -168,7 +183,7 @@ class Options:
     @property
     def tool(self) -> Tool:
         """The integration that has made the loss function, or the user's own loop."""
-        return self.loss.tool if type(self.loss) is ToolLoss else Tool()
+        return tool_of(self.loss)
 
     @property
     def words(self) -> Words:

@@ -34,10 +34,12 @@ class Tool:
 
     Attributes:
         shares_attributes: whether forwards use the plain attributes of the user's modules, and not a replica's copies.
+        wants_fast_path: whether batches have it by default, although the integration's options keep them whole.
     """
 
     words = Words()
     shares_attributes = False
+    wants_fast_path = False
 
     def unused_modules(self, replica: nn.Module) -> Collection[nn.Module]:
         """Return those modules of a replica in whose place the user's own run."""
@@ -60,6 +62,11 @@ class ToolLoss(WrappedLoss):
     """The loss function of an integration, with its ``tool``."""
 
     tool: Tool
+
+
+def tool_of(loss: Any) -> Tool:
+    """Return the integration that has made a loss function, or the user's own loop."""
+    return loss.tool if type(loss) is ToolLoss else Tool()
 
 
 def without_tool(loss: Any) -> Any:

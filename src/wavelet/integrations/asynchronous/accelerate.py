@@ -16,13 +16,15 @@ from torch import Tensor, nn
 
 from wavelet._utils._torch.optimizers import mark_stepped
 from wavelet.engine import Wavelet
-from wavelet.engine.common.options import LossFunction
+from wavelet.engine.common.options import LossFunction, number_of_microbatches
 from wavelet.engine.common.step import Step
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import refuse_asynchronous, replaced
+from wavelet.waves.checks.reach import Reach
 from wavelet.waves.checks.user_code import UserCode
+from wavelet.waves.module_tree import ModuleTree
 
 
 class AsynchronousLoop(Tool):
@@ -51,9 +53,15 @@ class AsynchronousLoop(Tool):
         refuse_asynchronous(options, optimizer.optimizer, {precision: precision not in ("no", "bf16")})
         accumulate = accelerator.gradient_accumulation_steps
         given = {"waves": 1 if accumulate % 2 else 2, "accumulate": accumulate, "divide": False, **options}
-        asks_for_plain = options.get("waves") == 1 or options.get("microbatches") == 1 or "divide" in options
-        if loss is not None and not asks_for_plain and options.get("trim", True):
-            given.setdefault("skip", True)  # which whole batches have only on request, and the kernels with it
+        asked = number_of_microbatches(
+            options.get("microbatches"),
+            divide=options.get("divide", True),
+            is_plain=options.get("waves") == 1,
+            bounded=False,
+        )
+        self._unwrapped = accelerator.unwrap_model(model)
+        self._reaches_model = loss is not None and _reaches(loss, model, self._unwrapped)
+        self.wants_fast_path = loss is not None and asked != 1
         self._users_loss = loss
         self._result: Any = None
         self._is_in_backward = False
@@ -61,7 +69,7 @@ class AsynchronousLoop(Tool):
         self._clip = given.get("clip_grad_norm")
         self._norm = math.nan  # in the last update that told it
         own_loss = ToolLoss(self._loss, partial(UserCode.of, loss), self)
-        self.engine = Wavelet(accelerator.unwrap_model(model), optimizer.optimizer, own_loss, **given)
+        self.engine = Wavelet(self._unwrapped, optimizer.optimizer, own_loss, **given)
         self._step: Any = None  # a batch between its forward and its backward
         self._is_left_out = False  # whether gradients were cleared since that forward
         self._num_open = 0  # batches since the last update
@@ -86,7 +94,8 @@ class AsynchronousLoop(Tool):
     @property
     def takes_batch(self) -> bool:
         """Whether `backward` may gain anything, and no forward of the loop awaits its own backward."""
-        return self._model.training and self._step is None and self.engine.runtime.options.tuning.skip
+        has_fast_path = self.engine.runtime.options.tuning.has_fast_path and not self._reaches_model
+        return has_fast_path and self._model.training and self._step is None
 
     def backward(self, batch: Any) -> Any:
         """Submit a batch to the waves, and return the result of the loss function."""
@@ -107,7 +116,11 @@ class AsynchronousLoop(Tool):
             )
 
     def against_extra_calls(self) -> str:
-        return "" if self._is_in_backward else "the fast path needs loss= and waves.backward(batch)"
+        if self._is_in_backward:
+            return ""
+        if self._reaches_model:
+            return "the fast path needs a loss that uses only the model that it is given, and not the loop's variable"
+        return "the fast path needs loss= and waves.backward(batch)"
 
     def end_part(self, loss: Tensor, outputs: Mapping[str, Any], microbatches: int) -> Mapping[str, Any]:
         if self._is_in_backward:
@@ -202,6 +215,13 @@ class AsynchronousLoop(Tool):
         if self._ended and (norm := self._ended[0].grad_norm) is not None:  # as of an epoch's last, with fewer batches
             self._norm = norm
         return torch.tensor(self._norm)
+
+
+def _reaches(loss: LossFunction, *models: nn.Module) -> bool:
+    """Whether the loss can use a part of the loop's model, which has no weights while a wave's batch is running."""
+    reach = Reach(loss, ModuleTree(nn.Module()))
+    parts = {id(part) for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())}
+    return any(id(value) in parts for _, value in reach.values)
 
 
 def _wrapped_like(model: nn.Module, replica: nn.Module) -> nn.Module:

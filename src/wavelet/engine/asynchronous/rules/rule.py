@@ -234,6 +234,10 @@ class UpdateRule(ABC):
         """The optimizer whose state belongs to the weights of ``wave``."""
         return self.optimizers[wave % len(self.optimizers)]
 
+    def has_hooks(self, wave: int) -> bool:
+        """Whether any code but torch's runs in an update of ``wave``."""
+        return self.after_update is not None or self.optimizer_of(wave).is_observed()
+
     def write(self, index: int, value: Tensor) -> None:
         """Write ``value`` into parameter ``index`` of every wave."""
         for wave in self.weights:
@@ -309,8 +313,7 @@ class UpdateRule(ABC):
                 parameter.grad = gradient
 
     def _calling_hooks(self, wave: int) -> AbstractContextManager[Any]:
-        has_hooks = self.after_update is not None or self.optimizer_of(wave).is_observed()
-        return self.hook_lock.held() if has_hooks else nullcontext()
+        return self.hook_lock.held() if self.has_hooks(wave) else nullcontext()
 
     def _take(self, wave: int) -> tuple[Gradients, Share]:
         """Take the gradient sum for the update of ``wave``, together with this rank's share of it."""

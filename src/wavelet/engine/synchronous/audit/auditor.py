@@ -346,7 +346,7 @@ class BatchAudit:
         if error.code is Code.RAISED and Feature.TOKENS in self._tried:
             return []  # the verdict on skipping remembers an error of the loss, as that on splitting does
         suspects = self._tried.difference(choice.parts())
-        needs_microbatches = choice.room is not None or self._context.tuning.microbatches not in ("auto", 1)
+        needs_microbatches = choice.room is not None or self._context.tuning.forces_microbatches
         if error.code is Code.RAISED or needs_microbatches:
             suspects = {feature for feature in suspects if feature.is_part_of_fast_path}
         return [error._replace(feature=feature, scope=Scope.UNTIL_RETRY) for feature in sorted(suspects)]

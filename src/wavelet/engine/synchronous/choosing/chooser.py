@@ -33,7 +33,6 @@ from wavelet.waves.batch.cost import elements_of
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.loss_state import iterator_reached_by
 from wavelet.waves.checks.module_changes import CALLS_DDP
-from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.microbatches import weighting
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split, SplitRequest
@@ -110,10 +109,9 @@ class Chooser:
         has_budget = options.request is not None
         # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
         may_fill_memory = tuning.microbatches == "auto" and not has_budget
-        has_kernel = any(tuning.is_on(kernel.option) for kernel in KERNELS)
-        has_only_fast_path = tuning.microbatches == 1 and (tuning.skip or tuning.fast_dropout or has_kernel)
+        has_only_fast_path = tuning.microbatches == 1 and tuning.has_fast_path
         self._may_join = may_fill_memory and self._is_cpu
-        self._takes_shortcuts = tuning.microbatches in ("auto", 1) and not has_budget
+        self._takes_shortcuts = not (tuning.forces_microbatches or has_budget)
         self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)
 
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
@@ -360,7 +358,7 @@ class Chooser:
             text, remedy = self._model.need_for_one_call
         else:
             return None
-        needs_calls = self._options.request is not None or self._options.tuning.microbatches not in ("auto", 1)
+        needs_calls = self._options.request is not None or self._options.tuning.forces_microbatches
         if needs_calls:
             consequence = "A budget or microbatches= needs several calls for a batch, and none of them can be undone"
         else:

@@ -211,7 +211,7 @@ class ShardedPeers(Peers):
 
     def _may_skip(self) -> bool:
         """Whether the options and the model allow skipping, which is the same on all ranks."""
-        stays_whole = self._context.tuning.microbatches in ("auto", 1) or self._runner.planner is not None
+        stays_whole = not self._context.tuning.forces_microbatches or self._runner.planner is not None
         if not stays_whole or self._runner.released is not None or self._model.wrappers:
             return False
         return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping(self._context)
