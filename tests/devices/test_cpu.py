@@ -6,6 +6,7 @@ import platform
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ import torch
 import wavelet
 from tests.support.models import batches, loss, mlp
 from tests.support.processes import completed
+from wavelet.devices import Cpu
 
 FAULTS = """
 import resource, threading, torch
@@ -60,6 +62,18 @@ def test_between_steps_the_caller_may_use_all_its_cores():
             engine.step(batch)
             seen.append(os.sched_getaffinity(0))
     assert seen == [before] * 5
+
+
+def test_a_wave_keeps_its_share_of_the_threads_while_the_caller_takes_all():
+    device = Cpu(torch.device("cpu"), 2)
+    device.enter()
+    try:
+        with ThreadPoolExecutor(1) as wave:
+            wave.submit(device.enter_wave, 0).result()
+            with device.with_all_threads():
+                assert (torch.get_num_threads(), wave.submit(torch.get_num_threads).result()) == (2, 1)
+    finally:
+        device.leave()
 
 
 WITHOUT_CUDA = """

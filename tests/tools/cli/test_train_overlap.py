@@ -73,3 +73,10 @@ def test_separate_streams_need_a_gpu(tmp_path, capsys):
     (tmp_path / "job.py").write_text(JOB)
     assert run(["train", f"{tmp_path}/job.py", "--streams", "separate"]) == 2
     assert "--streams separate is for a GPU" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("update", ["neighbour", "delayed"])
+def test_a_trace_waits_until_the_copy_of_an_asynchronous_run_has_its_plan(tmp_path, update):
+    train(tmp_path, "traced", "--update", update, "--waves", "2", "--trace", f"{tmp_path}/run.trace")
+    events = json.loads((tmp_path / "run.trace").read_text())["traceEvents"]
+    assert len({event["tid"] for event in events if event["ph"] == "X"}) >= 2, "both waves have run blocks"
