@@ -9,11 +9,12 @@ import wavelet
 from tests.exchange.ranks import run
 from tests.support import models
 from tests.support.logs import Log
-from tests.support.texts import Text, assert_close, classify, next_token, pooled, texts
+from tests.support.texts import Text, assert_close, classify, next_token, pooled, schedule_as_large, texts
 from wavelet.exchange.compression.gradients import Coarse
 from wavelet.waves.batch import cost
 
 RULES = ("predicted", "neighbour", "delayed")
+NO_FAST_PATH = dict.fromkeys(("skip", "fast_dropout", "channels_last", "fast_attention", "fast_products"), False)
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +41,6 @@ def train(loss, rank, reentrant=None, **options):
 
 
 def compare(loss=next_token, rank=0, microbatches=3, **options):
-
     wanted, whole_steps, whole, all_tokens = train(loss, rank, microbatches=1, **options)
     found, steps, schedule, tokens = train(loss, rank, microbatches=microbatches, **options)
     assert_close(found, wanted, 1e-6)
@@ -83,20 +83,25 @@ def test_trimming_can_be_turned_off():
     assert (schedule.microbatches, schedule.trimmed, tokens) == (6, False, 1)
 
 
+@pytest.mark.parametrize("options", [{}, NO_FAST_PATH], ids=["default", "no fast path"])
 @pytest.mark.parametrize("first", [0, 3])
-def test_a_loss_that_couples_samples_runs_whole_from_then_on(first):
+def test_a_loss_that_couples_samples_runs_whole_from_then_on(first, options):
     def coupled(model, batch):
         return classify(model, batch) + (pooled(model, batch).var(0).mean() if step >= first else 0)
 
+    if options:  # a batch that is checked gets all threads, and another number of them rounds differently
+        torch.set_num_threads(1)
     found = []
     for microbatches in (1, "auto"):
-        with make(model := Text(depth=1), coupled, update="neighbour", microbatches=microbatches) as engine:
+        model = Text(depth=1)
+        with make(model, coupled, update="neighbour", microbatches=microbatches, **options) as engine:
             for step in range(5):
                 engine.step(texts(step))
                 assert (engine.schedule.microbatches > 1) == (microbatches != 1 and step < first)
         found.append(models.trained_weights(model))
     assert "statistics of the whole batch" in engine.schedule.reason
-    assert_close(*found, 1e-6)
+    assert (engine.schedule.computed < 1) == (not options)
+    assert_close(*found, 0 if options and not first else 1e-6)
 
 
 def test_a_number_splits_batch_norm_with_a_warning():
@@ -107,17 +112,23 @@ def test_a_number_splits_batch_norm_with_a_warning():
         assert engine.schedule.microbatches == count and "BatchNorm" in engine.schedule.reason
 
 
-def resume(rank, size, update, folder):
+def resume(rank, size, update, folder, is_default):
+    if size > 1 and is_default:
+        schedule_as_large()
+    options = {} if is_default else {"skip": False, "audit": None}
     found, checks = [], []
     for start in (0, 3):
         with (
-            make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3, skip=False, audit=None) as engine,
+            make(model := Text(depth=1, dropout=0.2), update=update, microbatches=3, **options) as engine,
             wavelet.Checkpoints(folder) as checkpoints,
         ):
             if start:
                 checkpoints.load(engine=engine)
             for step in range(start, 6):
                 engine.step(texts(10 * step + rank, 12 + 2 * rank))
+                assert (engine.schedule.computed < 1) == is_default
+                if step == start and is_default:
+                    assert engine.schedule.audit.batch == start
                 if step == 2:
                     checkpoints.save(3, engine=engine)
                     checks.append(engine.runtime.num_checks)
@@ -126,17 +137,23 @@ def resume(rank, size, update, folder):
         found.append(models.trained_weights(model))
     models.assert_same(*found)
     until_saved, in_all, resumed = checks
-    assert until_saved and resumed == in_all - until_saved
+    first_audit = 1 if is_default else 0  # which each resumed run has
+    assert until_saved and resumed == in_all - until_saved + first_audit
 
 
+with_and_without_defaults = pytest.mark.parametrize("is_default", [True, False], ids=["default", "only trimming"])
+
+
+@with_and_without_defaults
 @pytest.mark.parametrize("update", RULES)
-def test_resuming_is_bitwise(update, tmp_path):
-    resume(0, 1, update, tmp_path)
+def test_resuming_is_bitwise(update, is_default, tmp_path):
+    resume(0, 1, update, tmp_path, is_default)
 
 
 @pytest.mark.distributed
-def test_each_rank_resumes_with_its_own_checks(tmp_path):
-    run(resume, 2, "neighbour", tmp_path)
+@with_and_without_defaults
+def test_each_rank_resumes_with_its_own_checks(is_default, tmp_path):
+    run(resume, 2, "neighbour", tmp_path, is_default)
 
 
 @pytest.mark.parametrize("options", [{"budget": "2x"}, {"compile": True}])
