@@ -1,5 +1,8 @@
 """Through each tool, an asynchronous rule skips padding, and trains and logs as it does without the fast path."""
 
+import math
+import os
+
 import lightning
 import pytest
 import torch
@@ -24,7 +27,7 @@ from tests.exchange.ranks import command
 from tests.support.models import trained_weights
 from tests.support.texts import WORDS, Text, assert_close, classify, pooled, schedule_as_large, texts
 from wavelet.integrations.accelerate import Waves
-from wavelet.integrations.lightning import WaveletStrategy
+from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
 from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
 
 from . import test_user_state as stateful
@@ -66,7 +69,11 @@ class Module(lightning.LightningModule):
 
 def through_lightning(model, loss, batches, folder, kind=Module, **options):
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    trainer = lightning.Trainer(accelerator="cpu", strategy=WaveletStrategy(**options), max_epochs=1, **quiet)
+    devices = int(os.environ.get("WORLD_SIZE", "1"))
+    strategy = (WaveletStrategy if devices == 1 else WaveletDDPStrategy)(**options)
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=devices, strategy=strategy, max_epochs=1, use_distributed_sampler=False, **quiet
+    )
     trainer.fit(kind(model, loss), DataLoader(batches, batch_size=None))
     return [{name: value.item() for name, value in trainer.callback_metrics.items()}], trainer.strategy.last_schedule
 
@@ -147,11 +154,64 @@ def test_a_lightning_module_keeps_its_metric_and_its_list(tmp_path):
     assert_skip([schedule])
 
 
-@pytest.mark.parametrize("train", [through_trainer, through_lightning])
-def test_choosing_the_number_of_waves_logs_nothing(train, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("has_own_tensor", "num_plain"), [(False, 0), (True, 4)])
+def test_the_state_of_a_metric_does_not_delay_the_fast_path(has_own_tensor, num_plain, tmp_path):
+    """Lightning's waves all update the module's own metric. Any other tensor in a plain attribute is watched first."""
+    schedules = []
+
+    class Measures(Module):
+        def __init__(self, model, loss):
+            super().__init__(model, loss)
+            self.accuracy = MulticlassAccuracy(WORDS, average="micro")
+            self.table = torch.ones(2) if has_own_tensor else None
+
+        def training_step(self, batch, index):
+            scores = pooled(self.model, batch)
+            self.accuracy(scores, batch["classes"])
+            return F.cross_entropy(scores, batch["classes"])
+
+        def on_train_batch_end(self, *_):
+            schedules.append(self.trainer.strategy.engine.schedule)
+
+    model = Text(depth=1)
+    through_lightning(model, None, batches_of(0), tmp_path, Measures, update="neighbour")
+    assert [each.overlap for each in schedules] == ["backward"] * num_plain + ["exchange"] * (NUM_BATCHES - num_plain)
+    assert_skip(schedules[num_plain:])
+    wanted = serial(Text(depth=1), classify, [batches_of(0)], "neighbour")
+    assert_same_updates(Text(depth=1), trained_weights(model), wanted)
+
+
+@pytest.mark.parametrize("options", [{}, {"microbatches": 1, "skip": True}], ids=["split", "whole"])
+@pytest.mark.parametrize("update", ["neighbour", "delayed"])
+def test_what_a_loss_logs_arrives_once_for_each_batch(update, options, tmp_path):
+    logs, schedule = through_trainer(Text(depth=1), classify, batches_of(0), tmp_path, update=update, **options)
+    assert_skip([schedule])
+    assert (schedule.microbatches == 1) == bool(options)
+    losses, twice = ([entry[name] for entry in logs if name in entry] for name in ("loss", "twice"))
+    assert len(losses) == NUM_BATCHES
+    assert twice == pytest.approx([2 * loss for loss in losses], rel=1e-4)
+
+
+NEVER_TIMED = pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="Accelerate reads the optimizer's state first, which fixes two waves"
+)
+
+
+@pytest.mark.parametrize(
+    ("train", "needed_gain", "waves"),
+    [
+        pytest.param(through_trainer, math.inf, 1, marks=NEVER_TIMED),
+        (through_trainer, 0, 2),
+        (through_lightning, math.inf, 1),
+        (through_lightning, 0, 2),
+    ],
+)
+def test_choosing_the_number_of_waves_logs_nothing(train, needed_gain, waves, tmp_path, monkeypatch):
+    monkeypatch.setattr("wavelet.engine.autotune.WORTH_A_WAVE", needed_gain)  # so that no timing decides
     monkeypatch.setattr("wavelet.engine.autotune.ROUNDS", 1)
     logs, schedule = train(Text(depth=1), classify, batches_of(0), tmp_path, update="delayed", waves="auto")
-    wanted, _ = train(Text(depth=1), classify, batches_of(0), tmp_path, update="delayed", waves=schedule.waves)
+    wanted, _ = train(Text(depth=1), classify, batches_of(0), tmp_path, update="delayed", waves=waves)
+    assert schedule.waves == waves
     assert_same_logs(wanted, logs)
 
 
@@ -194,16 +254,16 @@ def test_trl(update, tmp_path, monkeypatch):
     compare_sft(tmp_path, update)
 
 
+def without_unused():
+    model = Text(depth=1)
+    del model.unused
+    return model
+
+
 def on_ranks(folder):
     schedule_as_large()
     send_predictions_exactly()
     rank = Accelerator(cpu=True).process_index
-
-    def without_unused():
-        model = Text(depth=1)
-        del model.unused
-        return model
-
     for train, update in (
         (through_accelerate, "delayed"),
         (through_trainer, "neighbour"),
@@ -215,3 +275,16 @@ def on_ranks(folder):
 @pytest.mark.distributed
 def test_two_ranks(tmp_path):
     command(tmp_path, function=on_ranks)
+
+
+def lightning_on_ranks(folder):
+    schedule_as_large()
+    send_predictions_exactly()
+    rank, batches = int(os.environ["RANK"]), [batches_of(0), batches_of(1)]
+    for update in RULES:
+        assert_skip([compare(through_lightning, without_unused, classify, batches, rank, update, folder)])
+
+
+@pytest.mark.distributed
+def test_two_ranks_under_lightning(tmp_path):
+    command(tmp_path, function=lightning_on_ranks)

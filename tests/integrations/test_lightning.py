@@ -18,6 +18,7 @@ from torchmetrics.classification import MulticlassAccuracy
 import wavelet
 from tests.exchange.ranks import command
 from tests.support import models
+from tests.support.texts import assert_close
 from tests.waves.skipping.test_features import real_positions, series
 from wavelet.integrations import pytorch_lightning as other_name
 from wavelet.integrations.lightning import WaveletDDPStrategy, WaveletStrategy
@@ -122,17 +123,43 @@ def test_after_an_exception_the_model_has_all_updates(tmp_path):
     models.assert_same(*found)
 
 
-def test_weights_are_bitwise_those_of_the_engine_with_the_same_batches(tmp_path):
-    module, options = Classifier(), {**PREDICTED, "microbatches": 1}  # only the loss below could be split further
-    fitted(tmp_path, WaveletStrategy(**options), module, max_epochs=1)
+class OnlyLogs(Classifier):
+    """It has neither a list nor a metric, so its batches run as those of a loss function do."""
+
+    def __init__(self):
+        super().__init__()
+        del self.accuracy, self.outputs
+
+    def training_step(self, batch, batch_idx):
+        loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+        self.log("loss", loss)
+        return loss
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "engines_options", "overlap"),
+    [
+        (Classifier, {"microbatches": 1}, {"microbatches": 1}, "backward"),
+        (Classifier, {}, {"microbatches": 1}, "backward"),  # its list keeps each wave's part whole
+        (OnlyLogs, {}, {}, "exchange"),
+    ],
+    ids=["whole", "default with a list", "default"],
+)
+def test_weights_are_bitwise_those_of_the_engine_with_the_same_batches(
+    tmp_path, kind, options, engines_options, overlap
+):
+    module, strategy = kind(), WaveletStrategy(**PREDICTED, **options)
+    fitted(tmp_path, strategy, module, max_epochs=1)
 
     def loss(net, batch):
         return nn.functional.cross_entropy(net.net(batch[0]), batch[1])
 
-    other = Classifier()
-    with wavelet.Wavelet(other, torch.optim.AdamW(other.parameters(), lr=0.01), loss, **options) as engine:
+    other = kind()
+    optimizer = torch.optim.AdamW(other.parameters(), lr=0.01)
+    with wavelet.Wavelet(other, optimizer, loss, **PREDICTED, **engines_options) as engine:
         for batch in loader():
             engine.step(batch)
+    assert strategy.last_schedule.overlap == engine.schedule.overlap == overlap
     models.assert_same(models.trained_weights(module), models.trained_weights(other))
 
 
@@ -217,9 +244,13 @@ def test_activation_checkpointing_changes_nothing(tmp_path, checkpointing):
 
 
 @splits_batch_norm
-def test_a_budget_is_kept_and_changes_nothing(tmp_path):
+@pytest.mark.parametrize("unbounded", [{"microbatches": 1}, {"fast_dropout": False}], ids=str)
+def test_a_budget_is_kept_and_changes_nothing(tmp_path, unbounded):
+    """Of all that the default options do, this module gets only the faster dropout, which draws other masks."""
+    if "microbatches" not in unbounded:  # a batch that is checked gets all threads, which round differently
+        torch.set_num_threads(1)
     found = []
-    for options in ({"microbatches": 1}, {"budget": "1x"}):  # both have the paper's schedule
+    for options in (unbounded, {"budget": "1x"}):  # both have the paper's schedule
         seed_everything(0, verbose=False)
         module, strategy = Deep(), WaveletStrategy(**PREDICTED, **options)
         plans = []
@@ -232,6 +263,21 @@ def test_a_budget_is_kept_and_changes_nothing(tmp_path):
         found.append(models.trained_weights(module))
     assert plans[-1].peak_step_bytes <= plans[-1].one_wave_step_bytes
     models.assert_same(*found)
+
+
+def test_a_budget_changes_only_the_rounding_of_the_default_options(tmp_path):
+    class WithSGD(OnlyLogs):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.5)
+
+    moves, overlaps = [], []
+    for options in ({}, {"budget": "1x"}):
+        module, strategy = WithSGD(), WaveletStrategy(**PREDICTED, **options)
+        fitted(tmp_path, strategy, module)
+        moves.append([weights_of(module) - weights_of(WithSGD())])
+        overlaps.append(strategy.last_schedule.overlap)
+    assert overlaps == ["exchange", "backward"]
+    assert_close(*moves, 1e-5)
 
 
 class SharesSettings(Classifier):

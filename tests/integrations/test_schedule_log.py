@@ -56,6 +56,26 @@ def test_one_line_for_a_run_whose_schedule_stays(train, options, tmp_path, capsy
     assert (schedule.name == "asynchronous") == bool(options)
 
 
+@pytest.mark.parametrize("train", [with_trainer, with_accelerate])
+def test_one_line_for_an_asynchronous_rule_with_the_default_options(train, tmp_path, capsys):
+    schedule = train(tmp_path, PREDICTED)
+    (line,) = lines(capsys)
+    assert str(schedule).partition("(")[2] in line
+    assert schedule.name == "asynchronous"
+    assert (schedule.computed < 1) == (train is with_trainer)
+
+
+def test_a_module_that_loses_the_fast_path_gets_no_more_lines_once_its_schedule_stays(tmp_path, capsys):
+    """Its first batch shows that it keeps a list, and the later ones have the paper's schedule."""
+    made = fitted(tmp_path, WaveletStrategy(**PREDICTED), Classifier(), max_epochs=5)
+    assert made.global_step > NUM_BATCHES_TO_REPEAT + 1
+    *of_first_batch, last = lines(capsys)
+    assert last == f"Wavelet: {made.strategy.last_schedule}"
+    assert made.strategy.last_schedule.overlap == "backward"
+    assert len(of_first_batch) <= 1
+    assert last not in of_first_batch
+
+
 def test_shares_errors_and_audits_are_no_change(capsys):
     log, audited = ScheduleLog(), replace(SPLIT, audit=Audit(8, 1e-7))
     for schedule in (SPLIT, replace(SPLIT, computed=0.4), replace(SPLIT, reason="it differs by 0.002"), audited):
