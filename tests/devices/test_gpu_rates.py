@@ -70,3 +70,4 @@ def test_a_t4_skips_in_bfloat16_as_in_float32():
     with as_gpu(7, 5, 4), wavelet.Wavelet(model, None, loss, autocast=torch.bfloat16) as engine:
         engine.backward(batch_of("bert", 0, 32))
     assert "predicted to gain nothing" not in engine.schedule.reason, engine.schedule
+    assert engine.schedule.computed < 1, engine.schedule

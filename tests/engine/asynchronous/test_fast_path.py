@@ -248,13 +248,14 @@ def test_a_hook_of_an_update_never_runs_beside_a_call_that_may_be_undone():
         return engine.runtime.machinery.rule.hook_lock.is_held_here
 
     def loss(model, batch):
-        seen.append(is_exclusive())
+        in_loss.append(is_exclusive())
         return classify(model, batch)
 
-    seen = Log()
-    with make(Text(depth=1), loss, update="delayed", after_update=lambda _: seen.append(is_exclusive())) as engine:
+    in_loss, in_hook = Log(), Log()
+    with make(Text(depth=1), loss, update="delayed", after_update=lambda _: in_hook.append(is_exclusive())) as engine:
         engine.step(texts())
-    assert set(seen) == {True}
+    assert_skip([engine.schedule])
+    assert set(in_loss) == set(in_hook) == {True}
 
 
 @pytest.mark.parametrize(("options", "is_fused"), [({}, True), ({"fused": False}, None), ({"microbatches": 1}, None)])
@@ -266,6 +267,7 @@ def test_a_large_model_gets_the_fused_step(monkeypatch, options, is_fused):
     optimizer.register_step_pre_hook(lambda stepped, *_: seen.append(stepped.param_groups[0]["fused"]))
     with wavelet.Wavelet(model, optimizer, classify, update="neighbour", **options) as engine:
         engine.step_many(batches)
+    assert engine.schedule.overlap == ("backward" if "microbatches" in options else "exchange")
     assert set(seen) == {is_fused}
     assert optimizer.param_groups[0]["fused"] is None
     assert_same_updates(Text(depth=1), models.trained_weights(model), wanted)

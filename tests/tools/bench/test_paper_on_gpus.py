@@ -91,6 +91,7 @@ def test_the_rows_that_a_gpu_leaves_out_would_run_the_same_schedule():
     with mock.patch.object(data_parallel, "SAME_ON_GPU", {}):
         measured = data_parallel.compare(MINIATURE, MINIATURE.on_cpu, CUDA, 1)
     assert list(rows) == list(measured)
+    assert data_parallel.SAME_ON_GPU
     for name, original in data_parallel.SAME_ON_GPU.items():
         assert rows[name]["same_as"] == original
         assert rows[name]["schedule"] == measured[name]["schedule"].partition(":")[0]  # without its reason

@@ -46,4 +46,5 @@ def test_recomputed_alpha_dropout_passes_the_audit(is_reentrant):
     with wavelet.Wavelet(Text(), None, loss) as engine:
         engine.backward(texts(size=32))
     assert "skipping" in path_of(engine.schedule), engine.schedule
+    assert engine.schedule.audit.batch == 0
     assert "audit" not in str(engine.schedule)
