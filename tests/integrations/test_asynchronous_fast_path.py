@@ -192,15 +192,10 @@ def test_what_a_loss_logs_arrives_once_for_each_batch(update, options, tmp_path)
     assert twice == pytest.approx([2 * loss for loss in losses], rel=1e-4)
 
 
-NEVER_TIMED = pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="Accelerate reads the optimizer's state first, which fixes two waves"
-)
-
-
 @pytest.mark.parametrize(
     ("train", "needed_gain", "waves"),
     [
-        pytest.param(through_trainer, math.inf, 1, marks=NEVER_TIMED),
+        (through_trainer, math.inf, 1),
         (through_trainer, 0, 2),
         (through_lightning, math.inf, 1),
         (through_lightning, 0, 2),

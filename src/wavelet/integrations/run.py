@@ -68,6 +68,8 @@ class Run:
     def _add_state(self, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any] | None:
         if optimizer is not self.optimizer or self._is_saving:  # the replicas' optimizers have the same hooks
             return None
+        if not self.engine.waves:  # Accelerate asks before the first batch, by which ``waves="auto"`` decides
+            return None
         own = self._live_state()
         if not own["num_batches"]:
             return None

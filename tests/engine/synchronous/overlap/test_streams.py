@@ -15,6 +15,7 @@ from tests.emulated_cuda.worker import on_cuda
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
 from wavelet.devices.cuda import TwoStreams
+from wavelet.engine.synchronous.audit import runs
 from wavelet.engine.synchronous.overlap import overlapper
 from wavelet.tools.bench.paper import measuring
 from wavelet.waves.checks.probe import TOLERANCE_IN_16_BITS
@@ -158,10 +159,15 @@ def test_an_audit_neither_copies_nor_refuses_what_is_recorded_for_a_stream():
         return (model(batch) * model.gains.expand_as(batch)).square().mean()
 
     before = torch.cuda.memory_allocated()
-    with wavelet.Wavelet(model, None, loss, streams="separate") as engine, gpu.counting() as counts:
+    with (
+        wavelet.Wavelet(model, None, loss, streams="separate") as engine,
+        gpu.counting() as counts,
+        mock.patch.object(runs, "Sandbox", wraps=runs.Sandbox) as audit,
+    ):
         for _ in range(2):
             engine.backward_many([torch.randn(8, 512) for _ in range(4)])
     assert engine.schedule.batches == 4
+    assert audit.called
     assert counts.peak - before < 0.5 * sum(weight.nbytes for weight in frozen.parameters())
 
 
