@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from accelerate import Accelerator
 from torch.nn import functional as F
 
 from tests.engine.asynchronous.test_fast_path import (
@@ -10,11 +11,13 @@ from tests.engine.asynchronous.test_fast_path import (
     convolutional,
     images,
     serial,
+    sgd,
 )
 from tests.support.models import assert_same, trained_weights
 from tests.support.texts import Text, classify
+from wavelet.integrations.accelerate import Waves
 
-from .test_asynchronous_fast_path import batches_of, through_accelerate
+from .test_asynchronous_fast_path import batches_of, through_accelerate, through_trainer
 
 pytestmark = pytest.mark.usefixtures("large_models")
 
@@ -53,3 +56,22 @@ def test_the_image_kernels_do_not_depend_on_skipping(options, tmp_path):
 def test_the_options_for_the_plain_loops_bits_keep_their_meaning(options, tmp_path):
     _, schedule = through_accelerate(Text(depth=1), classify, batches_of(0), tmp_path, update="delayed", **options)
     assert (schedule.computed, schedule.rewritten) == (1, ())
+
+
+@pytest.mark.filterwarnings("error:.*lr_scheduler.step")
+@pytest.mark.parametrize("update", ["synchronous", "delayed"])
+def test_a_scheduler_of_the_prepared_optimizer_does_not_warn(update):
+    accelerator, model = Accelerator(cpu=True), Text(depth=1)
+    model, optimizer = accelerator.prepare(model, sgd(model.parameters()))
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    with Waves(accelerator, model, optimizer, loss=classify, update=update) as waves:
+        waves.backward(batches_of(0)[0])
+        optimizer.step()
+        scheduler.step()
+    assert scheduler.get_last_lr() == [0.05]
+
+
+@pytest.mark.filterwarnings("error:.*lr_scheduler.step")
+def test_the_trainers_scheduler_does_not_warn(tmp_path):
+    _, schedule = through_trainer(Text(depth=1), classify, batches_of(0)[:2], tmp_path, update="delayed")
+    assert schedule.name == "asynchronous"

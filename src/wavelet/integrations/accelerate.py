@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from wavelet._utils._torch.optimizers import as_step_of
 from wavelet._utils._torch.wrappers import JOIN, broadcast_buffers_if_due, only_ddp_can
 from wavelet.devices.allocator import MemoryReuse
 from wavelet.engine import Wavelet
@@ -197,7 +198,7 @@ class Waves:
         if self._loss is None:
             self._watch_forwards(model, stack)
         stack.enter_context(replaced(self._accelerator, "backward", self._backward))
-        stack.enter_context(replaced(self._optimizer, "step", self._step))
+        stack.enter_context(replaced(self._optimizer, "step", as_step_of(self._optimizer, self._step)))
         return self._gradient.engine
 
     def _forward(self, through_ddp: Any, /, *args: Any, **kwargs: Any) -> Any:

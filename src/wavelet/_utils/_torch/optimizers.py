@@ -76,6 +76,17 @@ def mark_stepped(optimizer: Any) -> None:
     optimizer._opt_called = True
 
 
+def as_step_of(optimizer: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that can replace ``optimizer.step``, without a scheduler's warning that it was overridden."""
+
+    def step(*args: Any, **kwargs: Any) -> Any:
+        mark_stepped(optimizer)
+        return function(*args, **kwargs)
+
+    vars(step)["_wrapped_by_lr_sched"] = True
+    return step
+
+
 def scaler_marks(scaler: Any) -> tuple[Any, ...]:
     """Return what differs whenever a GradScaler's state does, without reading its tensors."""
     tensors = [each for each in (scaler._scale, scaler._growth_tracker) if each is not None]

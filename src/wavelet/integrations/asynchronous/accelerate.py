@@ -14,7 +14,7 @@ from accelerate import Accelerator
 from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
-from wavelet._utils._torch.optimizers import mark_stepped
+from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
 from wavelet.engine import Wavelet
 from wavelet.engine.common.options import LossFunction, number_of_microbatches
 from wavelet.engine.common.step import Step
@@ -85,7 +85,7 @@ class AsynchronousLoop(Tool):
                 "clip_grad_value_",
                 lambda *_, **__: refuse_asynchronous(options, None, {"clipping by value": True}),
             ),
-            replaced(optimizer, "step", self._follow),
+            replaced(optimizer, "step", as_step_of(optimizer, self._follow)),
             replaced(optimizer, "zero_grad", self._zero_grad),
         ):
             stack.enter_context(each)

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from transformers import TrainerCallback
 
-from wavelet._utils._torch.optimizers import mark_stepped
+from wavelet._utils._torch.optimizers import as_step_of, mark_stepped
 from wavelet.engine import Wavelet
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
@@ -77,7 +77,8 @@ class AsynchronousTrainerSteps(Tool):
         """Submit a batch to the waves, and return what it adds to the logged loss."""
         trainer = self._trainer
         if not self._has_begun:  # by now Accelerate has wrapped the optimizer
-            self._stack.enter_context(replaced(trainer.optimizer, "step", partial(mark_stepped, self._optimizer)))
+            no_step = as_step_of(trainer.optimizer, partial(mark_stepped, self._optimizer))
+            self._stack.enter_context(replaced(trainer.optimizer, "step", no_step))
             self._has_begun = True
         window, whole = trainer.current_gradient_accumulation_steps, trainer.args.gradient_accumulation_steps
         num_items, self._counts = trainer._num_items(inputs), num_items_in_batch is not None
