@@ -107,7 +107,7 @@ SECTIONS = {
         for model in ("resnet-50", "minilm")
     },
     **{
-        f"two_hosts-{model}": f"{_TWO_HOSTS} --rounds 3 --models {model}"
+        f"two_hosts-{model}": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2 --models {model}"
         for model in ("resnet-101", "vgg-16", "vgg-19-bn", "bert")
     },
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",

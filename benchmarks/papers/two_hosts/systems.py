@@ -17,6 +17,8 @@ from wavelet.tools.bench.scripts import gather
 
 NUM_WAVES = 2
 """The paper's tick and tock."""
+NUM_FILLING = NUM_WAVES + 1
+"""The last of these batches is the first that waits for an exchange, as each one of a long run does."""
 BUCKETS_MB = (5.0, 25.0)
 """A size that starts sending early, and torch's default."""
 MAX_TRIES = 4
@@ -93,7 +95,7 @@ class System:
 
     def _time(self, batches: Sequence[Any]) -> dict[str, Any]:
         # The same batches are in flight when the clock starts and when it stops.
-        filling = batches[-NUM_WAVES:] if self.is_asynchronous else []
+        filling = [*batches, *batches][-NUM_FILLING:] if self.is_asynchronous else []
         dist.barrier()
         sent_before = link_sent_bytes(INTERFACE)
         for batch in filling:
