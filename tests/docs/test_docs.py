@@ -1,5 +1,6 @@
 """The documentation is true: examples run, marked code blocks run, and links lead somewhere."""
 
+import importlib.util
 import itertools
 import json
 import re
@@ -22,6 +23,12 @@ JOBS_PAGE = (ROOT / "docs" / "jobs.md").read_text(encoding="utf-8")
 
 # Hidden code in a comment of its own, or a block under a comment.
 RUNS = re.compile(r"^<!-- runs\n(.*?)^-->$|^<!-- runs -->\n```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+# What those blocks print, or a part of that.
+PRINTS = re.compile(r"^<!-- prints -->\n```text\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+# The figures that may differ with the processor or the version of a library.
+VARYING = re.compile(r"[\d.]+(?=%| MiB| microbatches)")
+# These cannot be installed beside the oldest transformers, with which `make lowest-versions` runs.
+OPTIONAL_PACKAGES = {"trainers.md": ("trl", "sentence_transformers")}
 
 
 def name(path):
@@ -55,17 +62,33 @@ def code_of(page):
     return script
 
 
+def assert_shows(page, output):
+    """Each marked output of a page is whole lines of ``output``, in order. The page may wrap a long line."""
+    rest = VARYING.sub("N", output)
+    for block in PRINTS.findall(page.read_text(encoding="utf-8")):
+        words = map(re.escape, VARYING.sub("N", block).split())
+        match = re.search("^" + r"\s+".join(words) + "$", rest, re.MULTILINE)
+        assert match, f"{name(page)} shows\n{block}but its code prints\n{output}"
+        rest = rest[match.end() :]
+
+
 @pytest.mark.parametrize("page", [page for page in PAGES if code_of(page)], ids=name)
-def test_marked_blocks_run(page, tmp_path):
+def test_marked_blocks_run(page, tmp_path, monkeypatch):
+    for package in OPTIONAL_PACKAGES.get(page.name, ()):
+        if importlib.util.find_spec(package) is None:
+            pytest.skip(f"{package} is not installed")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")  # TRL's trainers would report their use
     script = tmp_path / f"{page.stem}.py"
     script.write_text(code_of(page), encoding="utf-8")
-    run_script(tmp_path, script)
+    assert_shows(page, run_script(tmp_path, script))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
 def test_no_mark_is_misspelled(page):
     text = page.read_text(encoding="utf-8")
     assert len(RUNS.findall(text)) == len(re.findall(r"^<!-- ?runs?\b", text, re.MULTILINE))
+    assert len(PRINTS.findall(text)) == len(re.findall(r"^<!-- ?prints?\b", text, re.MULTILINE))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
