@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import re
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -80,3 +81,95 @@ def test_the_image_script_prints_what_its_page_shows(tmp_path):
     script = tmp_path / "images.py"
     script.write_text(code_of(page), encoding="utf-8")
     assert f"```text\n{run_script(tmp_path, script)}```" in page.read_text(encoding="utf-8")
+
+
+def square_loss(model, batch):
+    return model(batch).square().mean()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_split"),
+    [
+        ({}, False),
+        ({"budget": "64GiB"}, True),
+        ({"budget": "2x"}, True),
+        ({"budget": "2x", "accumulate": 2}, False),
+        ({"budget": "64GiB", "microbatches": 1}, False),
+    ],
+    ids=str,
+)
+def test_a_generous_budget_splits_a_batch_that_would_fit(options, is_split):
+    model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 3))
+    with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), square_loss, **options) as engine:
+        engine.step(torch.randn(16, 8))
+    assert (engine.schedule.microbatches > 1) == is_split, engine.schedule
+
+
+@pytest.mark.parametrize("budget", [None, "64GiB"])
+def test_a_generous_budget_turns_the_image_kernels_off(budget, large_models):
+    torch.manual_seed(0)
+    blocks = [nn.Sequential(nn.Conv2d(32, 32, 3, padding=1), nn.BatchNorm2d(32), nn.ReLU()) for _ in range(3)]
+    with wavelet.Wavelet(nn.Sequential(*blocks), None, square_loss, budget=budget) as engine:
+        engine.backward(torch.randn(4, 32, 16, 16))
+    assert ("channels-last" in engine.schedule.rewritten) == (budget is None), engine.schedule
+
+
+SIDE_EFFECTS_SCRIPT = """
+import logging, queue, sys, weakref
+import numpy, torch
+
+class Stats:
+    pass
+
+class Handler(logging.Handler):
+    def emit(self, record):
+        calls.append(1)
+
+stats, calls, results = Stats(), [], queue.Queue()
+stats.calls, stats.train_losses = 0, []
+reference, stage, name = weakref.ref(stats), "train", "train_losses"
+model = torch.nn.Linear(8, 3)
+torch.nn.init.zeros_(model.bias)
+{setup}
+
+def loss(model, batch):
+    {line}
+    return model(batch).square().mean()
+"""
+HOOK = "model.register_forward_hook(lambda *_: calls.append(1))"
+HANDLER = 'logging.getLogger("training").addHandler(Handler())'
+IMPORT = "import counters; counters.calls += 1"
+
+
+@pytest.mark.parametrize(
+    ("setup", "line", "count", "outcome"),
+    [
+        ("", "stats.calls += 1", "stats.calls", "restored"),
+        ("", "results.put(1)", "results.qsize()", "repeated"),
+        (HOOK, "", "len(calls)", "repeated"),
+        (HANDLER, 'logging.getLogger("training").warning("step")', "len(calls)", "repeated"),
+        ("", "reference().calls += 1", "stats.calls", "repeated"),
+        ("", IMPORT, "sys.modules['counters'].calls", "repeated"),
+        ("import counters", IMPORT, "counters.calls", "restored"),
+        ("", "getattr(stats, name).append(1)", "len(stats.train_losses)", "repeated"),
+        ("", 'getattr(stats, f"{stage}_losses").append(1)', "len(stats.train_losses)", "restored"),
+        ("", "model.bias.detach().numpy()[:] += 1", "model.bias[0].item()", "warned of"),
+        ("counts, ids = numpy.zeros(2**22), [0]", "counts[ids] += 1", "counts[0]", "warned of"),
+    ],
+)
+def test_the_guarantee_says_which_side_effects_are_restored(
+    setup, line, count, outcome, large_models, tmp_path, monkeypatch, request
+):
+    assert f"`{line or setup}`" in (ROOT / "docs" / "guarantee.md").read_text(encoding="utf-8")
+    (tmp_path / "counters.py").write_text("calls = 0\n", encoding="utf-8")
+    monkeypatch.syspath_prepend(tmp_path)
+    request.addfinalizer(lambda: sys.modules.pop("counters", None))
+    monkeypatch.setattr(logging.getLogger("training"), "handlers", [])
+
+    variables = {"__name__": "__main__"}
+    exec(compile(SIDE_EFFECTS_SCRIPT.format(setup=setup, line=line), "guarantee.md", "exec"), variables)
+    expectation = pytest.warns(wavelet.WaveletWarning) if outcome == "warned of" else contextlib.nullcontext()
+    with expectation, wavelet.Wavelet(variables["model"], None, variables["loss"]) as engine:
+        engine.backward(torch.randn(16, 8))
+    num_effects = eval(count, variables)
+    assert num_effects == 1 if outcome == "restored" else num_effects > 1
