@@ -34,6 +34,7 @@ _SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
 _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
+_ALL_SYSTEMS = "neighbour computing default default-2 predicted no-kernels hook by-hand"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
@@ -103,13 +104,17 @@ SECTIONS = {
         "--json benchmarks/papers/paper/larger.json --force"
     ),
     **{
-        f"two_hosts-{model}": f"{_TWO_HOSTS} --unlimited-rounds 3 --variants --models {model}"
+        f"two_hosts-{model}": f"{_TWO_HOSTS} --unlimited-rounds 3 --systems {_ALL_SYSTEMS} --models {model}"
         for model in ("resnet-50", "minilm")
     },
     **{
         f"two_hosts-{model}": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2 --models {model}"
         for model in ("resnet-101", "vgg-16", "vgg-19-bn", "bert")
     },
+    "two_hosts-by-hand": (
+        f"{_TWO_HOSTS} --models resnet-50 --systems neighbour by-hand --rounds 12 --unlimited-rounds 0 --steps 4 "
+        "--json benchmarks/papers/two_hosts/by_hand.json"
+    ),
     "two_hosts-simulated": "benchmarks/papers/two_hosts/simulate.py",
     "valley-margins": "benchmarks/papers/valley/run.py",
     "valley-readings": "benchmarks/papers/valley/readings.py DATA",

@@ -19,7 +19,7 @@ from papers.two_hosts import link, run, simulate, systems, tables
 @pytest.mark.skipif(why_not() is not None, reason=f"needs_namespaces: {why_not()}")
 def test_a_tiny_model_is_measured_simulated_and_drawn(tmp_path, capsys, monkeypatch):
     path = str(tmp_path / "results.json")
-    run.main([str(tmp_path), "--models", "tiny", "--rounds", "1", "--variants", "--json", path])
+    run.main([str(tmp_path), "--models", "tiny", "--rounds", "1", "--systems", *systems.ENGINES, "--json", path])
     printed = capsys.readouterr().out
     run.main(["--models", "tiny", "--json", path])
     assert capsys.readouterr().out == printed

@@ -15,7 +15,7 @@ from papers.two_hosts import timeline
 from papers.two_hosts.by_hand import ByHand
 from papers.two_hosts.link import AdjustableLink, all_reduce_seconds
 from papers.two_hosts.models import Training, training_of
-from papers.two_hosts.systems import BUCKETS_MB, ENGINES, VARIANTS, Ddp, System, groups_for, try_buckets
+from papers.two_hosts.systems import BUCKETS_MB, ENGINES, Ddp, System, groups_for, try_buckets
 from wavelet import Wavelet
 from wavelet.devices.allocator import give_back
 from wavelet.planning.simulation.recorder import Recorder
@@ -113,7 +113,7 @@ class Experiment:
             system.engine.close()
 
     def _warmed_up(self, name: str) -> System:
-        arguments, options = (*self._training.build(), self._training.loss), (ENGINES | VARIANTS)[name].options
+        arguments, options = (*self._training.build(), self._training.loss), ENGINES[name].options
         recorder = Recorder(*arguments) if name == "computing" else None
         engine = recorder.engine if recorder else Wavelet(*arguments, **options)
         for batch in self._training.batches[:NUM_WARM_UP]:
@@ -127,12 +127,12 @@ class Experiment:
 
 
 def rank_main(
-    name: str, folder: str | None, path: str, num_rounds: dict[str, int], num_steps: int, has_variants: bool
+    name: str, folder: str | None, path: str, num_rounds: dict[str, int], num_steps: int, systems: list[str]
 ) -> None:
     """Measure a model, and store what there is after each group."""
     training = training_of(name, folder, NUM_WARM_UP + max(num_rounds.values()) * num_steps)
     experiment = Experiment(training, num_rounds, num_steps)
-    for names in groups_for(experiment.result["gradient_bytes"], ENGINES | VARIANTS if has_variants else ENGINES):
+    for names in groups_for(experiment.result["gradient_bytes"], systems):
         gc.collect()
         give_back()
         experiment.measure_group(names, is_drawn=name in DRAWN_MODELS)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -43,21 +43,21 @@ ENGINES = {
     "default-2": Engine({"accumulate": 2}, 3),
     "predicted": Engine({"update": "predicted", "waves": NUM_WAVES}, 7),
     "no-kernels": Engine({"update": "neighbour", "waves": NUM_WAVES, "microbatches": 1}, 7),
-}
-"""Those that are compared with each other are adjacent, so that they share a group where they fit."""
-VARIANTS = {
     "hook": Engine({"update": "neighbour", "waves": NUM_WAVES, "after_update": lambda model: None}, 7),
     "by-hand": Engine({}, 10),
 }
-"""The other forms of the paper's rule, which are measured on request."""
+"""Those that are compared with each other are adjacent, so that they share a group where they fit."""
+VARIANTS = "hook", "by-hand"
+"""These forms of the paper's rule are measured on request."""
+USUAL = tuple(name for name in ENGINES if name not in VARIANTS)
 
 
-def groups_for(model_bytes: int, engines: Mapping[str, Engine] = ENGINES) -> list[list[str]]:
-    """Divide the engines into groups, each of which fits into memory beside DDP."""
+def groups_for(model_bytes: int, names: Sequence[str] = USUAL) -> list[list[str]]:
+    """Divide some engines into groups, each of which fits into memory beside DDP."""
     room = BYTES_FOR_COPIES / model_bytes - SHARED_COPIES
     groups: list[list[str]] = []
-    for name in engines:
-        if groups and sum(engines[member].num_copies for member in (*groups[-1], name)) <= room:
+    for name in names:
+        if groups and sum(ENGINES[member].num_copies for member in (*groups[-1], name)) <= room:
             groups[-1].append(name)
         else:
             groups.append([name])
