@@ -34,7 +34,9 @@ _SLOW_TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 3 --cases"
 _SLOW_NETWORKS = "benchmarks/multi_rank/slow_networks/run.py DATA --cases"
 _PAPER = "-m wavelet bench --paper"
 _TWO_HOSTS = "benchmarks/papers/two_hosts/run.py DATA"
-_ALL_SYSTEMS = "neighbour computing default default-2 predicted no-kernels hook by-hand"
+_FEWER_ROUNDS = f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2"
+_MAIN_SYSTEMS = "neighbour computing default default-2 predicted"
+_ALL_SYSTEMS = f"{_MAIN_SYSTEMS} no-kernels hook by-hand"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
     "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
@@ -107,9 +109,10 @@ SECTIONS = {
         f"two_hosts-{model}": f"{_TWO_HOSTS} --unlimited-rounds 3 --systems {_ALL_SYSTEMS} --models {model}"
         for model in ("resnet-50", "minilm")
     },
+    "two_hosts-vgg-16": f"{_FEWER_ROUNDS} --models vgg-16",
     **{
-        f"two_hosts-{model}": f"{_TWO_HOSTS} --rounds 3 --unlimited-rounds 2 --models {model}"
-        for model in ("resnet-101", "vgg-16", "vgg-19-bn", "bert")
+        f"two_hosts-{model}": f"{_FEWER_ROUNDS} --systems {_MAIN_SYSTEMS} --models {model}"
+        for model in ("resnet-101", "vgg-19-bn", "bert")
     },
     "two_hosts-by-hand": (
         f"{_TWO_HOSTS} --models resnet-50 --systems neighbour by-hand --rounds 12 --unlimited-rounds 0 --steps 4 "
@@ -128,7 +131,7 @@ SECTIONS = {
     "asynchronous-paired": "benchmarks/papers/asynchronous/run.py DATA",
     "asynchronous-losses": (
         "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
-        "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
+        "--learning-rate 2e-4 --steps 60 --rounds 1 --json benchmarks/papers/asynchronous/results.json --force"
     ),
     "models": "benchmarks/speed/models/run.py --rounds 8 --json benchmarks/speed/models/results.json",
     "gpu": "benchmarks/speed/gpu/run.py",

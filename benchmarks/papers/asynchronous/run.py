@@ -13,6 +13,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import torch
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from helpers import harness
@@ -25,6 +27,7 @@ from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups, take_turns
 
 RULES = "synchronous", "neighbour", "delayed", "predicted"
+NUM_THREADS = torch.get_num_threads()
 NUM_TEXTS = 32
 """MiniLM's batch, as in the other benchmarks."""
 NUM_STEPS = 4
@@ -33,6 +36,7 @@ NUM_STEPS = 4
 
 def seconds_for_a_batch(engine: Wavelet, batches: Sequence[Any]) -> float:
     """Time a turn, and repeat it if it has had a check or an audit. Those come at growing distances."""
+    torch.set_num_threads(NUM_THREADS)  # an asynchronous engine that is still open has left only one wave's share
     while True:
         num_checks, started = engine.runtime.num_checks, time.perf_counter()
         for batch in batches:
@@ -63,7 +67,7 @@ def measure(folder: str, num_rounds: int) -> dict[str, list[float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", help="with MiniLM's texts")
-    parser.add_argument("--rounds", type=int, default=12, help="(12)")
+    parser.add_argument("--rounds", type=int, default=8, help="(8)")
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("paired.json"))
     given = parser.parse_args()
     if given.rounds < 1:
