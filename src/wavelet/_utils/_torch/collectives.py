@@ -55,14 +55,18 @@ _PATCH = NoticingPatch("collectives", _install)
 class LocalCollectives(TorchDispatchMode):
     """Answers this thread's collectives with copies of its own values, in the shapes that the ranks would send.
 
+    With ``varies``, every second copy of floats is halved. Equal shards would give a head of two classes equal logits,
+    and so leave no gradient to the layers below it.
+
     Attributes:
         count: how many were called.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(self) -> None:
+    def __init__(self, *, varies: bool = False) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
+        self._varies = varies
         self.count = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -70,14 +74,14 @@ class LocalCollectives(TorchDispatchMode):
             return NotImplemented
         if func.namespace == "c10d":
             self.count += 1
-            return _in_place(func, args)
+            return _in_place(func, args, varies=self._varies)
         if func.namespace == "_c10d_functional" and func.__name__.startswith(_FUNCTIONAL):
             self.count += 1
             return _functional(func, args)
         return delegate(func, *args, **(kwargs or {}))
 
 
-def _in_place(func: Any, args: Any) -> Any:
+def _in_place(func: Any, args: Any, *, varies: bool) -> Any:
     schema = schema_of(func)
     given = {each.name: tree_leaves(value) for each, value in zip(schema.arguments, args, strict=False)}
     inputs, outputs = (
@@ -86,6 +90,9 @@ def _in_place(func: Any, args: Any) -> Any:
     )
     for each in given["tensors"] if func.__name__.startswith("recv") else outputs:
         _fill(each, inputs[0] if inputs else each.new_zeros(1))
+        if varies and inputs and inputs[0].numel() and each.is_floating_point():
+            for copy in each.detach().view(-1).split(inputs[0].numel())[1::2]:
+                copy.div_(2)
     if inputs and outputs and inputs[0].is_cpu:  # gloo takes a temporary of the larger side's size
         max(inputs[0], outputs[0], key=Tensor.numel).clone()
     done: Any = torch.futures.Future()

@@ -54,6 +54,9 @@ _SETTINGS = frozenset({int, float, bool, str, type(None)})
 """The types of most arguments. ``isinstance`` is slow to find that a value is no tensor."""
 _MIN_WORK = 100
 """The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
+_MIN_WORK_PER_THREAD = 24
+"""It must also pay for the host, whose time no thread can share. A layer's kernels save a third of its forward and
+backward at 80 GFLOPS for each thread, and their calls take about 0.45 ms."""
 MIN_CHANNELS = 32
 """The fewest output channels of such a convolution. Narrower models gain nothing, and would only be rounded worse."""
 
@@ -64,7 +67,7 @@ class ChannelsLast(Kernel):
     feature = CHANNELS_LAST
     option = "channels_last"
     interfaces = self_tests.CHANNELS_LAST
-    runs_beside_skipping = False  # the check for skipping would fail for its coarser rounding
+    changes_layout = True
 
     def __init__(self, ledger: Ledger) -> None:
         super().__init__(ledger)
@@ -76,6 +79,11 @@ class ChannelsLast(Kernel):
         """One convolution alone would not pay for its conversions."""
         wide = [module for module in modules if isinstance(module, nn.Conv2d) and module.out_channels >= MIN_CHANNELS]
         return len(wide) > 1
+
+    @staticmethod
+    def gains_in_small_forward(work: float) -> bool:
+        """Each convolution decides for itself, so it is enough that one may be large."""
+        return work >= _least_work()
 
     def call(self, run: Handler, func: Any, args: Any, kwargs: Any, *, is_in_reach: bool) -> Any:
         """Prepare the operands of any operator, and ``run`` it. Only code that ``is_in_reach`` gets our layout."""
@@ -165,7 +173,7 @@ class ChannelsLast(Kernel):
             return False
         num_pixels = images.numel() // images.size(1)
         work = 2 * num_pixels * weight_shape.numel()  # a multiplication and an addition for each pixel and weight
-        return len(weight_shape) == 4 and weight_shape[0] >= MIN_CHANNELS and work >= _MIN_WORK * cost.MIN_WORK
+        return len(weight_shape) == 4 and weight_shape[0] >= MIN_CHANNELS and work >= _least_work()
 
     def _converted(self, images: Tensor) -> Tensor:
         self._ledger.used.add(CHANNELS_LAST)
@@ -218,6 +226,11 @@ class ChannelsLast(Kernel):
         if result.dtype == torch.float32 and not torch.is_autocast_enabled("cpu"):
             audit.replace(f"result of {func.__name__}", result, in_torch, *args, *kwargs.values())
         return result
+
+
+def _least_work() -> float:
+    """Return that of a convolution which is converted, with this thread's number of intra-op threads."""
+    return max(_MIN_WORK, _MIN_WORK_PER_THREAD * torch.get_num_threads()) * cost.MIN_WORK
 
 
 def _is_safe(func: Any, kwargs: dict[str, Any], public: list[Tensor]) -> bool:

@@ -28,7 +28,7 @@ class Kernel(ABC):
         feature: names it in ``engine.schedule.rewritten`` and in refusals.
         option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
         interfaces: the private ones of torch that it needs, beyond those of the whole fast path.
-        runs_beside_skipping: whether it is also used in forwards that skip tokens.
+        changes_layout: whether it works on images in a layout of its own, which tokens never get.
         needs_16_bits: whether only a forward that computes in 16 bits can gain from it.
         added_operators: the class names of the ``grad_fn`` nodes that its handlers add, apart from views and copies. A
             missing name may cost a repeated batch, which is reported as a changed loss.
@@ -37,7 +37,7 @@ class Kernel(ABC):
     feature: ClassVar[Feature]
     option: ClassVar[str | None] = None
     interfaces: ClassVar[tuple[Interface, ...]] = ()
-    runs_beside_skipping: ClassVar[bool] = True
+    changes_layout: ClassVar[bool] = False
     needs_16_bits: ClassVar[bool] = False
     added_operators: ClassVar[frozenset[str]] = frozenset()
 
@@ -48,6 +48,14 @@ class Kernel(ABC):
     @abstractmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
         """Whether a model with these modules may gain. Otherwise its operators are spared the interception."""
+
+    @staticmethod
+    def gains_in_small_forward(work: float) -> bool:
+        """Whether it may gain in a forward of this work, which is too small for microbatches and for skipping.
+
+        Most kernels save a few percent of a step, which is what intercepting such a forward costs.
+        """
+        return False
 
     @abstractmethod
     def handlers(self) -> dict[Any, Handler]:

@@ -20,7 +20,7 @@ from wavelet.waves.refusal import Code, Refusal
 
 NOT_FASTER = Refusal(Code.NOT_FASTER, "microbatches would not be faster")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the model and the batch are too small to gain from microbatches or from skipping")
-"""Unlike `NOT_FASTER`, it turns off the fast path too."""
+"""Unlike `NOT_FASTER`, it leaves only the kernels that gain in a small forward."""
 _MUCH = 0.25
 """The part of the peak memory that microbatches must save if they are no faster, since a whole batch is plainer."""
 

@@ -110,7 +110,8 @@ class Rewriting(TorchFunctionMode):
         self._gates = gates
         for kernel in self.kernels:
             for func, handler in kernel.handlers().items():
-                self._handlers[func] = partial(self._with_kernel, self._handlers.get(func), handler)
+                chained = self._with_image_kernel if kernel.changes_layout else self._with_kernel
+                self._handlers[func] = partial(chained, self._handlers.get(func), handler)
         # A loss that restores the random state expects torch's own masks again, which the fast dropout does not draw.
         with self._entered(), noticing_replays(partial(self.ledger.forgo, Code.RANDOM_NUMBERS, REPLAYS, DROPOUT)):
             try:
@@ -124,7 +125,7 @@ class Rewriting(TorchFunctionMode):
         operator_observer.report(func, args, kwargs)
         if self._channels_last is None or func in METADATA:
             return self._dispatch(types, func, args, kwargs)
-        is_in_reach = _KNOWN_TYPES.issuperset(types) and self._is_in_reach()
+        is_in_reach = _KNOWN_TYPES.issuperset(types) and self._is_in_reach() and not self._has_tokens(args, kwargs)
         return self._channels_last.call(partial(self._dispatch, types), func, args, kwargs, is_in_reach=is_in_reach)
 
     def _dispatch(self, types: Any, func: Any, args: Any, kwargs: Any) -> Any:
@@ -247,6 +248,18 @@ class Rewriting(TorchFunctionMode):
             return None
         self._count(func, args, result)
         return self._pass_on(func, args, kwargs, result)
+
+    def _with_image_kernel(self, first: Handler | None, of_kernel: Handler, func: Any, args: Any, kwargs: Any) -> Any:
+        """Do the same for a kernel that takes no tokens, which therefore need not be computed for it."""
+        if self._has_tokens(args, kwargs):
+            return None if first is None else first(func, args, kwargs)
+        return self._with_kernel(first, of_kernel, func, args, kwargs)
+
+    def _has_tokens(self, args: Any, kwargs: Any) -> bool:
+        """Whether an operand descends from tokens. A copy of it in another layout would hide that from the lineage."""
+        if TOKENS not in self.ledger.parts:
+            return False
+        return any(self.lineage.descent(operand) is not None for operand in tensors_in((args, kwargs)))
 
     def _finish(self) -> None:
         """End the forward. Deferred tensors that hooks have kept are computed now, before the weights change."""

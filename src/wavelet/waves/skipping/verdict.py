@@ -17,6 +17,10 @@ GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 """The parts that are used only after a check has seen them at work."""
 _MAX_FAILURES = 3
 """After so many failed batches in a row, skipping waits for its regular check, since each failure wastes an attempt."""
+_LARGER_THAN_IDLE = 2
+"""How many times as large as a batch in which nothing was rewritten a batch must be for another try at once."""
+_IDLE_BATCHES = 64
+"""After so many batches a smaller one tries too. A vain try costs at most a step, so this loses less than 2%."""
 
 _PARTS = Conversion(lambda parts: sorted(part.value for part in parts), lambda names: set(map(Feature, names)))
 _BY_PART = Conversion(
@@ -43,7 +47,9 @@ class SkipVerdict(StoredRecord):
         read_paddings: the names of the paddings that are computed, since the loss reads them but not all others.
         casts_weights: whether a check has seen the forward make 16-bit copies of weights.
         is_compared: whether skipping has matched the plain loop since the last check.
-        idle: the elements of a batch in which no operator was large enough to rewrite.
+        idle: the elements of the last batch in which no operator was large enough to rewrite.
+        busy: the fewest elements of a batch in which one was, although it has skipped nothing; 0 before any.
+        tried_at: the number of the last batch that was given the kernels without skipping.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
         workload: of a forward, on a GPU.
         forward: its cost without skipping, once a check has counted it. It only saves checks, and so is not stored.
@@ -62,6 +68,8 @@ class SkipVerdict(StoredRecord):
     casts_weights: Annotated[bool, Key("casts_weights", is_optional=True)] = False
     is_compared: Annotated[bool, Key("norm", Conversion(float, bool))] = False
     idle: Annotated[int, Key("idle")] = 0
+    busy: Annotated[int, Key("busy", is_optional=True)] = 0
+    tried_at: Annotated[int, Key("tried_at", is_optional=True)] = 0
     per_token: Annotated[float, Key("per_token")] = 0.0
     workload: Annotated[GpuWorkload | None, Key("workload", _WORKLOAD)] = None
     forward: Cost | None = None
@@ -69,6 +77,15 @@ class SkipVerdict(StoredRecord):
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
         """Return the parts that have not failed."""
         return {*parts} - self.refused.keys()
+
+    def expects_idle(self, elements: int, batch_number: int) -> bool:
+        """Whether the kernels have lately had nothing to do in a batch like this one, and have worked in none as small.
+
+        A batch may be idle for its data, as when the loss returns early for want of labels.
+        """
+        has_worked = 0 < self.busy <= elements
+        is_recent = 0 < batch_number - self.tried_at < _IDLE_BATCHES  # a try may take several attempts
+        return elements < _LARGER_THAN_IDLE * self.idle and is_recent and not has_worked
 
     def refuse_parts(self, refusals: Iterable[Refusal]) -> None:
         """Never use these parts again."""
@@ -135,9 +152,16 @@ class SkipVerdict(StoredRecord):
         else:
             self.checks.postpone()
 
-    def note_idle(self, elements: int) -> None:
-        """Remember the size of a batch in which nothing was rewritten."""
-        self.idle = elements
+    def note_tried(self, batch_number: int) -> None:
+        """Remember a batch that gets the kernels without skipping."""
+        self.tried_at = batch_number
+
+    def note_size(self, elements: int, *, has_rewritten: bool) -> None:
+        """Remember the size of such a batch once it has run. It is 0 for one of which some part awaits an audit."""
+        if not has_rewritten:
+            self.idle = elements
+        elif elements:
+            self.busy = min(self.busy or elements, elements)
 
     def state_dict(self) -> dict[str, Any]:
         """The format has the norm and the loss of a comparison, or zeros before one, and a list for no workload."""

@@ -11,7 +11,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 import wavelet
 from tests.exchange.ranks import run, run_all
 from tests.support.models import assert_same
-from tests.support.texts import Text, assert_close, joined, next_token, schedule_as_large, texts
+from tests.support.texts import WORDS, Text, assert_close, joined, next_token, pooled, schedule_as_large, texts
 from tests.support.torch_versions import needs_second_wave
 
 pytestmark = pytest.mark.distributed
@@ -95,6 +95,29 @@ def resume(rank, size):
 def test_a_resumed_run_has_the_same_bits():
     for whole, resumed in run(resume, 2):
         assert_same(whole, resumed)
+
+
+class TwoClasses(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.text, self.head = Text(depth=1), torch.nn.Linear(WORDS, 2, bias=False)
+
+    def forward(self, batch):
+        return torch.nn.functional.cross_entropy(self.head(pooled(self.text, batch)), batch["classes"] % 2)
+
+
+def schedules_of_two_classes(rank, size):
+    schedule_as_large()
+    model = fully_shard(TwoClasses())
+    with wavelet.Wavelet(model, None, lambda model, batch: model(batch)) as engine:
+        engine.backward(texts(rank, 16))
+    return engine.schedule
+
+
+def test_a_head_with_one_row_on_each_rank_leaves_a_gradient_to_audit():
+    for schedule in run(schedules_of_two_classes, 2):
+        assert schedule.computed < 1, schedule
+        assert schedule.audit is not None
 
 
 def reason_for_unsplit_batches_without_padding(rank, size):

@@ -215,7 +215,7 @@ def traceless(
             stack.callback(abandon_forward, model.module)
         stack.enter_context(sandbox)
         if has_other_ranks():
-            stack.enter_context(LocalCollectives())
+            stack.enter_context(LocalCollectives(varies=is_gathering))
         yield sandbox, saved.modules, saved.of_loss
 
 

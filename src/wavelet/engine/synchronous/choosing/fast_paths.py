@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
+
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
@@ -15,6 +18,7 @@ from wavelet.waves.batch.padding import unmarked_padding
 from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.interface import Kernel
 from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, TOKENS
 from wavelet.waves.microbatches.retry import Retry
@@ -37,8 +41,6 @@ _TOO_LITTLE_PADDING = Refusal(
 _MORE_MEMORY = Refusal(
     Code.MORE_MEMORY, "keeping the accumulated gradient apart would take more memory than the plain loop", TOKENS
 )
-_LARGER_THAN_IDLE = 2
-"""How many times as large as a batch in which nothing was rewritten a batch must be for another try."""
 
 
 def is_lasting(unskipped: Refusal | None) -> bool:
@@ -120,16 +122,16 @@ class FastPaths:
 
     def choose(self, context: BatchContext, split: Split, retry: Retry) -> tuple[FastPath | None, Refusal | None]:
         """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
-        if split.is_forced or split.is_whole_because(Code.TOO_SMALL) or retry.cause is not None:
+        if split.is_forced or retry.cause is not None:
             return None, None
+        if split.is_whole_because(Code.TOO_SMALL):
+            return self.without_skipping(context, split, retry, is_small=True), None
         if not self.wants_skipping(context):
             return self.without_skipping(context, split, retry), self._unmarked(context)
         outcome = self.obstacle(context, retry) or self._skipping(context, split, retry)
         if isinstance(outcome, FastPath):
             return outcome, None
-        if is_lasting(outcome):  # the same causes speak against the other parts
-            return None, outcome
-        return self.without_skipping(context, split, retry), outcome
+        return self.without_skipping(context, split, retry, is_small=outcome.code is Code.TOO_SMALL), outcome
 
     def refused_kernels(self, context: BatchContext) -> list[Refusal]:
         """Return what torch or the forwards of this kind of batch have shown to speak against a particular kernel."""
@@ -143,7 +145,12 @@ class FastPaths:
         """Describe a batch that would skip."""
         tuning = self._options.tuning
         sharded = self._model.sharded_modules()
-        parts = {TOKENS, SELECTION, *self._kernels(context, beside_skipping=True)}
+        skips_floats = self._skips_floats(context)
+        # A budget has not measured the copies for a layout, FSDP frees weights that a fused backward would read, and
+        # the convolutions of a sequence of floats are those of its tokens.
+        takes_images = self._is_cpu and not (self._has_budget or sharded or skips_floats)
+        kernels = [kernel for kernel in KERNELS if takes_images or not kernel.changes_layout]
+        parts = {TOKENS, SELECTION, *self._usable(kernels, context)}
         if tuning.fast_dropout:
             parts.add(DROPOUT)
         if tuning.chunk_loss:
@@ -157,7 +164,6 @@ class FastPaths:
                 parts.add(PACKED_ATTENTION)
         # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
         may_hook = not sharded and not self._has_budget
-        skips_floats = self._skips_floats(context)
         before_sequences = self._model.all_modules() if skips_floats else self._model.above_embeddings()
         verdict = self.verdicts[context.kind]
         path = FastPath(
@@ -241,8 +247,13 @@ class FastPaths:
             half=half_dtype(self._model, self._options),
         )
 
-    def without_skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
-        """Return the fast dropout and the fast kernels alone, if the batch may gain from any."""
+    def without_skipping(
+        self, context: BatchContext, split: Split, retry: Retry, *, is_small: bool = False
+    ) -> FastPath | None:
+        """Return the fast dropout and the fast kernels alone, if the batch may gain from any.
+
+        ``is_small`` says that it is too small for microbatches or for skipping.
+        """
         verdict = self.verdicts[context.kind]
         if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
             return None
@@ -251,21 +262,31 @@ class FastPaths:
             return None
         if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
             return None
-        if context.elements < _LARGER_THAN_IDLE * verdict.idle:
+        if verdict.expects_idle(context.elements, context.number):
             return None
-        parts = self._kernels(context, beside_skipping=False)
-        if self._options.tuning.fast_dropout and any(module.training for module in self._model.modules):
+        work = self._work_of(context)
+        parts = self._usable(
+            [kernel for kernel in KERNELS if not is_small or kernel.gains_in_small_forward(work)], context
+        )
+        has_dropout = self._options.tuning.fast_dropout and any(module.training for module in self._model.modules)
+        if has_dropout and not is_small:
             parts.add(DROPOUT)
         parts = verdict.allowed(parts) - retry.refusals.keys()
         if not parts or self._against_fast_path(context):
             return None
         if is_unchecked_beside_ranks and Feature.FAST_CONVOLUTIONS not in parts:  # the others gain too little
             return None
+        verdict.note_tried(context.number)
         return FastPath(verdict, parts, context.sides_of, is_verified=is_unchecked_beside_ranks)
 
-    def _kernels(self, context: BatchContext, *, beside_skipping: bool) -> set[Feature]:
-        """Return the features of the kernels that are switched on and suit the model."""
-        kernels = [kernel for kernel in KERNELS if kernel.runs_beside_skipping or not beside_skipping]
+    def _work_of(self, context: BatchContext) -> float:
+        """Return that of a batch's forward, which is infinite unless a check has counted it."""
+        verdict = self._of_splitting.get(context.kind)
+        measured = None if verdict is None else verdict.evidence.cost
+        return math.inf if measured is None else measured.per_element * context.elements
+
+    def _usable(self, kernels: Iterable[type[Kernel]], context: BatchContext) -> set[Feature]:
+        """Return the features of those among some kernels that are switched on and suit the model."""
         switched_on = [kernel for kernel in kernels if self._options.tuning.is_on(kernel.option)]
         suitable = [kernel for kernel in switched_on if kernel.suits(self._model.modules)]
         features = set()

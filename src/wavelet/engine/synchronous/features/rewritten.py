@@ -126,8 +126,8 @@ class RewrittenOperators(AttemptFeature):
     def conclude(self, schedule: Schedule, elements: int) -> Schedule:
         if self.skips:
             self.path.verdict.note_success()
-        elif not self.ledger.used:
-            self.path.verdict.note_idle(elements)
+        else:
+            self.path.verdict.note_size(elements, has_rewritten=bool(self.ledger.used))
         return replace(
             schedule,
             trimmed=schedule.trimmed or self.ledger.has_padding,

@@ -17,12 +17,16 @@ class FastConvolutions(Kernel):
 
     feature = Feature.FAST_CONVOLUTIONS
     option = "fast_convolutions"
-    runs_beside_skipping = ChannelsLast.runs_beside_skipping
+    changes_layout = True
     added_operators = frozenset({"FastConvolutionBackward", "FastNormalizationBackward", "FastMaxPoolBackward"})
 
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
         return ChannelsLast.suits(modules)
+
+    @staticmethod
+    def gains_in_small_forward(work: float) -> bool:
+        return ChannelsLast.gains_in_small_forward(work)
 
     def handlers(self) -> dict[Any, Handler]:
         from wavelet.waves.kernels.convolutional.operators import ImageOperators

@@ -1,0 +1,103 @@
+"""With the real thresholds, the image kernels go by the convolutions, and not by whether a batch splits."""
+
+import copy
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import wavelet
+from tests.support.texts import assert_close, gradients
+from tests.waves.kernels.convolutional.networks import WITH_KERNELS
+from wavelet.waves.batch import cost
+from wavelet.waves.kernels.channels_last import ChannelsLast
+from wavelet.waves.skipping import verdict
+
+MIN_WORK = cost.MIN_WORK
+LARGE, SMALL = 32, 4
+"""Batch sizes at which the second convolution has 300 and 38 MFLOP."""
+
+
+@pytest.fixture(autouse=True)
+def _real_thresholds(monkeypatch):
+    monkeypatch.setattr(cost, "MIN_WORK", MIN_WORK)
+
+
+def network(norm=nn.Identity):
+    """Its wide head keeps it from counting as tiny."""
+    torch.manual_seed(0)
+    features = nn.Conv2d(1, 32, 3, padding=1), nn.Tanh(), nn.Conv2d(32, 64, 3, padding=1), nn.Tanh(), nn.Flatten()
+    return nn.Sequential(*features, nn.Linear(64 * 16 * 16, 256), norm(256), nn.Linear(256, 10))
+
+
+def batch_of(size, *, has_labels=True):
+    return torch.randn(size, 1, 16, 16), torch.arange(size) % 10 if has_labels else torch.full((size,), -100)
+
+
+def loss(model, batch):
+    images, labels = batch
+    if (labels < 0).all():
+        return model[-1].weight.square().sum()
+    return F.cross_entropy(model(images), labels)
+
+
+def train(model, batches, **options):
+    """Compare each gradient with the plain loop's, and return the schedules."""
+    plain, schedules = copy.deepcopy(model), []
+    with wavelet.Wavelet(model, None, loss, **options) as engine:
+        for batch in batches:
+            engine.backward(batch)
+            loss(plain, batch).backward()
+            assert_close(gradients(model), gradients(plain))
+            schedules.append(engine.schedule)
+    return schedules
+
+
+def have_kernels(schedules):
+    return [schedule.rewritten == WITH_KERNELS for schedule in schedules]
+
+
+def test_a_batch_that_is_too_small_to_split_gets_them_and_their_audit():
+    schedules = train(network(), [batch_of(LARGE)] * 2)
+    assert have_kernels(schedules) == [True, True]
+    assert "too small to gain from microbatches" in schedules[-1].reason
+    assert schedules[-1].audit.batch == 0
+
+
+def test_such_a_batch_keeps_torchs_dropout():
+    model = network()
+    model.insert(5, nn.Dropout(0.5))
+    plain, batch = copy.deepcopy(model), batch_of(LARGE)
+    with torch.random.fork_rng():
+        loss(plain, batch).backward()
+    with wavelet.Wavelet(model, None, loss) as engine:
+        engine.backward(batch)
+    assert engine.schedule.rewritten == WITH_KERNELS
+    assert_close(gradients(model), gradients(plain))
+
+
+@pytest.mark.parametrize(("size", "is_intercepted"), [(SMALL, False), (LARGE, True)])
+def test_a_forward_with_less_work_than_one_large_convolution_is_not_intercepted(size, is_intercepted):
+    with mock.patch.object(ChannelsLast, "call", autospec=True, side_effect=ChannelsLast.call) as call:
+        train(network(), [batch_of(size)])
+    assert call.called == is_intercepted
+
+
+@pytest.mark.parametrize(("threads", "are_faster"), [(2, True), (8, True), (32, False)])
+def test_a_convolution_must_pay_for_the_host_on_all_threads(threads, are_faster):
+    torch.set_num_threads(threads)
+    assert have_kernels(train(network(nn.BatchNorm1d), [batch_of(LARGE)])) == [are_faster]
+
+
+def test_a_batch_that_needs_no_convolution_does_not_end_them():
+    batches = [batch_of(LARGE), batch_of(LARGE, has_labels=False), batch_of(LARGE)]
+    assert have_kernels(train(network(nn.BatchNorm1d), batches)) == [True, False, True]
+
+
+def test_they_begin_later_if_the_first_batch_needs_none(monkeypatch):
+    monkeypatch.setattr(verdict, "_IDLE_BATCHES", 2)
+    monkeypatch.setattr("wavelet.engine.synchronous.choosing.choice._NUM_BATCHES", 2)
+    batches = [batch_of(LARGE, has_labels=False), *[batch_of(LARGE)] * 5]
+    assert have_kernels(train(network(nn.BatchNorm1d), batches)) == [False] * 4 + [True] * 2
