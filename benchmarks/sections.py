@@ -68,6 +68,10 @@ SECTIONS = {
     "between-audits-long-decoders": f"{_SLOW_BETWEEN_AUDITS} document-lm chat",
     **{f"start-{case}": f"{_START} {case}" for case in ("lora", "qlora", "resnet50", "budget")},
     "images-jobs": "benchmarks/speed/images/run.py",
+    "images-small": (
+        "benchmarks/speed/images/run.py --cases two-convolutions four-convolutions resnet18-frozen --rounds 12 "
+        "--json benchmarks/speed/images/small.json"
+    ),
     "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
     "images-accuracy": "benchmarks/speed/images/accuracy.py",

@@ -63,6 +63,27 @@ def vgg() -> nn.Module:
     return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, NUM_CLASSES))
 
 
+def two_convolutions() -> nn.Module:
+    """It has the layers of PyTorch's MNIST example, for three colours."""
+    features = nn.Conv2d(3, 32, 3), nn.ReLU(), nn.Conv2d(32, 64, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Dropout(0.25)
+    head = nn.Flatten(), nn.Linear(64 * 12 * 12, 128), nn.ReLU(), nn.Dropout(0.5), nn.Linear(128, NUM_CLASSES)
+    return nn.Sequential(*features, *head)
+
+
+def four_convolutions() -> nn.Module:
+    """A usual first network for CIFAR-10, without any normalization."""
+    layers: list[nn.Module] = []
+    for channels, width in (3, 32), (32, 64):
+        layers += nn.Conv2d(channels, width, 3, padding=1), nn.ReLU(), nn.Conv2d(width, width, 3, padding=1), nn.ReLU()
+        layers.append(nn.MaxPool2d(2))
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(64 * 8 * 8, 256), nn.ReLU(), nn.Linear(256, NUM_CLASSES))
+
+
+def frozen_resnet() -> nn.Module:
+    """ResNet-18 trains all its weights, but keeps the statistics of its BatchNorm layers."""
+    return pretrained_resnet(18).eval()
+
+
 class UNet(nn.Module):
     """Has four resolutions, each with two convolutions, GroupNorm and SiLU on the way down and on the way up."""
 
@@ -114,6 +135,7 @@ class ImageJob(NamedTuple):
     batch_size: int
     pixels: int
     loss: Callable[[nn.Module, Batch], Tensor] = classify
+    steps_per_turn: int = 2
 
     def batches(self, count: int, seed: int = 0) -> Iterator[Batch]:
         """Yield random crops of scikit-learn's two photographs, each labelled with how far to the right it lies."""
@@ -137,5 +159,11 @@ JOBS = {
     "unet": ImageJob(UNet, 8, 128, sharpen),
     "dinov2": ImageJob(dinov2, 16, 112),
 }
+SMALL = {
+    "two-convolutions": ImageJob(two_convolutions, 64, 28, steps_per_turn=8),
+    "four-convolutions": ImageJob(four_convolutions, 64, 32, steps_per_turn=4),
+    "resnet18-frozen": ImageJob(frozen_resnet, 8, 96, steps_per_turn=4),
+}
+"""Their batches are too small to split, and their steps so short that a turn needs more of them."""
 WITH_VIEWS = {"convnext": ImageJob(convnext, 8, 128), "yolo": ImageJob(yolo, 8, 320, detect)}
 """These take views of their activations, for which those must have the plain loop's layout."""

@@ -46,10 +46,10 @@ def test_the_steps_after_which_text_jobs_are_ahead(chart):
 
 def test_the_steps_after_which_convolutional_networks_are_ahead(chart):
     from speed.images.ingredients import USED
-    from speed.images.run import ahead_of_written
+    from speed.images.run import ahead_of_written, job_of
 
     stored = json.loads((chart.STORED / "images" / "results.json").read_text(encoding="utf-8"))["cases"]
-    steps = [int(ahead_of_written(stored[job]["rounds"])) for job in USED]
+    steps = [int(ahead_of_written(stored[job]["rounds"], job_of(job).steps_per_turn)) for job in USED]
     assert f"convolutional networks after an estimated {min(steps)} to {max(steps)}," in README
 
 

@@ -33,12 +33,12 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from, over_best, systems_in
 from helpers.harness import read_cases, run_script, store_case
-from helpers.image_jobs import JOBS, Batch, ImageJob, sgd
+from helpers.image_jobs import JOBS, SMALL, Batch, ImageJob, sgd
 from helpers.trainer_sides import TrainerSide, run_sides
 
 TUNED, LAST, COMPILED = "Tuned", "Channels-last", "That and compiled"
 SYSTEMS = TUNED, AS_WRITTEN, LAST, COMPILED, DEFAULT
-STEPS_PER_TURN = 2
+OWN_LOOPS = JOBS | SMALL
 TRIES_FOR_RATE = 5
 """Other load can slow a single one to a third."""
 
@@ -111,12 +111,17 @@ def lightning(side: TrainerSide, job: ImageJob) -> None:
 FRONT_ENDS = {"trainer": trainer, "lightning": lightning, "ddp": ddp}
 
 
+def job_of(case: str) -> ImageJob:
+    """The front ends train ResNet-18."""
+    return OWN_LOOPS.get(case, JOBS["resnet18"])
+
+
 def train(side: dict[str, Any], case: str) -> None:
     """The worker of one system."""
     if side["name"] != AS_WRITTEN:
         install_pool()
         torch.set_flush_denormal(True)
-    FRONT_ENDS.get(case, own_loop)(TrainerSide.begin(side), JOBS.get(case, JOBS["resnet18"]))
+    FRONT_ENDS.get(case, own_loop)(TrainerSide.begin(side), job_of(case))
 
 
 def seconds_of_products(job: ImageJob) -> float:
@@ -131,19 +136,20 @@ def seconds_of_products(job: ImageJob) -> float:
 
 
 def measure(case: str, rounds: int) -> dict[str, Any]:
-    systems = SYSTEMS if case in JOBS else (TUNED, DEFAULT)
-    ideal = seconds_of_products(JOBS[case]) if case in JOBS else None
+    systems = SYSTEMS if case in OWN_LOOPS else (TUNED, DEFAULT)
+    ideal = seconds_of_products(job_of(case)) if case in OWN_LOOPS else None
     sources = {name: "" if name == DEFAULT else None for name in systems}
-    reports = run_sides(train, sources, Path(), 1 + rounds, STEPS_PER_TURN, 2 if case == "ddp" else 1, case=case)
+    num_ranks = 2 if case == "ddp" else 1
+    reports = run_sides(train, sources, Path(), 1 + rounds, job_of(case).steps_per_turn, num_ranks, case=case)
     return {"rounds": reports, "seconds_of_products": ideal}
 
 
-def ahead_of_written(rounds: dict[str, Any]) -> str:
+def ahead_of_written(rounds: dict[str, Any], steps_per_turn: int) -> str:
     """Estimate the step from which Wavelet's total time stays lower. Only the mean step of each turn is stored."""
 
     def timed(system: str) -> dict[str, list[float]]:
         turns = [turn["seconds"] for turn in rounds[system]]
-        return {"steps": [seconds for seconds in turns for _ in range(STEPS_PER_TURN)], "rounds": turns[1:]}
+        return {"steps": [seconds for seconds in turns for _ in range(steps_per_turn)], "rounds": turns[1:]}
 
     return ahead_from(timed(DEFAULT), timed(AS_WRITTEN))
 
@@ -157,17 +163,18 @@ def report(cases: dict[str, Any]) -> None:
         speeds = {system: speedups(seconds.get(system, ()), over=seconds[TUNED]) for system in SYSTEMS}
         over_peer = over_best(systems).speeds
         of_speed.append([f"`{name}`", *(spread(speeds[system]) for system in SYSTEMS[1:]), spread(over_peer)])
-        if name not in JOBS:
+        if name not in OWN_LOOPS:
             continue
+        steps_per_turn = job_of(name).steps_per_turn
         gains.append(statistics.median(speeds[DEFAULT]))
         memories.append(rounds[DEFAULT][-1]["peak_bytes"] / rounds[TUNED][-1]["peak_bytes"])
         steps = [statistics.median(seconds[system]) for system in (TUNED, DEFAULT)]
         shares = (f"{case['seconds_of_products'] / step:.0%}" for step in steps)
-        starts = (f"{STEPS_PER_TURN * rounds[system][0]['seconds']:.1f} s" for system in (TUNED, DEFAULT))
-        ahead = ahead_of_written(rounds)
+        starts = (f"{steps_per_turn * rounds[system][0]['seconds']:.1f} s" for system in (TUNED, DEFAULT))
+        ahead = ahead_of_written(rounds, steps_per_turn)
         of_costs.append([f"`{name}`", f"{memories[-1]:.2f}", " / ".join(shares), " / ".join(starts), ahead])
     print_markdown("Speed relative to the tuned loop", ["Job", *SYSTEMS[1:], "Over the best peer"], of_speed)
-    pairs = "Share of the products' rate, tuned / Wavelet", "First two steps, tuned / Wavelet"
+    pairs = "Share of the products' rate, tuned / Wavelet", "First turn, tuned / Wavelet"
     columns = "Job", "Memory", *pairs, "Ahead of written from step"
     if gains:
         print_markdown("Memory, arithmetic and the start", columns, of_costs)
@@ -177,7 +184,7 @@ def report(cases: dict[str, Any]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", nargs="*", choices=[*JOBS, *FRONT_ENDS], default=list(JOBS))
+    parser.add_argument("--cases", nargs="*", choices=[*OWN_LOOPS, *FRONT_ENDS], default=list(JOBS))
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
