@@ -257,7 +257,7 @@ class Rewriting(TorchFunctionMode):
 
     def _has_tokens(self, args: Any, kwargs: Any) -> bool:
         """Whether an operand descends from tokens. A copy of it in another layout would hide that from the lineage."""
-        if TOKENS not in self.ledger.parts:
+        if not self.lineage.has_tokens:
             return False
         return any(self.lineage.descent(operand) is not None for operand in tensors_in((args, kwargs)))
 
