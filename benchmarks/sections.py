@@ -135,7 +135,7 @@ SECTIONS = {
     "asynchronous-paired": "benchmarks/papers/asynchronous/run.py DATA",
     "asynchronous-losses": (
         "-m wavelet bench minilm --data DATA --against plain --no-compile --allocators pool --batch-size 8 "
-        "--learning-rate 2e-4 --steps 60 --rounds 1 --json benchmarks/papers/asynchronous/results.json --force"
+        "--learning-rate 2e-4 --steps 60 --rounds 2 --json benchmarks/papers/asynchronous/results.json --force"
     ),
     "models": "benchmarks/speed/models/run.py --rounds 8 --json benchmarks/speed/models/results.json",
     "gpu": "benchmarks/speed/gpu/run.py",
