@@ -55,8 +55,8 @@ _SETTINGS = frozenset({int, float, bool, str, type(None)})
 _MIN_WORK = 100
 """The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
 _MIN_WORK_PER_THREAD = 24
-"""It must also pay for the host, whose time no thread can share. A layer's kernels save a third of its forward and
-backward at 80 GFLOPS for each thread, and their calls take about 0.45 ms."""
+"""It must also pay for the host, whose time no thread can share. This is an estimate, in which a layer's kernels save
+a third of its forward and backward at 80 GFLOPS for each thread, and their calls take 0.45 ms."""
 MIN_CHANNELS = 32
 """The fewest output channels of such a convolution. Narrower models gain nothing, and would only be rounded worse."""
 

@@ -11,18 +11,16 @@ from torch.nn import functional as F
 import wavelet
 from tests.support.texts import assert_close, gradients
 from tests.waves.kernels.convolutional.networks import WITH_KERNELS
-from wavelet.waves.batch import cost
 from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.skipping import verdict
 
-MIN_WORK = cost.MIN_WORK
 LARGE, SMALL = 32, 4
 """Batch sizes at which the second convolution has 300 and 38 MFLOP."""
 
 
 @pytest.fixture(autouse=True)
-def _real_thresholds(monkeypatch):
-    monkeypatch.setattr(cost, "MIN_WORK", MIN_WORK)
+def _large():
+    """Takes the place of the folder's fixture, which would lift the thresholds."""
 
 
 def network(norm=nn.Identity):
