@@ -12,9 +12,11 @@ SAMPLE = (
     "test_packed_rows_get_the_results_of_the_padded_tensors?native-*",
     "test_any_shape_and_strides_give_the_product_*",
     "test_convolutions?this processor-*",
+    "test_convolutions_that_normalize_*?this processor-*",
     "test_winograd_over_many_blocks?this processor-*",
     "test_max_pooling_*?this processor?",
     "test_normalizations?this processor?",
+    "test_normalizations_with_silu?this processor?",
 )
 """These vary the shapes, on which the addresses depend. A question mark stands for a bracket."""
 

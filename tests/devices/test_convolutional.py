@@ -2,16 +2,17 @@
 
 import math
 import random
+from functools import partial
 
 import pytest
 import torch
 from torch.nn import functional as F
 
 from wavelet.devices import building, compilers
-from wavelet.devices.convolutional import algorithms, winograd
+from wavelet.devices.convolutional import algorithms, depthwise, winograd
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
-from wavelet.devices.convolutional.normalization import NormSettings
+from wavelet.devices.convolutional.normalization import UNBOUNDED, NormSettings, Unnormalized
 from wavelet.devices.convolutional.windows import SquareWindow
 
 CHANNELS = 1, 3, 8, 15, 16, 17, 24, 32, 33, 64, 65, 130
@@ -75,8 +76,22 @@ def assert_agree(found, wanted):
 WINDOWS = {
     algorithms.Winograd: [(3, 1, 0), (3, 1, 1), (3, 1, 2)],
     algorithms.Pointwise: [(1, 1, 0), (1, 2, 0), (1, 3, 0)],
+    algorithms.InBlocks: [
+        (1, 1, 0),
+        (1, 1, 0),
+        (1, 2, 0),
+        (2, 1, 1),
+        (2, 3, 0),
+        (3, 1, 1),
+        (3, 2, 0),
+        (3, 2, 1),
+        (4, 2, 1),
+        (7, 2, 3),
+    ],
     algorithms.Unfolded: [(3, 1, 1), (3, 2, 0), (3, 2, 1)],
-    algorithms.Depthwise: [(1, 2, 0), (2, 2, 1), (3, 1, 1), (3, 2, 0), (3, 2, 1), (5, 2, 2), (7, 1, 3)],
+    algorithms.Depthwise: [
+        (size, stride, padding) for size in (3, 5, 7) for stride in (1, 2) for padding in range(size // 2 + 1)
+    ],
 }
 
 
@@ -97,18 +112,37 @@ def assert_convolves(kernels, kind, window, images, weight, bias, needs=(True, T
 @pytest.mark.parametrize("kind", WINDOWS)
 def test_convolutions(kernels, draw, kind, monkeypatch):
     is_depthwise = kind is algorithms.Depthwise
-    if not is_depthwise:  # nothing may fall back to torch
-        monkeypatch.delattr(algorithms.DirectSum, "convolve")
+    monkeypatch.delattr(algorithms.DirectSum, "convolve")  # nothing may fall back to torch
     monkeypatch.delattr(algorithms.DirectSum, "gradients")
-    for _ in range(50):
+    for _ in range(150 if kind in (algorithms.Depthwise, algorithms.InBlocks) else 50):
         monkeypatch.setattr(winograd, "MAX_SMALL_FILTERS", draw.choice([0, math.inf]))
-        window, channels = SquareWindow(*draw.choice(WINDOWS[kind])), draw.choice(CHANNELS)
+        window = SquareWindow(*draw.choice(WINDOWS[kind]))
+        channels = draw.choice([count for count in CHANNELS if not is_depthwise or depthwise.is_native(count, window)])
         images = some_images(draw, channels, max(1, window.size - 2 * window.padding))
         filters = (channels, 1) if is_depthwise else (draw.choice(CHANNELS), channels)
         weight = torch.randn(*filters, window.size, window.size)
         bias = draw.choice([None, torch.randn(2 * len(weight))[::2]])
-        needs = (True, True) if is_depthwise else draw.choice([(True, True), (True, False), (False, True)])
+        needs = draw.choice([(True, True), (True, False), (False, True)])
         assert_convolves(kernels, kind, window, images, draw.choice([weight, channels_last(weight)]), bias, needs)
+
+
+@pytest.mark.parametrize("kind", [algorithms.Depthwise, algorithms.InBlocks])
+def test_convolutions_that_normalize_their_input_again(kernels, draw, kind):
+    is_depthwise = kind is algorithms.Depthwise
+    for _ in range(60):
+        window = SquareWindow(*draw.choice(WINDOWS[kind] if is_depthwise else [(1, 1, 0)]))
+        channels = draw.choice([count for count in CHANNELS if not is_depthwise or depthwise.is_native(count, window)])
+        images = some_images(draw, channels, max(3, window.size - 2 * window.padding))
+        scale, shift, bounds = torch.randn(channels), torch.randn(channels), draw.choice([UNBOUNDED, (0, 1.5)])
+        statistics = kernels.normalization.measure(NormSettings(None, 1e-5), images, scale, shift).statistics
+        activated = F.batch_norm(images, None, None, scale, shift, training=True).clamp(*bounds)
+        filters = (channels, 1) if is_depthwise else (draw.choice(CHANNELS), channels)
+        weight, groups = torch.randn(*filters, window.size, window.size), channels if is_depthwise else 1
+        gradient = torch.randn(len(images), len(weight), *window.output_sides(images.shape))
+        convolve = partial(F.conv2d, stride=window.stride, padding=window.padding, groups=groups)
+        origin = Unnormalized(statistics, *bounds)
+        found = kind(kernels, window, groups).gradients_behind(gradient, images, origin, weight, (True, True))
+        assert_agree(found, in_float64(convolve, (activated, weight), gradient)[1:])
 
 
 @pytest.mark.parametrize("max_small_filters", [0, math.inf])
@@ -172,7 +206,9 @@ def test_filters_that_are_masked_or_count_pixels_get_an_exact_sum(draw):
 
 def test_max_pooling_breaks_ties_and_passes_nans_as_torch_does(kernels, draw):
     for _ in range(50):
-        window = SquareWindow(*draw.choice([*WINDOWS[algorithms.Depthwise], (2, 2, 0), (15, 1, 7)]))
+        window = SquareWindow(
+            *draw.choice([*WINDOWS[algorithms.Depthwise], (1, 2, 0), (2, 2, 0), (2, 2, 1), (15, 1, 7)])
+        )
         images = some_images(draw, draw.choice(CHANNELS), max(1, window.size - 2 * window.padding)).round()
         images[images == 0] = draw.choice([0, math.nan, math.inf, -math.inf])
         output, winners = kernels.windows.pool(images, window)
@@ -220,6 +256,31 @@ def test_normalizations(kernels, draw):
         bounds = draw.choice([None, (0, math.inf), (-0.5, 1)])
         residual = bounds and draw.choice([None, torch.randn(images.shape)])
         assert_normalizes(kernels.normalization, settings, images, weight, bias, residual, bounds)
+
+
+def test_normalizations_with_silu(kernels, draw):
+    kernel = kernels.normalization
+    for _ in range(30):
+        channels = draw.choice(CHANNELS)
+        images, weight, bias = some_images(draw, channels, smallest=3), 3 * torch.randn(channels), torch.randn(channels)
+        gradient, needs_images = torch.randn(images.shape), draw.random() < 0.7
+        norm = kernel.measure(NormSettings(1, 1e-5), images, weight, bias)
+        output, of_images, *of_parameters = in_float64(
+            lambda images, *vectors: F.silu(F.group_norm(images, 1, *vectors)), (images, weight, bias), gradient
+        )
+        fused, apart = kernel.normalize(norm, has_silu=True), kernel.silu(norm, kernel.normalize(norm), in_place=True)
+        found = kernel.gradients(norm, gradient, None, (needs_images, True, True, False), has_silu=True)
+        assert_agree(
+            [fused, apart, *found], [output, output, of_images if needs_images else None, *of_parameters, None]
+        )
+
+
+def test_silu_is_torchs_for_any_value(kernels):
+    extremes = torch.tensor([math.inf, -math.inf, math.nan, 1e30, -1e30, 0.0, 1e-30, -1e-30])
+    values = channels_last(torch.cat([extremes, torch.linspace(-100, 100, 39_992)]).view(1, 8, 50, 100))
+    norm = kernels.normalization.measure(NormSettings(1, 1e-5), values, None, None)
+    found = kernels.normalization.silu(norm, values, in_place=False)
+    torch.testing.assert_close(found, F.silu(values.double()).float(), rtol=5e-7, atol=1e-35, equal_nan=True)
 
 
 def test_statistics_stay_accurate_over_many_pixels_far_from_zero(kernels, draw):

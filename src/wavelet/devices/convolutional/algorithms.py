@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor
 
-from wavelet.devices.convolutional import winograd
+from wavelet.devices.convolutional import depthwise, winograd
 from wavelet.devices.convolutional.library import channels_last, empty_images
 from wavelet.devices.convolutional.native import ImageKernels
-from wavelet.devices.convolutional.windows import SquareWindow
+from wavelet.devices.convolutional.normalization import Unnormalized
+from wavelet.devices.convolutional.windows import WIDEST_VECTOR, SquareWindow
 from wavelet.devices.products import native as products
 
 Needs = tuple[bool, bool]
@@ -21,6 +24,17 @@ MIN_WINOGRAD_CHANNELS = 24
 
 _MIN_WINOGRAD_SIDE = 3
 """Smaller images fill at most a quarter of a tile."""
+
+_MAX_THIN_CHANNELS = 128
+"""Of the narrower side of a weight as a matrix. With more, torch's matrix product is near the processor's limit."""
+
+_MAX_THIN_WEIGHT = 160_000
+"""The elements of a weight that each thread can read again for each block of pixels, and hold a gradient of."""
+
+_MIN_BUSY = 0.75
+"""With a smaller share of the threads at work, torch's kernel is as fast."""
+
+_SINGLE_PIXELS = SquareWindow(1, 1, 0)
 
 _MAX_UNFOLDED_GROWTH = 16
 """How many times as large as the weight the unfolded images may be. Torch's kernel copies the weight instead."""
@@ -59,6 +73,12 @@ class DirectSum:
         needs_images, needs_weight = needs
         return of_images if needs_images else None, of_weight if needs_weight else None
 
+    def gradients_behind(
+        self, gradient: Tensor, images: Tensor, origin: Unnormalized, weight: Tensor, needs: Needs
+    ) -> ConvolutionGradients | None:
+        """Return the same from the input of a BatchNorm before the convolution, or None if that must be computed."""
+        return None
+
 
 class Winograd(DirectSum):
     """For 3 × 3 filters at stride 1. Torch repeats a call with huge values, whose errors would spread over their tiles.
@@ -82,17 +102,54 @@ class Winograd(DirectSum):
             return super().gradients(gradient, images, weight, needs)
         of_weight = kernel.weight_gradient(gradient, images, padding) if needs_weight else None
         if needs_weight and of_weight is None:
+            del of_images  # a budget has not measured it beside torch's
             return super().gradients(gradient, images, weight, needs)
         return of_images if needs_images else None, of_weight
+
+
+class FallingBack(Winograd):
+    """Runs both algorithms, and so takes as much memory as a call with any values."""
+
+    def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        super().convolve(images, weight, bias)
+        return DirectSum.convolve(self, images, weight, bias)
+
+    def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
+        self._has_refused_images = False
+        super().gradients(gradient, images, weight, needs)
+        return DirectSum.gradients(self, gradient, images, weight, needs)
 
 
 class Depthwise(DirectSum):
     """For one filter per channel."""
 
+    def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        return self._kernels.depthwise.convolve(images, weight, bias, self._window)
+
     def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
-        if not all(needs):
-            return super().gradients(gradient, images, weight, needs)
-        return self._kernels.windows.gradients(gradient, images, weight, self._window)
+        return self._kernels.depthwise.gradients(gradient, images, weight, self._window, needs)
+
+    def gradients_behind(
+        self, gradient: Tensor, images: Tensor, origin: Unnormalized, weight: Tensor, needs: Needs
+    ) -> ConvolutionGradients | None:
+        return self._kernels.depthwise.gradients(gradient, images, weight, self._window, needs, origin)
+
+
+class InBlocks(DirectSum):
+    """For small weights, with which a matrix product or torch's kernel mostly waits for memory."""
+
+    def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        return self._kernels.blocks.convolve(images, weight, bias, self._window)
+
+    def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
+        return self._kernels.blocks.gradients(gradient, images, weight, self._window, needs)
+
+    def gradients_behind(
+        self, gradient: Tensor, images: Tensor, origin: Unnormalized, weight: Tensor, needs: Needs
+    ) -> ConvolutionGradients | None:
+        if self._window != _SINGLE_PIXELS:
+            return None
+        return self._kernels.blocks.gradients(gradient, images, weight, self._window, needs, origin)
 
 
 class Pointwise(DirectSum):
@@ -137,22 +194,56 @@ class Unfolded(Pointwise):
 def algorithm_for(images: Tensor, weight: Tensor, window: SquareWindow, groups: int) -> type[DirectSum]:
     """Choose for a valid call that is not empty."""
     if groups > 1:
-        return Depthwise if groups == images.size(1) == len(weight) and window.is_native else DirectSum
+        is_depthwise = groups == images.size(1) == len(weight)
+        return Depthwise if is_depthwise and depthwise.is_native(groups, window) else DirectSum
+    if _suits_winograd(images, weight, window):
+        return Winograd
+    if _is_small(weight, window) and (window == _SINGLE_PIXELS or _gains_from_folding(images, window)):
+        return InBlocks
     if window.size == 1 and window.padding == 0:
         return Pointwise
     if window.size != 3:
         return DirectSum
-    if _suits_winograd(images, weight, window):
-        return Winograd
     height, width = window.output_sides(images.shape)
     has_few_pixels = len(images) * height * width <= _MAX_UNFOLDED_GROWTH * len(weight)
     return Unfolded if window.is_native and has_few_pixels else DirectSum
 
 
-def _suits_winograd(images: Tensor, weight: Tensor, window: SquareWindow) -> bool:
-    if window.stride != 1 or window.padding > winograd.MAX_PADDING:
+def bounded_algorithm_for(
+    images: Tensor, weight: Tensor, window: SquareWindow, groups: int, *, is_measuring: bool
+) -> type[DirectSum]:
+    """Choose so that a call which ``is_measuring`` bounds the memory of those with other samples and other values."""
+    if is_measuring and groups == 1 and _has_filters_for_winograd(weight, window):
+        return FallingBack
+    algorithm = algorithm_for(images, weight, window, groups)
+    if algorithm in (Winograd, Depthwise) or window == _SINGLE_PIXELS:
+        return algorithm
+    return DirectSum  # the choice among the others depends on the number of samples
+
+
+def _is_small(weight: Tensor, window: SquareWindow) -> bool:
+    out_channels, size = weight.size(0), weight.numel()
+    is_thin = min(out_channels, size // out_channels) <= _MAX_THIN_CHANNELS
+    return is_thin and size <= _MAX_THIN_WEIGHT and 2 * window.padding <= window.size
+
+
+def _gains_from_folding(images: Tensor, window: SquareWindow) -> bool:
+    """Torch's kernel is slow only for the input's gradient at a stride. Each of our threads needs whole images."""
+    count, channels, *_ = images.shape
+    threads = torch.get_num_threads()
+    if window.stride == 1 or channels < WIDEST_VECTOR:
         return False
-    if min(weight.shape[:2]) < MIN_WINOGRAD_CHANNELS or min(images.shape[2:]) < _MIN_WINOGRAD_SIDE:
+    return count >= _MIN_BUSY * threads * math.ceil(count / threads)
+
+
+def _has_filters_for_winograd(weight: Tensor, window: SquareWindow) -> bool:
+    if window.size != 3 or window.stride != 1 or window.padding > winograd.MAX_PADDING:
+        return False
+    return min(weight.shape[:2]) >= MIN_WINOGRAD_CHANNELS
+
+
+def _suits_winograd(images: Tensor, weight: Tensor, window: SquareWindow) -> bool:
+    if not _has_filters_for_winograd(weight, window) or min(images.shape[2:]) < _MIN_WINOGRAD_SIDE:
         return False
     occupies_half_the_threads = 2 * winograd.num_tasks(images, weight) >= torch.get_num_threads()
     return occupies_half_the_threads and not _is_designed(weight)

@@ -1,4 +1,4 @@
-"""The three libraries of this package, which are loaded together."""
+"""The libraries of this package, which are loaded together."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import functools
 
 from wavelet._utils.text.warnings import KernelWarning, warn
 from wavelet.devices.compilers import BuildFailed
+from wavelet.devices.convolutional.blocks import NativeBlocks
+from wavelet.devices.convolutional.depthwise import NativeDepthwise
 from wavelet.devices.convolutional.normalization import NativeNormalization
 from wavelet.devices.convolutional.windows import NativeWindows
 from wavelet.devices.convolutional.winograd import NativeWinograd
@@ -15,6 +17,8 @@ class ImageKernels:
     """Raises `BuildFailed` if any of them cannot be had on this machine."""
 
     def __init__(self) -> None:
+        self.blocks = NativeBlocks()
+        self.depthwise = NativeDepthwise()
         self.normalization = NativeNormalization()
         self.windows = NativeWindows()
         self.winograd = NativeWinograd()

@@ -1,20 +1,23 @@
-// BatchNorm and GroupNorm, with a ReLU behind them, in as few passes over memory as they allow.
+// BatchNorm and GroupNorm, with a ReLU or a SiLU behind them, in as few passes over memory as they allow.
 //
 // 1. The activations are segments of rows of channels. Statistics are taken over the rows of one segment and a group of
 //    channels. BatchNorm has one segment and groups of one channel, and GroupNorm has a segment for each image.
-// 2. All sums are doubles, which costs little since the passes wait for memory anyway.
-// 3. The ReLU keeps one bit for each element, which the normalization's backward applies as it reads the gradient.
+// 2. The sums are doubles, apart from those over the few rows that a backward takes at once.
+// 3. The ReLU keeps one bit for each element, which the normalization's backward applies as it reads the gradient. The
+//    SiLU keeps nothing, since its input follows from the normalization's.
 //
 // The compiler vectorizes the loops over the channels. normalization.py is the only caller. Nothing is allocated here.
 
 #include <algorithm>
 #include <cmath>
+#include <cstring>
 #include <numeric>
 
+#include "statistics.hpp"
 #include "team.hpp"
 #include "vectors.hpp"
 
-enum Operation : int64_t { kMeasure, kNormalize, kClamp, kDifferentiate };
+enum Operation : int64_t { kMeasure, kNormalize, kClamp, kApplySilu, kDifferentiate };
 
 // normalization.py repeats this structure field by field.
 struct Call {
@@ -29,15 +32,16 @@ struct Call {
   const float* gradient;                         // of the output
   float* output;                                 // for kDifferentiate the input's gradient, or null
   float *of_residual, *of_weight, *of_bias;      // gradients; each may be null
-  int64_t segments, rows, channels, group_size, has_fixed_statistics;
+  int64_t segments, rows, channels, group_size, has_fixed_statistics, has_silu;
   double epsilon, lowest, highest;
 };
 
 namespace {
 
-enum Statistic { kMean, kVariance, kScale, kShift, kNumStatistics };
-
 constexpr int64_t kRowsPerWord = 32;
+// Narrow rows are taken several at a time. With wider ones, the prefetches would come in too long bursts.
+constexpr int kRowsAtOnce = 4;
+constexpr int64_t kMaxNarrowChannels = 64;
 constexpr int64_t kDoublesPerPage = 512;
 // In floats. The hardware's own prefetcher stops at each page, which makes the passes a fifth slower.
 constexpr int64_t kPrefetchDistance = 512;
@@ -66,46 +70,55 @@ float* coefficients_of(const Call& call, int64_t segment) {
   return reinterpret_cast<float*>(call.workspace + num_sums(call)) + segment * kNumCoefficients * call.channels;
 }
 
-struct Row {
+// Some consecutive rows, whose loads of the statistics and whose sums are shared.
+template <int kCount>
+struct Rows {
+  static constexpr int count = kCount;
   const float* statistics;
-  const float* coefficients = nullptr;
-  double* sums = nullptr;
-  int64_t offset = 0;          // of its first element
-  uint32_t* passed = nullptr;  // its words, if there is a ReLU
-  uint32_t bit = 0;
+  const float* coefficients;
+  double* sums;
+  uint32_t* passed;  // their words, if there is a ReLU
+  int64_t offset, channels;
+  uint32_t first_bit;
+
+  int64_t at(int row, int64_t channel) const { return offset + row * channels + channel; }
+  float statistic(Statistic which, int64_t channel) const { return statistics[which * channels + channel]; }
 };
 
 // GCC drops the calls of a function that only prefetches, unless it is inlined first.
-__attribute__((always_inline)) inline void prefetch_ahead(const Call& call, const float* output, Row row) {
-  const int64_t first = row.offset + kPrefetchDistance;
-  for (int64_t offset = first; offset < first + call.channels; offset += kCacheLine) {
+__attribute__((always_inline)) inline void prefetch_ahead(const Call& call, const float* output, Range elements) {
+  for (int64_t offset = elements.begin + kPrefetchDistance; offset < elements.end + kPrefetchDistance;
+       offset += kCacheLine) {
     __builtin_prefetch(call.input + offset);
     if (call.gradient) __builtin_prefetch(call.gradient + offset);
     if (output) __builtin_prefetch(output + offset);
   }
 }
 
-// `output` is what the work writes to, or null.
+// Calls work(rows) until all have had their turn. `output` is what it writes to, or null.
 template <typename Work>
 void for_each_row(const Call& call, const float* output, const Work& work) {
-  const int64_t parts = num_parts(call), num_words = divide_up(call.rows, kRowsPerWord);
+  const int64_t parts = num_parts(call), num_words = divide_up(call.rows, kRowsPerWord), channels = call.channels;
   for_each(call.team, call.segments * parts, [&](int64_t index, int64_t) {
     const int64_t segment = index / parts, part = index % parts;
     const Range words = Range{0, num_words}.part(part, parts);
-    Row row{statistic(call, segment, kMean)};
-    if (call.workspace) {
-      row.coefficients = coefficients_of(call, segment);
-      row.sums = sums_of(call, segment, part);
-    }
+    const float* statistics = statistic(call, segment, kMean);
+    const float* coefficients = call.workspace ? coefficients_of(call, segment) : nullptr;
+    double* sums = call.workspace ? sums_of(call, segment, part) : nullptr;
     for (int64_t word = words.begin; word < words.end; word++) {
-      if (call.passed) row.passed = call.passed + (segment * num_words + word) * call.channels;
-      row.offset = (segment * call.rows + word * kRowsPerWord) * call.channels;
-      row.bit = 1;
-      for (int64_t left = std::min(kRowsPerWord, call.rows - word * kRowsPerWord); left > 0; left--) {
-        prefetch_ahead(call, output, row);
-        work(row);
-        row.offset += call.channels;
-        row.bit <<= 1;
+      uint32_t* passed = call.passed ? call.passed + (segment * num_words + word) * channels : nullptr;
+      const int64_t first = (segment * call.rows + word * kRowsPerWord) * channels;
+      const int64_t count = std::min(kRowsPerWord, call.rows - word * kRowsPerWord);
+      int64_t row = 0;
+      for (; channels <= kMaxNarrowChannels && row + kRowsAtOnce <= count; row += kRowsAtOnce) {
+        const int64_t offset = first + row * channels;
+        prefetch_ahead(call, output, {offset, offset + kRowsAtOnce * channels});
+        work(Rows<kRowsAtOnce>{statistics, coefficients, sums, passed, offset, channels, 1u << row});
+      }
+      for (; row < count; row++) {
+        const int64_t offset = first + row * channels;
+        prefetch_ahead(call, output, {offset, offset + channels});
+        work(Rows<1>{statistics, coefficients, sums, passed, offset, channels, 1u << row});
       }
     }
   });
@@ -113,7 +126,7 @@ void for_each_row(const Call& call, const float* output, const Work& work) {
 
 // No channel depends on another, even where the output is the input.
 template <typename Work>
-inline void for_each_channel(int64_t channels, const Work& work) {
+__attribute__((flatten)) inline void for_each_channel(int64_t channels, const Work& work) {
 #if defined(__clang__)
 #pragma clang loop vectorize(assume_safety) interleave(disable)
 #else
@@ -124,9 +137,9 @@ inline void for_each_channel(int64_t channels, const Work& work) {
 
 // Leaves the sums of each segment in its first part.
 template <typename Work>
-void sum_over_rows(const Call& call, const Work& add_row) {
+void sum_over_rows(const Call& call, const float* output, const Work& add_row) {
   std::fill_n(call.workspace, num_sums(call), 0.0);
-  for_each_row(call, call.of_residual, add_row);
+  for_each_row(call, output, add_row);
   for (int64_t segment = 0; segment < call.segments; segment++) {
     double* total = sums_of(call, segment);
     for (int64_t part = 1; part < num_parts(call); part++) {
@@ -153,11 +166,16 @@ void measure(const Call& call) {
     }
     return;
   }
-  sum_over_rows(call, [&](Row row) {
+  sum_over_rows(call, nullptr, [&](auto rows) {
     for_each_channel(channels, [&](int64_t channel) {
-      const double value = call.input[row.offset + channel];
-      row.sums[channel] += value;
-      row.sums[channels + channel] += value * value;
+      double sum = 0, sum_of_squares = 0;
+      UNROLLED for (int row = 0; row < rows.count; row++) {
+        const double value = call.input[rows.at(row, channel)];
+        sum += value;
+        sum_of_squares += value * value;
+      }
+      rows.sums[channel] += sum;
+      rows.sums[channels + channel] += sum_of_squares;
     });
   });
   const double count = call.rows * call.group_size;
@@ -179,37 +197,94 @@ inline float clamped(float value, float lowest, float highest) {
   return raised > highest ? highest : raised;
 }
 
-void normalize(const Call& call) {
-  for_each_row(call, call.output, [&](Row row) {
-    const int64_t channels = call.channels;
-    const float lowest = call.lowest, highest = call.highest;
-    for_each_channel(channels, [&](int64_t channel) {
-      const float* own = row.statistics + channel;
-      const float centred = call.input[row.offset + channel] - own[kMean * channels];
-      const float normalized = centred * own[kScale * channels] + own[kShift * channels];
-      call.output[row.offset + channel] = clamped(normalized, lowest, highest);
+template <typename To, typename From>
+inline To with_same_bits(From value) {
+  To converted;
+  std::memcpy(&converted, &value, sizeof converted);
+  return converted;
+}
+
+// The exponential of minus the magnitude is a power of two times a polynomial, within a few units in the last place.
+inline float sigmoid(float value) {
+  constexpr float kLog2OfE = 1.44269504f, kLn2High = 0.693359375f, kLn2Low = -2.12194440e-4f;
+  constexpr float kRounder = 0x1.8p23f + 127;  // a sum with it has a biased exponent in its last bits
+  constexpr float kUnderflow = 88;             // where that exponent is zero
+  constexpr int kMantissaBits = 23;
+  // GCC would compute each case of a comparison of floats by itself.
+  const int32_t bounded = std::min(with_same_bits<int32_t>(std::fabs(value)), with_same_bits<int32_t>(kUnderflow));
+  const float magnitude = with_same_bits<float>(bounded);
+  const float shifted = kRounder - magnitude * kLog2OfE, whole = shifted - kRounder;
+  const float rest = -magnitude - whole * kLn2High - whole * kLn2Low, square = rest * rest;
+  const float tail = (1 / 24.f + rest * (1 / 120.f)) + square * (1 / 720.f);
+  const float series = (1 + rest) + square * ((0.5f + rest * (1 / 6.f)) + square * tail);
+  const float exponential = series * with_same_bits<float>(with_same_bits<uint32_t>(shifted) << kMantissaBits);
+  return (std::signbit(value) ? exponential : 1) / (1 + exponential);
+}
+
+inline float silu(float value) { return value * sigmoid(value); }
+
+inline float derivative_of_silu(float value) {
+  const float gate = sigmoid(value);
+  return gate * (1 + value * (1 - gate));
+}
+
+template <int kCount>
+inline float normalized_at(const Call& call, const Rows<kCount>& rows, int row, int64_t channel) {
+  const float centred = call.input[rows.at(row, channel)] - rows.statistic(kMean, channel);
+  return centred * rows.statistic(kScale, channel) + rows.statistic(kShift, channel);
+}
+
+// Writes what compute(rows, row, channel) returns to the output.
+template <typename Compute>
+void map_to_output(const Call& call, const Compute& compute) {
+  for_each_row(call, call.output, [&](auto rows) {
+    for_each_channel(rows.channels, [&call, rows, compute](int64_t channel) {  // copies stay in registers
+      UNROLLED for (int row = 0; row < rows.count; row++) {
+        call.output[rows.at(row, channel)] = compute(rows, row, channel);
+      }
     });
   });
+}
+
+void normalize(const Call& call) {
+  const float lowest = call.lowest, highest = call.highest;
+  if (call.has_silu) {
+    return map_to_output(call, [&](const auto& rows, int row, int64_t channel) {
+      return silu(normalized_at(call, rows, row, channel));
+    });
+  }
+  map_to_output(call, [&call, lowest, highest](const auto& rows, int row, int64_t channel) {
+    return clamped(normalized_at(call, rows, row, channel), lowest, highest);
+  });
+}
+
+void apply_silu(const Call& call) {
+  map_to_output(call,
+                [&](const auto& rows, int row, int64_t channel) { return silu(call.input[rows.at(row, channel)]); });
 }
 
 void clamp(const Call& call) {
-  for_each_row(call, call.output, [&](Row row) {
+  for_each_row(call, call.output, [&](auto rows) {
     const float lowest = call.lowest, highest = call.highest;
     const float blocking = std::isinf(highest) ? NAN : highest;  // a ReLU passes the gradient of an infinity
-    if (row.bit == 1) std::fill_n(row.passed, call.channels, 0);
-    for_each_channel(call.channels, [&](int64_t channel) {
-      const float value = call.input[row.offset + channel];
-      const bool is_blocked = (value <= lowest) | (value >= blocking);
-      row.passed[channel] |= is_blocked ? 0 : row.bit;
-      call.output[row.offset + channel] = clamped(value, lowest, highest);
+    if (rows.first_bit == 1) std::fill_n(rows.passed, rows.channels, 0);
+    for_each_channel(rows.channels, [&](int64_t channel) {
+      uint32_t passed = rows.passed[channel];
+      UNROLLED for (int row = 0; row < rows.count; row++) {
+        const float value = call.input[rows.at(row, channel)];
+        const bool is_blocked = (value <= lowest) | (value >= blocking);
+        passed |= is_blocked ? 0 : rows.first_bit << row;
+        call.output[rows.at(row, channel)] = clamped(value, lowest, highest);
+      }
+      rows.passed[channel] = passed;
     });
   });
 }
 
-template <bool kHasRelu>
-inline float gradient_at(const Call& call, Row row, int64_t channel) {
-  const float gradient = call.gradient[row.offset + channel];
-  return !kHasRelu || (row.passed[channel] & row.bit) ? gradient : 0.f;
+template <bool kHasRelu, int kCount>
+inline float gradient_at(const Call& call, const Rows<kCount>& rows, int row, int64_t channel) {
+  const float gradient = call.gradient[rows.at(row, channel)];
+  return !kHasRelu || (rows.passed[channel] & (rows.first_bit << row)) ? gradient : 0.f;
 }
 
 // Takes the sums of the gradient and of its product with the centred input.
@@ -235,36 +310,41 @@ void find_coefficients(const Call& call, int64_t segment) {
   }
 }
 
-template <bool kHasRelu, bool kHasResidual>
-void differentiate(const Call& call) {
+// With a SiLU, the first pass leaves the gradient of its input in the output, where the second reads it.
+template <bool kHasRelu, bool kHasResidual, bool kHasSilu = false>
+void differentiate(Call call) {
   const int64_t channels = call.channels;
-  sum_over_rows(call, [&](Row row) {
+  sum_over_rows(call, kHasSilu ? call.output : call.of_residual, [&](auto rows) {
     for_each_channel(channels, [&](int64_t channel) {
-      const float gradient = gradient_at<kHasRelu>(call, row, channel);
-      const float centred = call.input[row.offset + channel] - row.statistics[kMean * channels + channel];
-      row.sums[channel] += gradient;
-      row.sums[channels + channel] += gradient * centred;
-      if (kHasResidual) call.of_residual[row.offset + channel] = gradient;
+      float gradients[rows.count], sum = 0, weighted_sum = 0;
+      UNROLLED for (int row = 0; row < rows.count; row++) {
+        gradients[row] = gradient_at<kHasRelu>(call, rows, row, channel);
+        if (kHasSilu) gradients[row] *= derivative_of_silu(normalized_at(call, rows, row, channel));
+        sum += gradients[row];
+        weighted_sum += gradients[row] * (call.input[rows.at(row, channel)] - rows.statistic(kMean, channel));
+      }
+      rows.sums[channel] += sum;
+      rows.sums[channels + channel] += weighted_sum;
+      UNROLLED for (int row = 0; row < rows.count; row++) {
+        if (kHasSilu) call.output[rows.at(row, channel)] = gradients[row];
+        if (kHasResidual) call.of_residual[rows.at(row, channel)] = gradients[row];
+      }
     });
   });
   if (call.of_weight) std::fill_n(call.of_weight, channels, 0.f);
   if (call.of_bias) std::fill_n(call.of_bias, channels, 0.f);
   for (int64_t segment = 0; segment < call.segments; segment++) find_coefficients(call, segment);
   if (!call.output) return;
+  if (kHasSilu) call.gradient = call.output;
 
-  for_each_row(call, call.output, [&](Row row) {
-    const auto direct = [&](int64_t channel) {
-      return gradient_at<kHasRelu>(call, row, channel) * row.coefficients[kOfGradient * channels + channel];
-    };
-    if (call.has_fixed_statistics) {
-      return for_each_channel(channels, [&](int64_t channel) { call.output[row.offset + channel] = direct(channel); });
-    }
-    for_each_channel(channels, [&](int64_t channel) {
-      const float* own = row.coefficients + channel;
-      const float centred = call.input[row.offset + channel] - row.statistics[kMean * channels + channel];
-      const float through_statistics = centred * own[kOfInput * channels] + own[kConstant * channels];
-      call.output[row.offset + channel] = direct(channel) + through_statistics;
-    });
+  const auto direct = [&](const auto& rows, int row, int64_t channel) {
+    return gradient_at<kHasRelu>(call, rows, row, channel) * rows.coefficients[kOfGradient * rows.channels + channel];
+  };
+  if (call.has_fixed_statistics) return map_to_output(call, direct);
+  map_to_output(call, [&](const auto& rows, int row, int64_t channel) {
+    const float* own = rows.coefficients + channel;
+    const float centred = call.input[rows.at(row, channel)] - rows.statistic(kMean, channel);
+    return direct(rows, row, channel) + (centred * own[kOfInput * rows.channels] + own[kConstant * rows.channels]);
   });
 }
 
@@ -275,15 +355,17 @@ extern "C" int64_t wavelet_normalization_call_size() { return sizeof(Call); }
 
 // Returns how many floats a call needs.
 extern "C" int64_t wavelet_normalization_workspace(const Call* call) {
-  if (call->operation == kNormalize || call->operation == kClamp) return 0;
+  if (call->operation != kMeasure && call->operation != kDifferentiate) return 0;
   return num_sums(*call) * (sizeof(double) / sizeof(float)) + call->segments * kNumCoefficients * call->channels;
 }
 
-// No size may be zero, and a residual needs a ReLU.
+// No size may be zero, a residual needs a ReLU, and the gradient of a SiLU needs an output.
 extern "C" void wavelet_normalization(const Call* call) {
   if (call->operation == kMeasure) return measure(*call);
   if (call->operation == kNormalize) return normalize(*call);
   if (call->operation == kClamp) return clamp(*call);
+  if (call->operation == kApplySilu) return apply_silu(*call);
+  if (call->has_silu) return differentiate<false, false, true>(*call);
   if (call->of_residual) return differentiate<true, true>(*call);
   if (call->passed) return differentiate<true, false>(*call);
   differentiate<false, false>(*call);

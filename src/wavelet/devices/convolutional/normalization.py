@@ -19,7 +19,7 @@ from wavelet.devices.convolutional.library import (
     without_gaps,
 )
 
-_MEASURE, _NORMALIZE, _CLAMP, _DIFFERENTIATE = range(4)
+_MEASURE, _NORMALIZE, _CLAMP, _APPLY_SILU, _DIFFERENTIATE = range(5)
 _NUM_STATISTICS = 4
 _ROWS_PER_WORD = 32
 
@@ -63,8 +63,16 @@ class Normalization(NamedTuple):
         variance.data.lerp_(new_variance * (count / (count - 1)), momentum)
 
 
+class Unnormalized(NamedTuple):
+    """What turns the input of a BatchNorm into that of the convolution behind it: its statistics, and a ReLU."""
+
+    statistics: Tensor
+    lowest: float
+    highest: float
+
+
 class NativeNormalization(ImageLibrary):
-    """Computes BatchNorm and GroupNorm, and the ReLU behind them."""
+    """Computes BatchNorm and GroupNorm, and the ReLU or SiLU behind them."""
 
     name = "normalization"
     structure = call_structure(
@@ -72,7 +80,7 @@ class NativeNormalization(ImageLibrary):
             *("input", "weight", "bias", "fixed_mean", "fixed_variance", "statistics", "passed", "gradient", "output"),
             *("of_residual", "of_weight", "of_bias"),
         ),
-        ("segments", "rows", "channels", "group_size", "has_fixed_statistics"),
+        ("segments", "rows", "channels", "group_size", "has_fixed_statistics", "has_silu"),
         ("epsilon", "lowest", "highest"),
     )
 
@@ -92,10 +100,18 @@ class NativeNormalization(ImageLibrary):
         self._pass_over(_MEASURE, norm, images, **parameters, fixed_mean=mean, fixed_variance=variance)
         return norm
 
-    def normalize(self, norm: Normalization, bounds: Bounds = UNBOUNDED) -> Tensor:
-        """Return the result, clamped to the bounds."""
+    def normalize(self, norm: Normalization, bounds: Bounds = UNBOUNDED, *, has_silu: bool = False) -> Tensor:
+        """Return the result, either clamped to the bounds or after a SiLU."""
         output = empty_images(*norm.images.shape)
-        self._pass_over(_NORMALIZE, norm, norm.images, output=output, lowest=bounds[0], highest=bounds[1])
+        lowest, highest = bounds
+        self._pass_over(_NORMALIZE, norm, norm.images, output=output, lowest=lowest, highest=highest, has_silu=has_silu)
+        return output
+
+    def silu(self, norm: Normalization, values: Tensor, *, in_place: bool) -> Tensor:
+        """Apply a SiLU to channels-last values of the result's shape."""
+        assert values.is_contiguous(memory_format=torch.channels_last), "the kernel would write to other elements"
+        output = values if in_place else empty_images(*values.shape)
+        self._pass_over(_APPLY_SILU, norm, values, output=output)
         return output
 
     def clamp(self, norm: Normalization, values: Tensor, bounds: Bounds, *, in_place: bool) -> tuple[Tensor, Tensor]:
@@ -108,20 +124,26 @@ class NativeNormalization(ImageLibrary):
         return output, passed
 
     def gradients(
-        self, norm: Normalization, gradient: Tensor, passed: Tensor | None, needs: Sequence[bool]
+        self,
+        norm: Normalization,
+        gradient: Tensor,
+        passed: Tensor | None,
+        needs: Sequence[bool],
+        *,
+        has_silu: bool = False,
     ) -> list[Tensor | None]:
         """Return those that it ``needs`` of the images, the weight, the bias, and a residual before the ReLU."""
         needs_images, needs_weight, needs_bias, needs_residual = needs
         shape = norm.images.shape
         results = {
-            "output": empty_images(*shape) if needs_images else None,
+            "output": empty_images(*shape) if needs_images or has_silu else None,
             "of_weight": gradient.new_empty(shape[1]) if needs_weight else None,
             "of_bias": gradient.new_empty(shape[1]) if needs_bias else None,
             "of_residual": empty_images(*shape) if needs_residual else None,
         }
         operands = {"weight": without_gaps(norm.weight), "gradient": channels_last(gradient), "passed": passed}
-        self._pass_over(_DIFFERENTIATE, norm, norm.images, **operands, **results)
-        return list(results.values())
+        self._pass_over(_DIFFERENTIATE, norm, norm.images, **operands, **results, has_silu=has_silu)
+        return [result if is_needed else None for result, is_needed in zip(results.values(), needs, strict=True)]
 
     def _pass_over(self, operation: int, norm: Normalization, values: Tensor, **fields: Any) -> None:
         segments, rows, channels = _sizes_of(norm)
@@ -144,7 +166,8 @@ class NativeNormalization(ImageLibrary):
         norm = self.measure(NormSettings(3, 1e-5), images, weight, None)
         output, passed = self.clamp(norm, self.normalize(norm), (0.0, math.inf), in_place=True)
         found = output, *self.gradients(norm, images, passed, (True, True, False, False))[:2]
-        return zip(found, (wanted, *torch.autograd.grad(wanted, (images, weight), images)), strict=True)
+        yield from zip(found, (wanted, *torch.autograd.grad(wanted, (images, weight), images)), strict=True)
+        yield self.normalize(norm, has_silu=True), F.silu(F.group_norm(images, 3, weight, eps=1e-5))
 
 
 def _sizes_of(norm: Normalization) -> tuple[int, int, int]:

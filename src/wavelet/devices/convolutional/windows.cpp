@@ -1,10 +1,9 @@
-// Operators that slide a square window over each channel by itself: depthwise convolution, max pooling, and the
-// unfolding that turns a 3 x 3 convolution into a matrix product.
+// Operators that slide a square window over each channel by itself: max pooling, and the unfolding that turns a 3 x 3
+// convolution into a matrix product.
 //
 // 1. Each pixel that is written gathers from the pixels that it is linked with, in the backward too. So no two threads
 //    write to the same place, and nothing must be cleared first. Only folding scatters, with a thread for each image.
-// 2. One pass computes both gradients of the convolution. Its forward is left to torch, which is as fast.
-// 3. Pooling keeps one byte for each output, where torch keeps eight and the whole input.
+// 2. Pooling keeps one byte for each output, where torch keeps eight and the whole input.
 //
 // windows.py is the only caller. Nothing is allocated here.
 
@@ -13,7 +12,7 @@
 #include "team.hpp"
 #include "vectors.hpp"
 
-enum Operation : int64_t { kDifferentiateConvolution, kPool, kDifferentiatePool, kUnfold, kFold };
+enum Operation : int64_t { kPool, kDifferentiatePool, kUnfold, kFold };
 
 // windows.py repeats this structure field by field.
 struct Call {
@@ -21,27 +20,17 @@ struct Call {
   float* workspace;
   Operation operation;
   const float* input;   // images x height x width x channels
-  const float* weight;  // channels x size x size
   float* output;        // or its gradient
   uint8_t* winners;     // the tap of each maximum, with the channels rounded up to kCacheLine
-  float *of_input, *of_weight;
+  float* of_input;
   int64_t images, height, width, channels, out_height, out_width, size, stride, padding;
 };
 
 namespace {
 
-// The weight's gradient is summed over about so many pixels at a time, so that its rounding stays small.
-constexpr int64_t kPixelsPerSum = 512;
 constexpr int kUnfoldedTaps = 9;
-constexpr int64_t kPage = 1024;  // in floats
 
 int64_t padded_channels(const Call& call) { return round_up(call.channels, kCacheLine); }
-// Of a table with a row of channels for each tap.
-int64_t table_size(const Call& call) { return call.size * call.size * padded_channels(call); }
-// Each thread has two tables. A gap keeps its prefetcher from taking those of the next.
-int64_t offset_of_share(const Call& call, int64_t share) {
-  return table_size(call) + kPage + share * (2 * table_size(call) + kPage);
-}
 
 // Along one side: the positions at the other end of the operator that one position is linked with, and by which taps.
 struct Span {
@@ -100,53 +89,6 @@ FLATTENED void for_each_vector(const Call& call, Range rows, const Work work) {
       }
       for (; channel + kLanes <= channels; channel += kLanes) work(pixel, channel, kLanes, visit_any);
       if (channel < channels) work(pixel, channel, channels - channel, visit_any);
-    }
-  }
-}
-
-// Puts the weight's table at the start of the workspace.
-void transpose_weight(const Call& call) {
-  const int64_t num_taps = call.size * call.size, padded = padded_channels(call);
-  for (int64_t tap = 0; tap < num_taps; tap++) {
-    for (int64_t channel = 0; channel < padded; channel++) {
-      call.workspace[tap * padded + channel] = channel < call.channels ? call.weight[channel * num_taps + tap] : 0.f;
-    }
-  }
-}
-
-void differentiate_convolution(const Call& call, Range rows, int64_t share) {
-  const int64_t padded = padded_channels(call), size = table_size(call);
-  float* total = call.workspace + offset_of_share(call, share);
-  float* recent = total + size;
-  const auto work = [=](int64_t pixel, int64_t channel, int64_t count, const auto& visit_links) {
-    const Floats input = load(call.input + pixel * call.channels + channel, count);
-    Floats sum{};
-    visit_links([&](int64_t other, int64_t tap) {
-      const Floats gradient = load(call.output + other * call.channels + channel, count);
-      const int64_t in_table = tap * padded + channel;
-      sum += gradient * load(call.workspace + in_table);
-      store(recent + in_table, load(recent + in_table) + gradient * input);
-    });
-    store(call.of_input + pixel * call.channels + channel, sum, count);
-  };
-  std::fill_n(total, size, 0.f);
-  const int64_t num_parts = divide_up(rows.size(), divide_up(kPixelsPerSum, call.width));
-  for (int64_t part = 0; part < num_parts; part++) {
-    std::fill_n(recent, size, 0.f);
-    for_each_vector<true>(call, rows.part(part, num_parts), work);
-    for (int64_t index = 0; index < size; index++) total[index] += recent[index];
-  }
-}
-
-void add_up_weight_gradient(const Call& call) {
-  const int64_t num_taps = call.size * call.size, padded = padded_channels(call);
-  std::fill_n(call.of_weight, call.channels * num_taps, 0.f);
-  for (int64_t share = 0; share < call.team.num_threads; share++) {
-    const float* total = call.workspace + offset_of_share(call, share);
-    for (int64_t tap = 0; tap < num_taps; tap++) {
-      for (int64_t channel = 0; channel < call.channels; channel++) {
-        call.of_weight[channel * num_taps + tap] += total[tap * padded + channel];
-      }
     }
   }
 }
@@ -220,22 +162,17 @@ void fold(const Call& call, int64_t image) {
 extern "C" int64_t wavelet_windows_call_size() { return sizeof(Call); }
 
 // Returns how many floats a call needs.
-extern "C" int64_t wavelet_windows_workspace(const Call* call) {
-  return call->weight ? offset_of_share(*call, call->team.num_threads) : 0;
-}
+extern "C" int64_t wavelet_windows_workspace(const Call*) { return 0; }
 
 // No size may be zero, and each window of a pooling must have a pixel.
 extern "C" void wavelet_windows(const Call* call) {
   if (call->operation == kFold) {
     return for_each(call->team, call->images, [&](int64_t image, int64_t) { fold(*call, image); });
   }
-  if (call->weight) transpose_weight(*call);
   const Range all{0, call->images * (call->of_input ? call->height : call->out_height)};
-  for_each_share(call->team, all, [&](Range rows, int64_t share) {
-    if (call->operation == kDifferentiateConvolution) differentiate_convolution(*call, rows, share);
+  for_each_share(call->team, all, [&](Range rows, int64_t) {
     if (call->operation == kPool) pool(*call, rows);
     if (call->operation == kDifferentiatePool) differentiate_pool(*call, rows);
     if (call->operation == kUnfold) unfold(*call, rows);
   });
-  if (call->of_weight) add_up_weight_gradient(*call);
 }

@@ -17,12 +17,13 @@ from wavelet.devices.convolutional.library import (
     trial_values,
 )
 
-_DIFFERENTIATE_CONVOLUTION, _POOL, _DIFFERENTIATE_POOL, _UNFOLD, _FOLD = range(5)
+_POOL, _DIFFERENTIATE_POOL, _UNFOLD, _FOLD = range(4)
 
 _MAX_SIZE = 15
 """A byte must hold the number of a tap."""
 
-_WIDEST_VECTOR = 16
+WIDEST_VECTOR = 16
+WINDOW_FIELDS = "images", "height", "width", "channels", "out_height", "out_width", "size", "stride", "padding"
 
 
 class SquareWindow(NamedTuple):
@@ -36,6 +37,12 @@ class SquareWindow(NamedTuple):
         """Return the height and the width of the result for images of this shape."""
         return [(side + 2 * self.padding - self.size) // self.stride + 1 for side in shape[2:]]
 
+    def fields(self, shape: Sequence[int]) -> dict[str, int]:
+        """Return the `WINDOW_FIELDS` of a call on images of this shape."""
+        count, channels, height, width = shape
+        values = count, height, width, channels, *self.output_sides(shape), *self
+        return dict(zip(WINDOW_FIELDS, values, strict=True))
+
     @property
     def is_native(self) -> bool:
         """Whether `NativeWindows` takes it."""
@@ -43,31 +50,17 @@ class SquareWindow(NamedTuple):
 
 
 class NativeWindows(ImageLibrary):
-    """Computes the gradients of depthwise convolutions and max pooling, and unfolds windows."""
+    """Computes max pooling and its gradient, and unfolds windows."""
 
     name = "windows"
-    structure = call_structure(
-        ("input", "weight", "output", "winners", "of_input", "of_weight"),
-        ("images", "height", "width", "channels", "out_height", "out_width", "size", "stride", "padding"),
-    )
-
-    def gradients(
-        self, gradient: Tensor, images: Tensor, weight: Tensor, window: SquareWindow
-    ) -> tuple[Tensor, Tensor]:
-        """Return those of the images and the weight of a convolution with one filter for each channel."""
-        of_input, of_weight = empty_images(*images.shape), weight.new_empty(weight.shape)
-        operands = {"input": channels_last(images), "weight": weight.contiguous(), "output": channels_last(gradient)}
-        self._slide(
-            _DIFFERENTIATE_CONVOLUTION, images.shape, window, **operands, of_input=of_input, of_weight=of_weight
-        )
-        return of_input, of_weight
+    structure = call_structure(("input", "output", "winners", "of_input"), WINDOW_FIELDS)
 
     def pool(self, images: Tensor, window: SquareWindow) -> tuple[Tensor, Tensor]:
         """Return what ``F.max_pool2d`` does, and where each maximum is in its window."""
         count, channels = images.shape[:2]
         sides = window.output_sides(images.shape)
         output = empty_images(count, channels, *sides)
-        padded_channels = math.ceil(channels / _WIDEST_VECTOR) * _WIDEST_VECTOR
+        padded_channels = math.ceil(channels / WIDEST_VECTOR) * WIDEST_VECTOR
         winners = images.new_empty((count, *sides, padded_channels), dtype=torch.uint8)
         self._slide(_POOL, images.shape, window, input=channels_last(images), output=output, winners=winners)
         return output, winners
@@ -92,14 +85,8 @@ class NativeWindows(ImageLibrary):
         return of_input
 
     def _slide(self, operation: int, shape: Sequence[int], window: SquareWindow, **tensors: Tensor | None) -> None:
-        names = "images", "channels", "height", "width", "out_height", "out_width"
-        sizes = dict(zip(names, (*shape, *window.output_sides(shape)), strict=True))
-        self._run(operation, **tensors, **sizes, **window._asdict())
+        self._run(operation, **tensors, **window.fields(shape))
 
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:
-        images, weight = trial_values(2, 19, 7, 9).requires_grad_(), trial_values(19, 1, 3, 3).requires_grad_()
-        window = SquareWindow(3, 2, 1)
-        output = torch.conv2d(images, weight, None, window.stride, window.padding, groups=len(weight))
-        gradients = torch.autograd.grad(output, (images, weight), output)
-        yield from zip(self.gradients(output, images, weight, window), gradients, strict=True)
+        images, window = trial_values(2, 19, 7, 9), SquareWindow(3, 2, 1)
         yield self.pool(images, window)[0], torch.max_pool2d(images, *window)

@@ -17,6 +17,7 @@ from wavelet.devices.convolutional.normalization import NativeNormalization
 from wavelet.devices.convolutional.windows import SquareWindow
 from wavelet.waves.kernels.convolutional import operators
 from wavelet.waves.kernels.convolutional.functions import FastConvolution, KernelRun
+from wavelet.waves.weight_gradients import Product
 
 from .networks import ALONE, WITH_KERNELS, Network, assert_trains_plainly, classify, images
 
@@ -27,9 +28,9 @@ pytestmark = pytest.mark.usefixtures("large_models")
 def backwards(monkeypatch):
     """Counts those of normalizations, by what they include."""
 
-    def counted(kernel, norm, gradient, passed, needs):
+    def counted(kernel, norm, gradient, passed, needs, **options):
         counts["residual" if needs[-1] else "alone" if passed is None else "relu"] += 1
-        return original(kernel, norm, gradient, passed, needs)
+        return original(kernel, norm, gradient, passed, needs, **options)
 
     assert operators.image_kernels()  # whose trial has a backward too
     counts, original = Counter(), NativeNormalization.gradients
@@ -341,3 +342,11 @@ def test_a_weight_that_shrinks_before_the_backward_raises_instead_of_being_read(
     weight.data = weight.data[:8]
     with pytest.raises(RuntimeError, match="has changed its shape"):
         output.sum().backward()
+
+
+def test_a_large_classifier_behind_the_kernels_adds_to_its_gradient_in_place(monkeypatch):
+    model, added, add = Network(), [], Product._add
+    model.head.extend([nn.Linear(4, 256), nn.Linear(256, 256)])
+    monkeypatch.setattr(Product, "_add", lambda *arguments: added.append(None) or add(*arguments))
+    assert_trains_plainly(model, microbatches=1, fast_convolutions=True, audit=None)
+    assert len(added) == 1

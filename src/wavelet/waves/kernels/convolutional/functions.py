@@ -20,7 +20,7 @@ from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet.devices.convolutional.algorithms import DirectSum
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
-from wavelet.devices.convolutional.normalization import UNBOUNDED, Bounds, Normalization, NormSettings
+from wavelet.devices.convolutional.normalization import UNBOUNDED, Bounds, Normalization, NormSettings, Unnormalized
 from wavelet.devices.convolutional.windows import SquareWindow
 from wavelet.waves.kernels.own_results import OwnResults, Results
 
@@ -55,8 +55,8 @@ class Normalized(NamedTuple):
 
     def compute(self, kernels: ImageKernels) -> Tensor:
         """Return the images, if there is no residual."""
-        images = kernels.normalization.normalize(self.norm, self.activation.bounds)
-        return F.silu(images, inplace=True) if self.activation.is_silu else images
+        bounds, is_silu = self.activation
+        return kernels.normalization.normalize(self.norm, bounds, has_silu=is_silu)
 
 
 class FastNormalization(SelfContainedFunction):
@@ -75,7 +75,10 @@ class FastNormalization(SelfContainedFunction):
         if values is None:
             output = origin.compute(run.kernels)
         elif activation.is_silu:
-            output = F.silu(values, inplace=in_place)
+            before = None if run.audit is None else values.clone()
+            output = run.kernels.normalization.silu(norm, values, in_place=in_place)
+            if run.audit is not None:
+                run.audit.replace("result of an activation", output, F.silu, before)
         else:
             wanted = None if run.audit is None else values.clamp(*activation.bounds)
             output, passed = run.kernels.normalization.clamp(norm, values, activation.bounds, in_place=in_place)
@@ -101,11 +104,10 @@ class FastNormalization(SelfContainedFunction):
         norm = Normalization(ctx.settings, *saved)
         of_others = None, None, None, None
         needs = ctx.needs_input_grad[len(of_others) :]
-        if ctx.is_silu:
-            values = kernels.normalization.normalize(norm)
-            gradient = torch.ops.aten.silu_backward(gradient, values, grad_input=values)
-        found = kernels.normalization.gradients(norm, gradient, passed, needs)
+        found = kernels.normalization.gradients(norm, gradient, passed, needs, has_silu=ctx.is_silu)
         if audit is not None:
+            if ctx.is_silu:
+                gradient = torch.ops.aten.silu_backward(gradient, kernels.normalization.normalize(norm))
             gradient = gradient if passed_in_torch is None else gradient.where(passed_in_torch, 0.0)
             operands = gradient, norm.images, norm.weight, norm.bias, *norm.mean_and_variance()
             audit.compare(
@@ -153,11 +155,18 @@ class FastConvolution(SelfContainedFunction):
         kernels, audit = ctx.run
         images, weight, statistics = _saved(ctx)
         needs_images, needs_weight, needs_bias, *_ = ctx.needs_input_grad
+        needs = needs_images, needs_weight
+        found = None
         if statistics is not None and needs_weight:  # otherwise only their shape matters
-            norm = Normalization(ctx.settings, images, None, None, statistics)
-            images = Normalized(norm, None, ctx.activation).compute(kernels)
-        operands = gradient, images, weight, (needs_images, needs_weight)
-        found = ctx.algorithm.gradients(*operands)
+            bounds, is_silu = ctx.activation
+            if ctx.settings.groups is None and not is_silu:
+                origin = Unnormalized(statistics.contiguous(), *bounds)
+                found = ctx.algorithm.gradients_behind(gradient, images, origin, weight, needs)
+            if found is None or audit is not None:
+                norm = Normalization(ctx.settings, images, None, None, statistics)
+                images = Normalized(norm, None, ctx.activation).compute(kernels)
+        operands = gradient, images, weight, needs
+        found = found or ctx.algorithm.gradients(*operands)
         if audit is not None:
             audit.compare("gradient of a convolution", found, ctx.algorithm.in_torch().gradients, *operands)
         return *found, gradient.sum((0, 2, 3)) if needs_bias else None, None, None, None

@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
-from typing import Any
+import weakref
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakTensorKeyDictionary
 
 from wavelet._utils._torch.interception import saved_tensor_hooks
 from wavelet._utils._torch.tensors import version_of
 from wavelet.waves.kernels.convolutional.functions import Normalized
 from wavelet.waves.kernels.layout.strides import is_channels_last
+
+_Stamp = list[tuple[int, bool, bool]]
+
+
+class _Known(NamedTuple):
+    """An origin, and the state of its tensors. The reference removes the entry once the images are freed."""
+
+    reference: weakref.ref[Tensor]
+    origin: Normalized
+    stamp: _Stamp
 
 
 class Origins:
@@ -21,32 +32,33 @@ class Origins:
     """
 
     def __init__(self) -> None:
-        self._known: Any = WeakTensorKeyDictionary()
+        self._known: dict[int, _Known] = {}  # by the ids of the images
 
     def add(self, images: Tensor, origin: Normalized) -> Tensor:
         """Note how they came about, and return them."""
         if images.requires_grad and saved_tensor_hooks() is None:
-            self._known[images] = origin, _stamp(images, origin)
+            reference = weakref.ref(images, partial(self._known.pop, id(images)))
+            self._known[id(images)] = _Known(reference, origin, _stamp(images, origin))
         return images
 
     def of(self, images: Any) -> Normalized | None:
         """Return their origin, unless they or its operands have changed since."""
-        if type(images) is not Tensor or not torch.is_grad_enabled() or saved_tensor_hooks() is not None:
+        if id(images) not in self._known or not torch.is_grad_enabled() or saved_tensor_hooks() is not None:
             return None
-        origin, stamp = self._known.get(images, (None, None))
-        if origin is None or stamp != _stamp(images, origin):
+        _, origin, stamp = self._known[id(images)]
+        if type(images) is not Tensor or stamp != _stamp(images, origin):
             return None
         return origin if is_channels_last(images) else None  # other code may have needed the usual strides
 
     def forget(self, images: Tensor) -> None:
         """Let go of the operands of some images that were added."""
-        del self._known[images]
+        del self._known[id(images)]
 
     def clear(self) -> None:
         """Let go of all operands, which the backward could otherwise not free."""
         self._known.clear()
 
 
-def _stamp(images: Tensor, origin: Normalized) -> list[tuple[int, bool, bool]]:
-    tensors = (tensor for tensor in (images, *origin.operands()) if tensor is not None)
-    return [(version_of(tensor), tensor.requires_grad, tensor.is_leaf) for tensor in tensors]
+def _stamp(images: Tensor, origin: Normalized) -> _Stamp:
+    tensors = images, *origin.operands()
+    return [(version_of(tensor), tensor.requires_grad, tensor.is_leaf) for tensor in tensors if tensor is not None]
