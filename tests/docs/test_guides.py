@@ -91,27 +91,27 @@ def square_loss(model, batch):
     ("options", "is_split"),
     [
         ({}, False),
-        ({"budget": "64GiB"}, True),
+        ({"budget": "64GiB"}, False),
         ({"budget": "2x"}, True),
         ({"budget": "2x", "accumulate": 2}, False),
         ({"budget": "64GiB", "microbatches": 1}, False),
     ],
     ids=str,
 )
-def test_a_generous_budget_splits_a_batch_that_would_fit(options, is_split):
+def test_only_a_multiple_splits_a_batch_that_would_fit(options, is_split):
     model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 3))
     with wavelet.Wavelet(model, torch.optim.SGD(model.parameters()), square_loss, **options) as engine:
         engine.step(torch.randn(16, 8))
     assert (engine.schedule.microbatches > 1) == is_split, engine.schedule
 
 
-@pytest.mark.parametrize("budget", [None, "64GiB"])
-def test_a_generous_budget_turns_the_image_kernels_off(budget, large_models):
+@pytest.mark.parametrize("budget", [None, "64GiB", "8MiB"])
+def test_a_budget_keeps_the_image_kernels(budget, large_models):
     torch.manual_seed(0)
     blocks = [nn.Sequential(nn.Conv2d(32, 32, 3, padding=1), nn.BatchNorm2d(32), nn.ReLU()) for _ in range(3)]
     with wavelet.Wavelet(nn.Sequential(*blocks), None, square_loss, budget=budget) as engine:
         engine.backward(torch.randn(4, 32, 16, 16))
-    assert ("channels-last" in engine.schedule.rewritten) == (budget is None), engine.schedule
+    assert "channels-last" in engine.schedule.rewritten, engine.schedule
 
 
 SIDE_EFFECTS_SCRIPT = """

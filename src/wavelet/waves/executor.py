@@ -46,6 +46,8 @@ class Work(Protocol):
 
     direct: bool
     """Whether weight gradients may be computed apart from autograd, which changes their last bits."""
+    is_bounded: bool
+    """Whether it must take no more memory than a budget has measured for it."""
     on_complete: Callable[[Tensor], None] | None
     """Called during the last backward with parameters whose gradient is complete."""
 
@@ -65,11 +67,10 @@ class Executor:
     Args:
         device: where the model is.
         timeout: seconds without progress before a wait raises `NoProgressError`.
-        bounded: whether there is a memory budget.
     """
 
-    def __init__(self, device: torch.device, timeout: float, *, bounded: bool = False) -> None:
-        self._device, self._timeout, self._bounded = device, timeout, bounded
+    def __init__(self, device: torch.device, timeout: float) -> None:
+        self._device, self._timeout = device, timeout
         self._lanes: dict[int, _Lane] = {}
         self._turns = Turns(timeout)
         weakref.finalize(self, _stop, self._lanes)
@@ -81,7 +82,7 @@ class Executor:
             The obstacle that made the batch run serially in spite of ``schedule``, or None.
         """
         turns, threads = self._turns, torch.get_num_threads()
-        accumulation = Accumulation(turns, postpones=not self._bounded)
+        accumulation = Accumulation(turns, postpones=not work.is_bounded)
         try:
             obstacle = self._run(schedule, work, accumulation, threads)
             use_threads(threads)
@@ -136,7 +137,7 @@ class Executor:
                         accumulation,
                         overlaps=schedule.waves > 1 and not obstacle,
                         is_last=index == last,
-                        is_only=last == 0 and not self._bounded,  # a budget has measured no temporaries
+                        is_only=last == 0 and not work.is_bounded,  # a budget has measured no temporaries
                     )
             elif action.wave is not None and not obstacle:
                 started.append((action, self._start(action, tasks.pop((action.kind, index)), turns)))

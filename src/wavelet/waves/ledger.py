@@ -62,6 +62,7 @@ class Ledger:
         has_dropout: whether the fast dropout drops anything.
 
     Attributes:
+        is_measuring: whether a budget measures the forwards, which then take each way that depends on the values.
         used: the parts that have changed an operator.
         products: of all forwards so far.
         has_padding: whether any padding was skipped.
@@ -97,6 +98,7 @@ class Ledger:
         self.is_bounded = is_bounded
         self.is_lenient = is_lenient
         self.has_dropout = has_dropout
+        self.is_measuring = False
         self.used: set[Feature] = set()
         self.products = Products()
         self.has_padding = False
@@ -147,6 +149,10 @@ class Ledger:
             yield
         finally:
             self.products = before
+
+    def note_measured(self) -> None:
+        """Record that a budget measures the forwards."""
+        self.is_measuring = True
 
     def note_padding(self) -> None:
         """Record that padding was skipped."""

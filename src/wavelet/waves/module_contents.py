@@ -1,6 +1,6 @@
 """Shallow copies of what some modules hold, with which a change to that is found and undone.
 
-1. Each attribute of each module is kept by identity.
+1. The class and each attribute of each module are kept by identity. A parametrization replaces the class.
 2. So are the items of attributes that are lists, sets, deques or dicts, and of such containers in a small one. Hooks,
    children, parameters and buffers are items of such dicts.
 
@@ -73,6 +73,8 @@ class ModuleContents:
 
     def __init__(self, modules: Iterable[tuple[str, nn.Module]]) -> None:
         self.modules = list(modules)
+        self._instances = [module for _, module in self.modules]
+        self._classes = list(map(type, self._instances))
         self.attributes: list[dict[str, Any]] = []
         self.filled: list[Container] = []
         self.parameters: list[tuple[str, Tensor]] = []
@@ -94,6 +96,7 @@ class ModuleContents:
         """Whether copying the modules again would give the very same objects."""
         return (
             not any(self._empty)
+            and list(map(type, self._instances)) == self._classes
             and self._have_dicts_same_values()
             and all(map(operator.is_, chain.from_iterable(self._dicts), self._keys))
             and all(has_same_items(live, copy) for _, live, copy, _ in self._sequences)
@@ -121,6 +124,9 @@ class ModuleContents:
 
     def restore(self) -> None:
         """Undo the changes. Containers keep their identity, since other objects may hold them too."""
+        for module, kind in zip(self._instances, self._classes, strict=True):
+            if type(module) is not kind:
+                module.__class__ = kind
         for container in self._empty:
             container.clear()
         for _, live, copy, _ in self.filled:

@@ -167,6 +167,10 @@ class Refusal(NamedTuple):
         """Whether it forbids microbatches for a cause that other samples of the same batch might not have."""
         return self.feature is Feature.SPLIT and (self.scope is Scope.THIS_BATCH or self.code is Code.OUTPUT)
 
+    def as_note(self) -> str:
+        """Return a clause for the reason of a schedule."""
+        return f"{self.feature} is off because {self.text}"
+
     def repeats(self, other: Refusal | None) -> bool:
         """Whether it says the same as another, so that a message need not say it twice."""
         return other is not None and (self.code, self.text) == (other.code, other.text)

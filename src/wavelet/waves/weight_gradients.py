@@ -133,7 +133,8 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool
     """Find those that can be taken from autograd, which must then have no other use for their parameters.
 
     A weight that has several products for each of the graph's ``microbatches`` stays with autograd: the next backward
-    would have to wait for the last of them. So do small weights, if the backward ``is_alone`` in its batch.
+    would have to wait for the last of them. So do small weights and convolutions, if the backward ``is_alone`` in its
+    batch: their temporaries take less time than a call of their own.
     """
     min_size = _MIN_SIZE_IF_ALONE if is_alone else 0
     if is_alone and all(leaf.numel() < min_size for leaf in graph.leaves.values()):
@@ -146,6 +147,7 @@ def find_weight_gradients(graph: Graph, microbatches: int = 1, *, is_alone: bool
         if (reader := _READERS.get(type(node).__name__))
         and (each := reader(node, graph))
         and each.parameters[0].numel() >= min_size
+        and not (is_alone and isinstance(each, Convolution))
         and all(map(_is_plain, each.parameters))
         and not has_hooks(node)
     ]

@@ -118,8 +118,8 @@ MUTANTS = [
     Mutant(
         "fast-paths-batch-norm",
         FAST_PATHS,
-        "self._model.batch_norm() is None",
-        "True",
+        "return self._model.batch_norm()",
+        "return None",
         f"{SKIPPING_GUARDS}::test_batch_norm_keeps_all_tokens_even_before_it_is_used",
     ),
     Mutant(

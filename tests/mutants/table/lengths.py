@@ -15,7 +15,7 @@ MUTANTS = [
     Mutant(
         "lengths-budget",
         "engine/synchronous/choosing/fast_paths.py",
-        "not self._has_budget and not self._model.is_sharded",
+        "not self._is_bounded and not self._model.is_sharded",
         "not self._model.is_sharded",
         f"{TESTS}::test_features_are_not_skipped_under_a_budget",
     ),

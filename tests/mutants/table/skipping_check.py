@@ -134,8 +134,8 @@ MUTANTS = [
     ),
     Mutant(
         "skipper-unconfirmed-guess",
-        SKIPPER,
-        "GUESSES - verdict.confirmed",
+        "waves/skipping/fast_path.py",
+        "GUESSES - self.verdict.confirmed",
         "set()",
         f"{PREFIX_GUARDS}::test_a_prefix_that_no_check_has_seen_is_not_shared",
     ),

@@ -86,8 +86,8 @@ MUTANTS = [
     Mutant(
         "side-effect-fits-budget",
         "engine/synchronous/budget/planner.py",
-        " and not runs_once:",
-        ":",
+        "(Code.SIDE_EFFECT) and not runs_once:",
+        "(Code.SIDE_EFFECT):",
         "tests/waves/checks/test_loss_state.py::test_a_batch_with_a_side_effect_stays_whole_if_it_fits_in_the_budget",
     ),
     Mutant("places-long-history", PLACES, "remove_last(container)", "pass", f"{FURTHER}[long list]"),

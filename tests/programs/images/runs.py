@@ -138,7 +138,7 @@ def _settings_for(program):
     torch.set_num_threads(program.threads)
     with (
         mock.patch.multiple(cost, MIN_WORK=1000, MAX_MICROBATCHES=2),
-        mock.patch.object(operators, "_WORK_PER_ELEMENT", 0.5),
+        mock.patch.multiple(operators, _WORK_PER_ELEMENT=0.5, _WORK_PER_NORMALIZED_ELEMENT=1),
     ):
         yield
 

@@ -71,11 +71,12 @@ def test_both_run_with_the_plain_loops_gradient(loss, options):
             assert {*WITH_KERNELS} <= {*engine.schedule.rewritten}, engine.schedule
 
 
-def test_a_budget_leaves_the_images_to_torch():
+@pytest.mark.parametrize("budget", ["1GiB", "8MiB"])
+def test_both_run_under_a_budget(budget):
     model = Captioned()
-    with wavelet.Wavelet(model, None, conditioned, budget="1GiB") as engine:
-        assert_plain(engine, model, conditioned, captioned(0), path="split skipping")
-    assert {*WITH_KERNELS}.isdisjoint(engine.schedule.rewritten)
+    with wavelet.Wavelet(model, None, conditioned, budget=budget) as engine:
+        assert_plain(engine, model, conditioned, captioned(0), path={"whole skipping", "split skipping"})
+    assert {*WITH_KERNELS} <= {*engine.schedule.rewritten}, engine.schedule
 
 
 @pytest.mark.parametrize("is_masked", [True, False])

@@ -28,6 +28,10 @@ class AllocatorWarning(WaveletWarning, RuntimeWarning):
     """The requested CPU allocator is unavailable."""
 
 
+class OptionWarning(WaveletWarning):
+    """An optimization that an option asks for does not run. The training is right, but no faster for that option."""
+
+
 class KernelWarning(WaveletWarning):
     """A compiled CPU kernel is unavailable, so training is slower."""
 

@@ -61,6 +61,7 @@ def describe(
         computed=fmean(schedule.computed for schedule in schedules),
         rewritten=tuple(sorted({name for schedule in schedules for name in schedule.rewritten})),
         audit=schedules[-1].audit,
+        optimizations=schedules[-1].optimizations,
         overlap=overlap,
         reason="; ".join(dict.fromkeys(filter(None, (rule.reason, clause, *findings)))),
     )

@@ -28,6 +28,7 @@ class Tuning:
     Args:
         is_explicit: whether the user gave ``microbatches``, which then overrides a loaded state's way of splitting.
         changes_bits: the default of the kernels' switches, and the setting of those kernels that have none.
+        asked: the switches of the fast path that the user has set to True, where the default is None.
     """
 
     microbatches: int | Literal["auto"]
@@ -45,6 +46,7 @@ class Tuning:
     fast_attention: bool = False
     fast_products: bool = False
     changes_bits: bool = False
+    asked: frozenset[str] = frozenset()
 
     @property
     def asks_for_microbatches(self) -> bool:
@@ -103,6 +105,14 @@ class Tuning:
 
         count = number_of_microbatches(microbatches, divide=divide, is_plain=is_plain, bounded=bounded)
         is_fast = count != 1 or wants_fast_path
+        switches = {
+            "skip": skip,
+            "fast_dropout": fast_dropout,
+            "channels_last": channels_last,
+            "fast_convolutions": fast_convolutions,
+            "fast_attention": fast_attention,
+            "fast_products": fast_products,
+        }
 
         _check_switch("trim", trim)
         fused = _switch("fused", fused, default=not is_plain)
@@ -127,6 +137,7 @@ class Tuning:
             fast_attention=_switch("fast_attention", fast_attention, default=changes_bits),
             fast_products=_switch("fast_products", fast_products, default=changes_bits),
             changes_bits=changes_bits,
+            asked=frozenset(name for name, value in switches.items() if value is True),
         )
         if split is not None and not callable(split):
             raise ValueError(f"split is a {type(split).__name__}: it must be a function of a batch.")

@@ -25,6 +25,7 @@ from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.audit.auditor import Auditor, BatchAudit
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
+from wavelet.engine.synchronous.choosing.listing import Listing, described
 from wavelet.engine.synchronous.choosing.released import ReleasedSplit
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.model import Model
@@ -32,7 +33,7 @@ from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.exchange import Exchange
 from wavelet.waves.executor import Executor
 from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.refusal import Code
+from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ class Runner:
     Attributes:
         chooser: chooses the features of each attempt.
         planner: makes them fit the budget, if there is one.
+        listing: says of each optimization why it was off.
         auditor: compares them with the plain loop.
         checkers: all that call the loss without training.
         released: how batches are split, if a state of an earlier release says so.
@@ -70,21 +72,25 @@ class Runner:
         self._model = model
         self._device = device
         self._options = options
-        self.chooser: Chooser = Chooser(model, device, options, waves, first=first.chooser if first else None)
+        has_budget = options.request is not None
+        of_first = first.chooser if first else None
+        self.chooser: Chooser = Chooser(model, device, options, waves, first=of_first, is_bounded=has_budget)
         self.planner: BudgetPlanner | None = None
         self._recovery_for: Callable[..., Recovery] = Recovery
-        if options.request is not None:
+        if has_budget:
             from wavelet.engine.synchronous.budget import planner, recovery  # the default path does not load them
 
             self.planner = planner.BudgetPlanner(model, optimizer, device, exchange, options, self.chooser, waves)
             self._recovery_for = partial(recovery.BudgetRecovery, self.planner)
+        unbounded = self.chooser if self.planner is None else self.planner.unbounded
+        self.listing: Listing = Listing(unbounded.fast_paths.parts, waves, first.listing if first else None)
         self.released: ReleasedSplit | None = None
-        executor = Executor(model.device, options.timeout, bounded=self.planner is not None)
+        executor = Executor(model.device, options.timeout)
         self.workspace = Workspace(model, options, executor, Rollback(model, device))
         self.auditor: Auditor = Auditor(self.workspace, device, first.auditor.records if first else None)
         self.checkers = [self.chooser.splitter, self.chooser.fast_paths.skipper, self.auditor]
         if self.planner is not None:
-            self.checkers.append(self.planner.meter)
+            self.checkers += self.planner.meter, unbounded.splitter, unbounded.fast_paths.skipper
         self._reuse = MemoryReuse()
         self._logged: set[tuple[str, bool, str]] = set()
         self.schedule = Schedule("undecided")
@@ -128,7 +134,9 @@ class Runner:
             schedule = choice.conclude(attempt.obstacle, awaits_audit=awaits_audit)
             if self.planner is not None:
                 self.planner.end_batch(choice)
-            self.report(audit.end(choice, schedule, retry))
+            if attempt.obstacle is not None:
+                choice = choice._replace(refusals={**choice.refusals, Feature.SECOND_WAVE: attempt.obstacle})
+            self.report(self.listing.complete(audit.end(choice, schedule, retry), choice, context, retry))
             retry.warn_of_fault()
             peers.finish(recovery.take_correction())
         return attempt
@@ -153,9 +161,13 @@ class Runner:
             self._logged.add(key)
             logger.info("%s", schedule)
 
-    def add_to_reason(self, note: str) -> None:
-        """Add a clause to the schedule of the last batch."""
-        self.schedule = replace(self.schedule, reason=f"{self.schedule.reason}; {note}")
+    def note_overlap(self, objection: Refusal | None) -> None:
+        """Add to the schedule of the last batch why it has not overlapped the others of its update, or that it has."""
+        reason = self.schedule.reason
+        if objection is not None:
+            reason += f"; batches do not overlap because {objection.text}"
+        listed = *self.schedule.optimizations, described(Feature.OVERLAP, objection)
+        self.schedule = replace(self.schedule, reason=reason, optimizations=listed)
 
     def point_at(self, context: BatchContext) -> None:
         """Note that the next calls of the loss function are for this batch."""

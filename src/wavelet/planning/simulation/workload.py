@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from wavelet.planning.simulation.layers import Layers
 from wavelet.waves.memory.profile import Contention
-from wavelet.waves.schedules import Action, Schedule
+from wavelet.waves.schedules import Action, Optimization, Schedule
 from wavelet.waves.schedules.schedule import Audit
 
 
@@ -66,6 +66,7 @@ class Workload:
         schedule: Any = {name: _frozen(value) for name, value in fields["schedule"].items()}
         if schedule.get("audit"):
             schedule["audit"] = Audit(*schedule["audit"])
+        schedule["optimizations"] = tuple(Optimization(*each) for each in schedule.get("optimizations", ()))
         return cls(
             Layers(**layers),
             Schedule(**schedule | {"actions": tuple(Action(*each) for each in schedule["actions"])}),

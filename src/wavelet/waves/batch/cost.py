@@ -176,9 +176,14 @@ def is_large(work: float, threads: int) -> bool:
     return work >= _MIN_BATCH * MIN_WORK * threads
 
 
+def most_work(parameters: int, elements: int) -> int:
+    """Return the work of a forward in which every parameter meets every element of the batch."""
+    return _WORK_PER_PRODUCT * parameters * elements
+
+
 def is_tiny(parameters: int, elements: int, threads: int = 1) -> bool:
     """Whether a batch is too small for waves even if every parameter met every element of it."""
-    return not is_large(_WORK_PER_PRODUCT * parameters * elements, threads)
+    return not is_large(most_work(parameters, elements), threads)
 
 
 def num_joined(works: Sequence[float], sent_bytes: int, threads: int) -> int:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet._utils._torch.parametrizations import without_setting_to_itself
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
 from wavelet.devices.device import Device, RandomState
@@ -41,7 +42,11 @@ def rehearsal(
         random_state = RandomState(device)
         gradients = take_gradients(parameters)
         try:
-            with without_recurring_warnings(), modules.watching() if watches else nullcontext():
+            with (
+                without_recurring_warnings(),
+                without_setting_to_itself(),
+                modules.watching() if watches else nullcontext(),
+            ):
                 yield SavedState(modules, loss_state)
         finally:
             modules.restore()

@@ -76,6 +76,7 @@ class FastAttention(Kernel):
 
     feature = Feature.FAST_ATTENTION
     option = "fast_attention"
+    nothing_to_do = "no call of scaled_dot_product_attention would have been faster than torch's"
     added_operators = frozenset({"RangedAttentionBackward"})
 
     def __init__(self, ledger: Ledger) -> None:
@@ -88,7 +89,7 @@ class FastAttention(Kernel):
     @staticmethod
     def suits(modules: Sequence[nn.Module]) -> bool:
         """Attention is no module, but transformers have embeddings or these norms."""
-        return any(isinstance(module, (nn.Embedding, nn.LayerNorm, nn.RMSNorm)) for module in modules)
+        return any(issubclass(kind, (nn.Embedding, nn.LayerNorm, nn.RMSNorm)) for kind in set(map(type, modules)))
 
     def handlers(self) -> dict[Any, Handler]:
         """There is none. The mode calls `attend`, which needs its layouts and its dropout masks."""

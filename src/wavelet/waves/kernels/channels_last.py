@@ -49,6 +49,7 @@ from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 GET_NODE = Tensor.grad_fn.__get__  # type: ignore[union-attr]
 GRADIENT_ACCESS = frozenset({Tensor.register_hook, Tensor.retain_grad, GET_NODE})
 """The ways in which a forward can arrange to see the gradient of an activation."""
+_UNSEEN = "the forward passes an activation to code that Wavelet cannot see ({})"
 _CONVERTING = frozenset({torch.conv2d, F.batch_norm, F.group_norm})
 _SETTINGS = frozenset({int, float, bool, str, type(None)})
 """The types of most arguments. ``isinstance`` is slow to find that a value is no tensor."""
@@ -58,7 +59,9 @@ _MIN_WORK_PER_THREAD = 24
 """It must also pay for the host, whose time no thread can share. This is an estimate, in which a layer's kernels save
 a third of its forward and backward at 80 GFLOPS for each thread, and their calls take 0.45 ms."""
 MIN_CHANNELS = 32
-"""The fewest output channels of such a convolution. Narrower models gain nothing, and would only be rounded worse."""
+"""A model needs two convolutions with so many output channels. Narrower ones would only be rounded worse."""
+_MIN_CONVERTED_CHANNELS = 16
+"""In such a model, a layer with so many is converted. Its small input costs less to copy than a later one would."""
 
 
 class ChannelsLast(Kernel):
@@ -66,6 +69,7 @@ class ChannelsLast(Kernel):
 
     feature = CHANNELS_LAST
     option = "channels_last"
+    nothing_to_do = "no float32 convolution has had enough work for this number of threads to pay for the conversion"
     interfaces = self_tests.CHANNELS_LAST
     changes_layout = True
 
@@ -131,13 +135,11 @@ class ChannelsLast(Kernel):
 
     def before_backward(self, graph: Callable[[], Graph]) -> None:
         if name := self._nodes.unseen_reader(graph()):
-            self._note_unseen_code(f"its node is {name}")
-            self._ledger.verify()
+            self._ledger.stop(Code.HIDDEN_CODE, _UNSEEN.format(f"its node is {name}"), CHANNELS_LAST)
         self._nodes.enclose(graph())
 
     def _note_unseen_code(self, sign: str) -> None:
-        text = f"the forward passes an activation to code that Wavelet cannot see ({sign})"
-        self._ledger.note(Code.HIDDEN_CODE, text, CHANNELS_LAST)
+        self._ledger.note(Code.HIDDEN_CODE, _UNSEEN.format(sign), CHANNELS_LAST)
 
     def _split(self, run: Handler, func: Any, args: Any, kwargs: Any) -> Any:
         first_node = next_node_number()
@@ -173,7 +175,8 @@ class ChannelsLast(Kernel):
             return False
         num_pixels = images.numel() // images.size(1)
         work = 2 * num_pixels * weight_shape.numel()  # a multiplication and an addition for each pixel and weight
-        return len(weight_shape) == 4 and weight_shape[0] >= MIN_CHANNELS and work >= _least_work()
+        is_large = self._ledger.is_bounded or work >= _least_work()  # a budget measures one size for all others
+        return len(weight_shape) == 4 and weight_shape[0] >= _MIN_CONVERTED_CHANNELS and is_large
 
     def _converted(self, images: Tensor) -> Tensor:
         self._ledger.used.add(CHANNELS_LAST)

@@ -27,6 +27,7 @@ class Kernel(ABC):
     Attributes:
         feature: names it in ``engine.schedule.rewritten`` and in refusals.
         option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
+        nothing_to_do: a clause that says why it has changed no operator in a forward that had it.
         interfaces: the private ones of torch that it needs, beyond those of the whole fast path.
         changes_layout: whether it works on images in a layout of its own, which tokens never get.
         needs_16_bits: whether only a forward that computes in 16 bits can gain from it.
@@ -36,6 +37,7 @@ class Kernel(ABC):
 
     feature: ClassVar[Feature]
     option: ClassVar[str | None] = None
+    nothing_to_do: ClassVar[str] = "no call was of a kind and a size at which it gains"
     interfaces: ClassVar[tuple[Interface, ...]] = ()
     changes_layout: ClassVar[bool] = False
     needs_16_bits: ClassVar[bool] = False

@@ -54,7 +54,7 @@ class OwnResults:
         """Compare results with what ``in_torch`` makes of the operands, and return that."""
         plain = list(map(self._as_in_plain_loop, operands))
         wanted = [_laid_out_like(*pair) for pair in zip(found, in_torch(*plain), strict=True)]
-        if max(map(_error, found, wanted)) <= TOLERANCE:
+        if max(map(_error, found, wanted)) <= TOLERANCE and not self._ledger.is_measuring:
             return wanted
         for ours, of_torch, exact in zip(found, wanted, in_torch(*map(_widened, plain)), strict=True):
             error = _error(ours, exact)

@@ -14,10 +14,15 @@ from wavelet.waves.kernels.convolutional.kernel import FastConvolutions
 from wavelet.waves.kernels.interface import Kernel
 from wavelet.waves.kernels.products import FastProducts, WidenedProducts
 from wavelet.waves.ledger import Ledger
-from wavelet.waves.refusal import Code
+from wavelet.waves.refusal import Code, Feature
 
 KERNELS: list[type[Kernel]] = [FastConvolutions, ChannelsLast, FastAttention, FastProducts, WidenedProducts, FusedGelu]
 """If two handle the same operator, the earlier one is asked first. It also lets go of its tensors first."""
+
+
+def parts_without_skipping() -> list[Feature]:
+    """Return the parts of the fast path that also run in a batch that skips nothing."""
+    return [Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)]
 
 
 def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from types import MethodType
 from typing import Any
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.interception import without_modes
 from wavelet.devices import tensors_in
 from wavelet.waves.progress_events import Watcher
 
@@ -111,8 +113,10 @@ class BlockEdges:
                 self._watcher.starts(block)
             if awaited:
                 for tensor in tensors_in((inputs, named)):
-                    if tensor.grad_fn is not None:
-                        tensor.register_hook(left)
+                    # The fast path would take this for a hook of the user's, which reads the gradient.
+                    with without_modes() if type(tensor) is Tensor else nullcontext():
+                        if tensor.grad_fn is not None:
+                            tensor.register_hook(left)
 
         return start
 
@@ -132,11 +136,14 @@ class WatchedForwards:
 
     def watch(self, module: nn.Module, before: Before, after: After | None = None) -> None:
         """Call ``before(inputs, named inputs)`` before each forward, and ``after()`` behind it, also if it raises."""
-        forward = module.forward
+        as_watched = module.forward
+        is_method = "forward" not in vars(module) and isinstance(as_watched, MethodType)
 
-        @functools.wraps(forward)
+        @functools.wraps(as_watched)
         def watched(*inputs: Any, **named: Any) -> Any:
             before(inputs, named)
+            # A kernel may have replaced the class's method since.
+            forward = type(module).forward.__get__(module) if is_method else as_watched
             if after is None:
                 return forward(*inputs, **named)
             try:

@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from wavelet._utils._torch.autograd import node_number
+from wavelet._utils._torch.interception import without_modes
 from wavelet.devices import Device, bytes_of
 from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.progress_events import Watcher
@@ -149,7 +150,7 @@ class BytesRecorder(Watcher):
 
 def _nodes_so_far() -> int:
     """Of autograd, in this thread: they are numbered."""
-    with torch.enable_grad():
+    with torch.enable_grad(), without_modes():  # the kernels would take it for a look at a gradient
         node = torch.zeros((), requires_grad=True, device="cpu").neg().grad_fn
     assert node is not None
     return node_number(node)

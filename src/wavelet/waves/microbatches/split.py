@@ -152,6 +152,7 @@ class SplitRequest:
         overlaps: whether the device has room for two waves.
         padding_ids, sides_of: the token ids that may mean padding, and what finds it in a batch.
         limit: what a check may take, under a budget.
+        needs_microbatches: whether that budget wants them even where they are slower.
         fixed: the samples of each microbatch, where a budget has chosen them.
         can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
         skipping: what that saves; None if the batch cannot skip.
@@ -172,6 +173,7 @@ class SplitRequest:
     padding_ids: Sequence[int]
     sides_of: FindSides
     limit: CheckLimit | None = None
+    needs_microbatches: bool = False
     fixed: list[list[int]] | None = None
     can_repeat: bool = True
     skipping: SkippingCost | None = None
@@ -190,14 +192,14 @@ class SplitRequest:
             return None
         elements = elements_of(rows.batch)
         # A budget needs microbatches however many threads would wait for them.
-        threads = 1 if self.is_on_gpu or self.limit is not None else self.threads
+        threads = 1 if self.is_on_gpu or self.needs_microbatches else self.threads
         is_large = cost.is_large(elements * measured.per_element, threads)
         if not is_large or measured.max_microbatches(elements, threads) <= 1:
-            is_unbounded_on_cpu = not self.is_on_gpu and self.limit is None
+            is_unbounded_on_cpu = not self.is_on_gpu and not self.needs_microbatches
             may_skip = is_unbounded_on_cpu and (self.skipping is not None or self.skipping_has_failed)
             skipping_pays = may_skip and measured.pays_to_skip(elements, cost.LEAST_COMPUTED, threads)
             return NOT_FASTER if skipping_pays else TOO_SMALL
-        is_wanted = self.limit is not None or not cost.MIN_WORK  # by a budget, or by `wavelet.testing.as_large_model`
+        is_wanted = self.needs_microbatches or not cost.MIN_WORK  # the latter by `wavelet.testing.as_large_model`
         if is_wanted or was_split:
             return None
         evidence = replace(evidence, sides=self.sides_of(rows.batch) if self.trim else ())

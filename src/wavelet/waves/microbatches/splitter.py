@@ -53,7 +53,7 @@ class Splitter(Checker):
         objection = request.objection(rows, verdict.evidence, was_split=was_split)
         if objection and not request.needs_check(objection):
             return Split.whole(rows.batch, objection)
-        is_optional = not request.count and request.limit is None
+        is_optional = not (request.count or request.needs_microbatches)
         if is_optional and (pause := verdict.pause()):
             return Split.whole(rows.batch, pause)
 

@@ -9,11 +9,13 @@ from wavelet.waves.schedules.builders import (
     split_backward,
     tick_tock,
 )
+from wavelet.waves.schedules.optimizations import Optimization
 from wavelet.waves.schedules.schedule import Action, Audit, Schedule, validate
 
 __all__ = [
     "Action",
     "Audit",
+    "Optimization",
     "Schedule",
     "inside_modules",
     "layer_by_layer",

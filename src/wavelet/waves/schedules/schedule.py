@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
+
+from wavelet.waves.schedules.optimizations import Optimization
 
 _DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
 _STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics"
@@ -92,6 +94,7 @@ class Schedule:
         overlap: under an asynchronous rule, what is left of a batch when the next one begins. With ``"backward"``,
             the paper's schedule, that is its backward and all that follows. With ``"exchange"``, it has had all threads
             for its forward and backward, and at most its exchange and update are left. It is empty if nothing can be.
+        optimizations: all that suit the model, each with whether it is on, or else its own cause and remedy.
     """
 
     name: str
@@ -106,11 +109,16 @@ class Schedule:
     kept: float = 1.0
     batches: int = 1
     overlap: str = ""
+    optimizations: tuple[Optimization, ...] = field(default=(), compare=False, repr=False)
 
     @property
     def saved(self) -> float:
         """An estimate of the share of the work on tokens that trimming and skipping have saved together."""
         return 1 - self.kept * self.computed
+
+    def explain(self) -> str:
+        """Return a line for each of the `optimizations`, or the printed line if the batch could have none."""
+        return "\n".join(map(str, self.optimizations)) or str(self)
 
     def __str__(self) -> str:
         if self.name == "undecided":

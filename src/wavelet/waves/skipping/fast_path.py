@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -18,8 +18,9 @@ from wavelet.waves.checks.history import operators_of, require_checked_operators
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
+from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.interface import Kernel
-from wavelet.waves.kernels.registry import KERNELS, prepare_backward
+from wavelet.waves.kernels.registry import KERNELS, parts_without_skipping, prepare_backward
 from wavelet.waves.ledger import COMPILED_FUNCTION, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.deferred import Lazy
@@ -27,7 +28,7 @@ from wavelet.waves.skipping.masks import require_gradient_in_masked_calls
 from wavelet.waves.skipping.mode import Rewriting
 from wavelet.waves.skipping.operators import Skipping
 from wavelet.waves.skipping.uses import PaddingUses
-from wavelet.waves.skipping.verdict import SkipVerdict
+from wavelet.waves.skipping.verdict import GUESSES, SkipVerdict
 
 _ADDED_BY_DROPOUT = frozenset(
     {"MulBackward1", *(f"{name}Backward0" for name in ("Mul", "Add", "Bmm", "Transpose", "Softmax", "SafeSoftmax"))}
@@ -115,6 +116,19 @@ class FastPath:
         products = self.ledger.products
         return min(1.0, products.computed / products.total) if products.total else 1.0
 
+    def as_checked(self) -> FastPath:
+        """Return it without the parts that a check must first have seen at work, and has not."""
+        unconfirmed = GUESSES - self.verdict.confirmed
+        if self.is_bounded and not FastAttention.added_operators <= self.verdict.added:
+            # Memory is measured anew for other parts, which a kernel that has had nothing to do should not cause.
+            unconfirmed |= {FastAttention.feature}
+        return replace(self, parts={*self.parts} - unconfirmed)
+
+    def around_split_modules(self) -> FastPath | None:
+        """Return what is left of it if modules run as microbatches, which get skipping but no layout of ours."""
+        of_images = {kernel.feature for kernel in KERNELS if kernel.changes_layout}
+        return replace(self, parts={*self.parts} - of_images) if self.skips else None
+
     def key(self) -> str:
         """Name the parts, for the keys under which measurements are stored."""
         return str(sorted(part.value for part in self.parts))
@@ -123,8 +137,10 @@ class FastPath:
     def forward(self, batch: Any, *, measuring: bool = False) -> Iterator[None]:
         """Surround a call of the loss function.
 
-        A forward that is ``measuring`` packs and computes every token, which takes the most memory.
+        A forward that is ``measuring`` takes the most memory: it computes every token, and each kernel falls back.
         """
+        if measuring:
+            self.ledger.note_measured()
         mode = self._skipping(self.ledger, batch, measuring=measuring) if self.skips else Rewriting(self.ledger)
         self._kernels = mode.kernels
         if isinstance(mode, Skipping) and self.skips_floats:
@@ -204,7 +220,9 @@ class FastPath:
         if self.compute_read_padding():
             return []
         noted = self.ledger.failure
-        if noted is not None and noted.feature is DROPOUT:  # under FSDP the error does not name the part
+        if (
+            noted is not None and noted.feature in parts_without_skipping()
+        ):  # under FSDP the error does not name the part
             self.verdict.refuse_parts([noted])
         refusal = self.refusal_for(error, " in the fast path")
         if refusal.feature.is_part_of_fast_path and refusal.feature is not TOKENS:
@@ -268,4 +286,4 @@ class FastPath:
 
 def _of_whole_fast_path(refusal: Refusal) -> list[Refusal]:
     """Return a refusal of each part that can run without any other."""
-    return [refusal.of(part) for part in (TOKENS, DROPOUT, *(kernel.feature for kernel in KERNELS))]
+    return [refusal.of(part) for part in (TOKENS, *parts_without_skipping())]

@@ -49,6 +49,7 @@ from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.dropout import Mask, attention
 from wavelet.waves.kernels.interface import Handler
+from wavelet.waves.kernels.layout.subclasses import InsideSubclass, may_gain_inside_subclass
 from wavelet.waves.kernels.registry import KERNELS, prepare_backward
 from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature
@@ -111,7 +112,8 @@ class Rewriting(TorchFunctionMode):
         for kernel in self.kernels:
             for func, handler in kernel.handlers().items():
                 chained = self._with_image_kernel if kernel.changes_layout else self._with_kernel
-                self._handlers[func] = partial(chained, self._handlers.get(func), handler)
+                is_alone = func not in self._handlers and TOKENS not in self.ledger.parts
+                self._handlers[func] = handler if is_alone else partial(chained, self._handlers.get(func), handler)
         # A loss that restores the random state expects torch's own masks again, which the fast dropout does not draw.
         with self._entered(), noticing_replays(partial(self.ledger.forgo, Code.RANDOM_NUMBERS, REPLAYS, DROPOUT)):
             try:
@@ -125,8 +127,20 @@ class Rewriting(TorchFunctionMode):
         operator_observer.report(func, args, kwargs)
         if self._channels_last is None or func in METADATA:
             return self._dispatch(types, func, args, kwargs)
-        is_in_reach = _KNOWN_TYPES.issuperset(types) and self._is_in_reach() and not self._has_tokens(args, kwargs)
+        is_in_reach = self._is_in_reach() and not self._has_tokens(args, kwargs)
+        if not _KNOWN_TYPES.issuperset(types):
+            if func is torch.conv2d and is_in_reach and may_gain_inside_subclass(args):
+                with InsideSubclass(self._in_usual_layout):
+                    return delegate(func, *args, **kwargs)
+            is_in_reach = False
         return self._channels_last.call(partial(self._dispatch, types), func, args, kwargs, is_in_reach=is_in_reach)
+
+    def _in_usual_layout(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Run an operator on ordinary tensors, for code that must not see our layout."""
+        assert self._channels_last is not None
+        result = self._channels_last.call(partial(self._dispatch, ()), func, args, kwargs, is_in_reach=True)
+        self._channels_last.restore([result])
+        return result
 
     def _dispatch(self, types: Any, func: Any, args: Any, kwargs: Any) -> Any:
         if not self.lineage.has_tokens and func not in self._handlers:
@@ -312,6 +326,7 @@ class Rewriting(TorchFunctionMode):
         for module in (*self._sharded, *self._gates):
             stack.enter_context(module.register_forward_pre_hook(self._enter_unit, prepend=True, with_kwargs=True))
         for module in self._sharded:
+            stack.enter_context(module.register_forward_pre_hook(lambda *_: self._release(), prepend=True))
             stack.enter_context(module.register_forward_hook(self._leave_unit, prepend=True))
             stack.enter_context(module.register_forward_hook(self._after_unit))
 
@@ -325,6 +340,7 @@ class Rewriting(TorchFunctionMode):
         The root's logits stay deferred, since the loss may not need them all. FSDP's hook would compute them, so it
         gets placeholders, which `_after_unit` swaps back.
         """
+        self._release()  # a node that is fused across this edge would read the weights after FSDP has freed them
         may_stay_deferred = self._scope is self._root and may_return_lazily(module, own_hooks=2)
         if not may_stay_deferred:
             self._scope.flush()
@@ -436,7 +452,7 @@ class Rewriting(TorchFunctionMode):
     def _is_fast(self, values: Tensor) -> bool:
         """Whether the dropout of this tensor is ours and not torch's."""
         has_tokens = self.lineage.layout(values) is not None
-        is_worthwhile = has_tokens or _WORK_PER_MASK_ELEMENT * values.numel() >= cost.MIN_WORK
+        is_worthwhile = has_tokens or self.ledger.is_bounded or _WORK_PER_MASK_ELEMENT * values.numel() >= cost.MIN_WORK
         return DROPOUT in self.ledger.parts and values.is_cpu and not values.is_nested and is_worthwhile
 
     def _dropout(self, func: Any, args: Any, kwargs: Any) -> Any:

@@ -30,7 +30,6 @@ from wavelet.waves.checks.probe import Checker, Probe, Probed
 from wavelet.waves.checks.sampling import at_quantiles, narrowed, shortest_first, with_labels
 from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
-from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, SELECTION
 from wavelet.waves.loss import split_result
@@ -128,16 +127,6 @@ class Skipper(Checker):
             return verdict.checks.is_due
         may_have_more = not request.has_matrices or request.real_share() < _MAX_COMPUTED or request.sharing_rows()
         return bool(may_have_more) or verdict.checks.num_batches >= FIRST_REGULAR_AUDIT
-
-    def plan(self, request: SkipRequest) -> FastPath | Refusal:
-        """Count the batch, and return how it skips or why it does not."""
-        verdict = request.path.verdict
-        verdict.checks.count_batch()
-        unconfirmed = GUESSES - verdict.confirmed
-        if request.path.is_bounded and not FastAttention.added_operators <= verdict.added:
-            # Memory is measured anew for other parts, which a kernel that has had nothing to do should not cause.
-            unconfirmed |= {FastAttention.feature}
-        return verdict.refusal or replace(request.path, parts=request.allowed - unconfirmed)
 
     def check(self, request: SkipRequest) -> cost.Cost | None:
         """Write the outcome of a check into the verdict. Return the cost of a plain forward, unless that has failed."""

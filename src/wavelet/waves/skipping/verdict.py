@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from wavelet.waves.batch.cost import Cost
 from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.kernels.registry import parts_without_skipping
 from wavelet.waves.ledger import FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, TOKENS
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
@@ -21,6 +22,8 @@ _LARGER_THAN_IDLE = 2
 """How many times as large as a batch in which nothing was rewritten a batch must be for another try at once."""
 _IDLE_BATCHES = 64
 """After so many batches a smaller one tries too. A vain try costs at most a step, so this loses less than 2%."""
+_SEEN_IN_EACH_FORWARD = frozenset({Code.HOOK, Code.OWN_BACKWARD, Code.WRITES_IN_PLACE, Code.BATCH_STATISTICS})
+"""If such a cause is still there, the next try finds it again. Hidden code may be noticed only by an audit."""
 
 _PARTS = Conversion(lambda parts: sorted(part.value for part in parts), lambda names: set(map(Feature, names)))
 _BY_PART = Conversion(
@@ -38,7 +41,7 @@ class SkipVerdict(StoredRecord):
         checks: the timing of the check for skipping.
         refusal: why they skip nothing, if the last check or batch has failed.
         num_failures: how many batches in a row have.
-        refused: the parts that have failed. They are not tried again.
+        refused: the parts that have failed. Only `end_refusals` lets any be tried again.
         confirmed: the `GUESSES` that a check has seen at work, and the packed attention likewise.
         operators: the kinds of autograd node that the checked loss had, with and without skipping.
         added: those among them that skipping has added.
@@ -50,6 +53,8 @@ class SkipVerdict(StoredRecord):
         idle: the elements of the last batch in which no operator was large enough to rewrite.
         busy: the fewest elements of a batch in which one was, although it has skipped nothing; 0 before any.
         tried_at: the number of the last batch that was given the kernels without skipping.
+        retry_at: the number of the batch at which `end_refusals` will; 0 while there is none to end.
+        num_retries: how often it has.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
         workload: of a forward, on a GPU.
         forward: its cost without skipping, once a check has counted it. It only saves checks, and so is not stored.
@@ -70,6 +75,8 @@ class SkipVerdict(StoredRecord):
     idle: Annotated[int, Key("idle")] = 0
     busy: Annotated[int, Key("busy", is_optional=True)] = 0
     tried_at: Annotated[int, Key("tried_at", is_optional=True)] = 0
+    retry_at: Annotated[int, Key("retry_at", is_optional=True)] = 0
+    num_retries: Annotated[int, Key("retries", is_optional=True)] = 0
     per_token: Annotated[float, Key("per_token")] = 0.0
     workload: Annotated[GpuWorkload | None, Key("workload", _WORKLOAD)] = None
     forward: Cost | None = None
@@ -88,9 +95,21 @@ class SkipVerdict(StoredRecord):
         return elements < _LARGER_THAN_IDLE * self.idle and is_recent and not has_worked
 
     def refuse_parts(self, refusals: Iterable[Refusal]) -> None:
-        """Never use these parts again."""
+        """Do without these parts in later batches too."""
         for refusal in refusals:
             self.refused[refusal.feature] = refusal._replace(scope=Scope.FOREVER)
+
+    def end_refusals(self, batch_number: int) -> None:
+        """Let the kernels try again, at growing distances, if they have failed for something that a loss may stop."""
+        passing = [part for part, refusal in self.refused.items() if refusal.code in _SEEN_IN_EACH_FORWARD]
+        passing = [part for part in passing if part in parts_without_skipping()]
+        if passing and not self.retry_at:
+            self.retry_at = batch_number + _IDLE_BATCHES * 2**self.num_retries
+        elif passing and batch_number >= self.retry_at:
+            for part in passing:
+                del self.refused[part]
+            self.retry_at = 0
+            self.num_retries += 1
 
     # What the checks report.
 

@@ -159,7 +159,7 @@ def test_a_whole_batch_recomputes_as_few_blocks_as_suffice(peak):
     (batch,), counts, found = models.batches(1, size=64, image=True), [], []
     for budget in (6, 8, 20):
         model = residual()
-        with wavelet.Wavelet(model, None, models.loss, budget=budget * MIB) as engine:
+        with wavelet.Wavelet(model, None, models.loss, budget=budget * MIB, fast_dropout=False) as engine:
             engine.backward(batch)
         assert peak() <= budget * MIB
         counts += map(int, re.findall(r"(\d) of 8 blocks", engine.schedule.reason) or [0])

@@ -64,16 +64,18 @@ def test_a_batch_that_is_too_small_to_split_gets_them_and_their_audit():
     assert schedules[-1].audit.batch == 0
 
 
-def test_such_a_batch_keeps_torchs_dropout():
+@pytest.mark.parametrize(("size", "rewritten"), [(SMALL, ()), (LARGE, (*WITH_KERNELS, "fast dropout"))])
+def test_the_fast_dropout_joins_a_forward_that_is_intercepted_anyway(size, rewritten):
     model = network()
     model.insert(5, nn.Dropout(0.5))
-    plain, batch = copy.deepcopy(model), batch_of(LARGE)
-    with torch.random.fork_rng():
-        loss(plain, batch).backward()
     with wavelet.Wavelet(model, None, loss) as engine:
-        engine.backward(batch)
-    assert engine.schedule.rewritten == WITH_KERNELS
-    assert_close(gradients(model), gradients(plain))
+        engine.backward(batch_of(size))
+    assert engine.schedule.rewritten == rewritten
+
+
+def test_a_network_with_few_parameters_is_not_too_tiny_for_them():
+    model = nn.Sequential(*network()[:4], nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+    assert have_kernels(train(model, [batch_of(LARGE), batch_of(SMALL)])) == [True, False]
 
 
 @pytest.mark.parametrize(("size", "is_intercepted"), [(SMALL, False), (LARGE, True)])

@@ -62,7 +62,7 @@ def attempting(encoder, known=None, **options):
     cpu = torch.device("cpu")
     model = Model(encoder, torch.optim.SGD(encoder.parameters()), compile=False)
     request = SplitRequest(count=3, min_count=1, trim=True, threads=1, overlaps=False, padding_ids=[0], sides_of=None)
-    executor = Executor(cpu, TIMEOUT, bounded=True)
+    executor = Executor(cpu, TIMEOUT)
     try:
         yield InsideModules(
             model, make_device(cpu, 1), executor, TIMEOUT, known or ModuleHistory(), request, 2**30, **options

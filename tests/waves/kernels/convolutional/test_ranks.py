@@ -3,10 +3,13 @@
 import pytest
 import torch
 import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import wavelet
-from tests.exchange.ranks import run
+from tests.exchange.ranks import run, run_all
 from tests.support.texts import assert_close, gradients, schedule_as_large
 
 from .networks import WITH_KERNELS, Network, classify, images
@@ -49,3 +52,52 @@ def test_they_run_on_all_ranks_or_on_some_unless_the_loss_communicates():
 
 def test_a_second_call_gets_its_broadcast():
     run(train, 2, [(with_a_second_call, (), ())])
+
+
+class Units(nn.Module):
+    """An activation and a residual follow a normalization of another unit, whose weights are freed by then."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first = nn.Sequential(nn.Conv2d(3, 32, 3, padding=1), nn.BatchNorm2d(32))
+        self.second = nn.Sequential(nn.ReLU(), nn.Conv2d(32, 32, 3, padding=1), nn.BatchNorm2d(32), nn.SiLU())
+        self.norm, self.third = nn.BatchNorm2d(32), nn.Sequential(nn.ReLU(), nn.Conv2d(32, 4, 1))
+        self.is_hooked = False
+
+    def forward(self, pixel_values, labels):
+        normalized = self.norm(self.second(self.first(pixel_values)))
+        if self.is_hooked:
+            activated = normalized.relu()
+            normalized.register_hook(lambda gradient: 2 * gradient)
+            normalized = activated
+        return {"loss": F.cross_entropy(self.third(normalized).mean((2, 3)), labels)}
+
+
+def train_sharded(rank, size, hooked_from):
+    """Return for each batch whether it has had the fast convolutions."""
+    schedule_as_large()
+    model, plain, have_kernels = Units(), Units(), []
+    for network in (model, plain):
+        for unit in (network.first, network.second, network.third, network):
+            fully_shard(unit)
+    with wavelet.Wavelet(model, None, classify) as engine:
+        for step in range(5):
+            model.is_hooked = plain.is_hooked = rank == 1 and step >= hooked_from
+            batch = images(size * step + rank)
+            engine.backward(batch)
+            classify(plain, batch).backward()
+            found, wanted = ([weight.grad.full_tensor() for weight in side.parameters()] for side in (model, plain))
+            assert_close(found, wanted)
+            torch.testing.assert_close(list(model.buffers()), list(plain.buffers()))
+            model.zero_grad()
+            plain.zero_grad()
+            have_kernels.append("fast convolutions" in engine.schedule.rewritten)
+    return have_kernels
+
+
+def test_under_fsdp_they_run_and_all_ranks_repeat_a_batch_in_which_they_fail_on_one():
+    never, later, at_once = run_all(train_sharded, 2, [(5,), (2,), (0,)])
+    assert never == ([True] * 5,) * 2
+    assert later == ([True, True, False, True, True], [True, True, False, False, False])
+    assert at_once == ([True] * 5, [False] * 5)

@@ -169,6 +169,7 @@ def with_unambiguous_gradient(read):
 @pytest.mark.parametrize("func", sorted(SAFE, key=name_of), ids=name_of)
 def test_a_safe_operator_is_the_plain_loops(func, monkeypatch):
     monkeypatch.setattr(channels_last, "MIN_CHANNELS", 1)
+    monkeypatch.setattr(channels_last, "_MIN_CONVERTED_CHANNELS", 1)
     calls = CALLS.get(func.__name__, [given()])
     cases = itertools.chain(
         itertools.product(enumerate(calls), SHAPES, (None, "images", "weights"), [False], READERS),

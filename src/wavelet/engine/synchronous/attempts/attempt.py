@@ -7,9 +7,11 @@ in the plain loop adds to the earlier gradients directly, so an error in its bac
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import TracebackType
 from typing import NamedTuple
 
+from wavelet._utils._torch.parametrizations import without_setting_to_itself
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.attempts.gradient import BatchGradient
 from wavelet.engine.synchronous.attempts.rollback import Rollback
@@ -74,7 +76,8 @@ class Attempt:
 
     def run(self) -> None:
         """Run all forwards and backwards. Each forward is verified as it ends."""
-        self.obstacle = self.workspace.executor.run(self.choice.schedule, self.gradient)
+        with without_setting_to_itself() if self.choice.features else nullcontext():
+            self.obstacle = self.workspace.executor.run(self.choice.schedule, self.gradient)
         self._has_run = True
 
     def verify(self) -> None:

@@ -80,12 +80,13 @@ class BatchGradient:
         self._peers = peers
         self._has_budget = options.request is not None
         bypasses_ddp = any(feature.bypasses_ddp for feature in choice.features)
-        changes_bits = choice.schedule.waves > 1 or choice.is_verified
+        changes_bits = choice.schedule.waves > 1 or choice.is_verified or choice.ledger is not None
         self._may_be_abandoned = choice.is_verified or not choice.split.is_whole
         may_fail = self._has_budget or self._may_be_abandoned
         self._may_be_repeated = may_fail or bypasses_ddp or peers.is_local  # an audit's attempt is local
 
         self.direct = changes_bits and not model.communicates
+        self.is_bounded = choice.is_bounded
         self.on_complete = peers.on_complete()
         self._bypasses_ddp = bypasses_ddp or peers.is_local
         self._bypassed: list[tuple[nn.Module, bool]] = []

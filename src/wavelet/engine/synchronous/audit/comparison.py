@@ -16,7 +16,7 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -275,7 +275,7 @@ class BatchComparison:
         def peak_of(size: int) -> float:
             try:
                 with record_heap(self._workspace.model.device) as heap:
-                    self._baseline_of(parts.part_of(self._context, choice, size).rows.batch)
+                    self._rehearse(parts.part_of(self._context, choice, size), choice)
             except OSError:  # the disk or the host has no room for that many
                 if size == fewest:
                     raise
@@ -285,6 +285,18 @@ class BatchComparison:
         fitting = most_samples(max(wanted, fewest + 1), fewest, choice.room, peak_of)
         self._record.note_size(parts.MeasuredSize(fitting, fewest, fitting >= wanted, width, choice.room))
         return min(wanted, fitting)
+
+    def _rehearse(self, part: parts.AuditedPart, choice: BatchChoice) -> None:
+        """Run what the budget's plan does not bound: the plain loop, and kernels that keep torch's results too."""
+        baseline = self._baseline_of(part.rows.batch)
+        if not any(feature.rounds_otherwise_in_audit for feature in choice.features):
+            return
+        if (of_part := parts.choice_for(part, choice, self._context)) is not None:
+            attempt = candidate_for(self._workspace, of_part, self._request, is_trial=True, stand_ins=self._stand_ins)
+            assert attempt.choice.ledger is not None
+            attempt.choice.ledger.note_measured()
+            with suppress(Exception):  # the comparison will meet it again, and explain it
+                run_candidate(attempt, self._device, baseline.reference)
 
     def _run(self, batch: Any) -> None:
         self._baseline = self._baseline_of(batch)

@@ -74,7 +74,7 @@ def fitting_for(
     else:
         min_rows = _MIN_ROWS_UNCHECKED
     blocks = [] if model.is_compiled() else recomputable(model.module)
-    direct = split.verdict is not None or fast is not None
+    direct = (split.verdict is not None or fast is not None) and not model.wrappers
     fitting = Fitting(meter, footprint, blocks, select, min_rows, room, direct, threads, fast)
 
     lengths = sample_lengths(rows, sides).sum(1).tolist()

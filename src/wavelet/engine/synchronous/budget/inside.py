@@ -57,17 +57,19 @@ class WholeBatchPlan(NamedTuple):
         inside: the attempt with microbatches inside modules; None if there are none.
         recomputed: the blocks that are recomputed whole.
         peak: its bytes. Microbatches take whatever room is left.
+        fast: the fast path with which those were measured.
     """
 
     inside: InsideModules | None
     recomputed: Sequence[nn.Module]
     peak: int
+    fast: FastPath | None
 
     def as_fitting(self, fitting: Fitting, batch: Any) -> Fitting:
         """Describe it as one block."""
         shapes = shapes_in(batch)
         footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), _UNTIMED))
-        return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed)
+        return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed, fast=self.fast)
 
 
 class InsidePlanner:
@@ -85,7 +87,7 @@ class InsidePlanner:
         self._histories: dict[str, ModuleHistory] = {}  # by the kind of batch, as the next
         self._needed: dict[str, int] = {}  # the fewest elements of a batch that has not fitted as it is written
         self._footprints: dict[str, Footprint] = {}
-        self.executor = Executor(model.device, timeout, bounded=True)
+        self.executor = Executor(model.device, timeout)
 
     def choose(
         self, kind: str, rows: Rows, request: SplitRequest, retry: Retry, fitting: Fitting, samples: list[int]
@@ -104,7 +106,8 @@ class InsidePlanner:
         if not self._is_needed(kind, rows.batch) and fitting.peak(samples, 0, room) <= room:
             return None
         try:
-            plan = self._plan(kind, rows, request, fitting, room)
+            fast = fitting.fast and fitting.fast.around_split_modules()
+            plan = self._plan(kind, rows, request, replace(fitting, fast=fast), room)
         except Exception as error:
             names_other_feature = blames_fast_path(error) or refused_feature(error) is Feature.DROPPED_CACHES
             if names_other_feature or not may_be_due_to_splitting(error):
@@ -166,7 +169,7 @@ class InsidePlanner:
         if is_sharded and not self._is_needed(kind, rows.batch):
             peak = peak_of(whole.bound((), is_inside=False))
             if peak <= room:
-                return WholeBatchPlan(None, (), peak)
+                return WholeBatchPlan(None, (), peak, whole.fast)
 
         if request.count != 1:
             bound = whole.bound((), is_inside=True)
@@ -174,7 +177,7 @@ class InsidePlanner:
                 bound = whole.bound((), is_inside=True)
         is_inside = request.count != 1 and bool(history.used())
         if not is_inside and not is_sharded:  # the caller recomputes blocks by itself
-            return WholeBatchPlan(None, (), room + 1)
+            return WholeBatchPlan(None, (), room + 1, whole.fast)
 
         recomputed: Sequence[nn.Module] = ()
         modules = [self._model.module.get_submodule(name) for name in history.used()] if is_inside else []
@@ -182,10 +185,10 @@ class InsidePlanner:
             recomputed = _fewest_recomputed(whole, _apart_from(fitting.blocks, modules), is_inside=is_inside)
             bound = whole.bound(recomputed, is_inside=is_inside)
         if not is_inside or peak_of(bound) > room:
-            return WholeBatchPlan(None, recomputed, peak_of(bound))
+            return WholeBatchPlan(None, recomputed, peak_of(bound), whole.fast)
         size = elements_of(rows.batch)
         self._needed[kind] = min(size, self._needed.get(kind, size))
-        return WholeBatchPlan(whole.make_inside(room - bound.saved[0]), recomputed, room)
+        return WholeBatchPlan(whole.make_inside(room - bound.saved[0]), recomputed, room, whole.fast)
 
     def _whole(self, kind: str, rows: Rows, request: SplitRequest, fast: FastPath | None, room: int) -> WholeBatch:
         history = self._histories.setdefault(kind, ModuleHistory())

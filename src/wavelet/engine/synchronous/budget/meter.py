@@ -11,7 +11,7 @@ import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -79,6 +79,7 @@ class Meter(CheckClock):
     Attributes:
         keeps_caches: whether recomputed blocks keep what they add to key-value caches, since something reads it.
         communicates: whether a measured forward or backward has called a collective.
+        last_fast_path: of the last measurement, if it has had one.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, blocks: tuple[str, ...] | None) -> None:
@@ -89,6 +90,7 @@ class Meter(CheckClock):
         self._last_error: int | None = None  # its id, since the error itself would hold activations
         self.keeps_caches = False
         self.communicates = False
+        self.last_fast_path: FastPath | None = None
 
     def has_raised(self, error: Exception) -> bool:
         """Whether an error comes from the last measurement, and so may be due to the samples that it was made on."""
@@ -149,6 +151,7 @@ class Meter(CheckClock):
         heap = record_heap(self._model.device)
         imitation = inside and replace(inside, stand_in=partial(heap.mark, _IN_MODULE), is_lenient=False)
         with self._rehearsal(has_gradients=True) as (stack, observer), _ending_at_refused_module(), heap:
+            self.last_fast_path = fast
             with (
                 self.recomputing(step.recomputed),
                 imitation.forward(batch, [RewrittenOperators(fast)] if fast else []) if imitation else nullcontext(),
@@ -158,6 +161,7 @@ class Meter(CheckClock):
             graph = Graph(loss)
             outside_heap = NODE_BYTES * len(graph.nodes) + _bytes_in(batch)
             if fast is not None:
+                fast.prepare_kernels(lambda: graph)
                 fast.announce(graph)
             self._backward(loss, stack, Watcher(), direct=step.direct)
         self._device.give_back()
@@ -203,11 +207,14 @@ class Meter(CheckClock):
             stack.enter_context(recording)
             edges = BlockEdges(module, footprint.blocks or (None,), () if counts_calls else None)
             stack.callback(edges.remove)
-            rewritten: AbstractContextManager[None] = nullcontext()
+            fast = None
             if step.fast is not None and footprint.blocks:  # the blocks are found in the model as it is written
-                rewritten = replace(step.fast, gates=footprint.gates(module)).forward(batch, measuring=True)
+                fast = self.last_fast_path = replace(step.fast, gates=footprint.gates(module))
+            rewritten = nullcontext() if fast is None else fast.forward(batch, measuring=True)
             with self.recomputing(step.recomputed), edges.forward(watcher), rewritten:
                 loss = self._run_loss(batch, observer)
+            if fast is not None:
+                fast.prepare_kernels(cache(partial(Graph, loss)))
             self._backward(loss, stack, watcher, direct=step.direct)
             watcher.backward_done()
             watcher.update_done()
@@ -235,6 +242,7 @@ class Meter(CheckClock):
     @contextmanager
     def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[tuple[ExitStack, OperatorObserver]]:
         """Surround a measurement, and give it a stack for what else it must undo, and the observer of its forward."""
+        self.last_fast_path = None
         if self._last_error is not None:  # a forward that has raised may have left its activations in a reference cycle
             self._last_error = None
             gc.collect()

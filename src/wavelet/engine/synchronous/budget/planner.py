@@ -1,10 +1,12 @@
 """Planning each batch before it runs, so that it stays within the budget in every state that the waves can reach.
 
 1. The budget less the resting memory, such as weights and optimizer state, is the room for activations.
-2. The batch is split as without a budget, and its microbatches are cut further until they fit.
-3. Blocks are recomputed only if the smallest microbatch does not fit without that.
-4. A batch that must stay whole gets microbatches inside its modules, or else recomputation.
-5. A second wave gets whatever room is left, and its forwards wait at gates for the rest.
+2. If that is ample for the plain loop, the batch runs as it would without a budget.
+3. Otherwise its fast path keeps only the parts whose memory can be measured. It is split if that pays or if the plain
+   loop does not fit, and its microbatches are cut further until they fit.
+4. Blocks are recomputed only if the smallest microbatch does not fit without that.
+5. A batch that must stay whole gets microbatches inside its modules, or else recomputation.
+6. A second wave gets whatever room is left, and its forwards wait at gates for the rest.
 
 For example, a budget of 1,000 MB with 600 MB resting leaves 400 MB. A microbatch of eight texts takes 440 MB, so it is
 cut into two of 220 MB. The second forward then runs until it holds 180 MB, and goes on as the first backward frees.
@@ -34,10 +36,12 @@ from wavelet.engine.synchronous.budget.fitting import Fitting
 from wavelet.engine.synchronous.budget.gating import GatedBatch, Gating
 from wavelet.engine.synchronous.budget.inside import InsidePlanner, WholeBatchPlan
 from wavelet.engine.synchronous.budget.meter import Meter
+from wavelet.engine.synchronous.budget.plain_loop import PlainBatch, PlainLoop
 from wavelet.engine.synchronous.budget.recompute import recomputable
 from wavelet.engine.synchronous.budget.resting import Resting
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
+from wavelet.engine.synchronous.choosing.fast_paths import FastChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.features.interface import RecomputedBlocks
 from wavelet.engine.synchronous.features.rewritten import fast_path_among
@@ -66,6 +70,9 @@ _FITS = Refusal(Code.SLOWER_ON_GPU, "the whole batch fits in the budget")
 _NO_ROOM_TO_PACK = Refusal(
     Code.OVER_BUDGET, "the budget has no room for the packed tokens", Feature.TOKENS, Scope.THIS_BATCH
 )
+_NO_ROOM_FOR_KERNELS = Refusal(Code.OVER_BUDGET, "the budget has no room for its copies", scope=Scope.THIS_BATCH)
+_BESIDE_SPLIT_MODULES = Refusal(Code.OVER_BUDGET, "the budget needs microbatches inside modules")
+_ONE_WAVE = Refusal(Code.OVER_BUDGET, "the budget has room for one wave", Feature.SECOND_WAVE)
 _LEAST_FOR_OVERLAP = 1.25
 """The room, in microbatches, below which two waves wait so much for each other that one is faster."""
 _ALLOWANCE = 128 * 2**20
@@ -112,6 +119,7 @@ class BudgetPlanner:
         meter: measures microbatches.
         gating: holds each forward to the plan.
         inside: plans microbatches inside modules.
+        unbounded: chooses for the batches that have ample room. It shares only the verdicts on splitting.
     """
 
     def __init__(
@@ -143,6 +151,8 @@ class BudgetPlanner:
         self.meter = Meter(model, device, options, options.request.blocks)
         self.gating = Gating(model, device, waves)
         self.inside = InsidePlanner(model, device, self.meter, options.timeout)
+        self.unbounded = Chooser(model, device, options, waves, chooser.verdicts)
+        self._plain_loop = PlainLoop(self.meter, waves)
 
         if model.device.type not in ("cpu", "cuda"):
             raise ValueError(
@@ -161,35 +171,35 @@ class BudgetPlanner:
             BudgetError: nothing fits; the message gives the smallest budget that would.
         """
         memory = self._memory_for(context)
-        request = self._split_request(context, memory.room)
+        is_free = given is None and self._given_plan is None and self._min_count == 1
+        plain = self._measure_plain_loop(context, memory.room) if is_free else None
+        if plain is not None and max(plain.ample_bytes, memory.resting.update) <= memory.room:
+            return self._as_without_budget(context, retry, plain, memory)
+
+        request = self._split_request(context, memory.room, fits_whole=plain is not None)
         if given is not None:
-            split, verdict, fast = given.split, None, fast_path_among(given.features)
+            split, verdict, chosen = given.split, None, FastChoice(fast_path_among(given.features), given.refusals)
         else:
             split, verdict = self._split(context, request, retry, memory.room)
-            fast = None
+            chosen = FastChoice()
             if self._given_plan is None:  # which was measured as the model is written
-                split, fast, _ = self._chooser.fast_path(context, split, verdict, retry)
+                split, chosen = self._chooser.fast_path(context, split, verdict, retry)
+        fast = chosen.path
 
         fit = self._fit(context, split, request, retry, memory.room, fast)
-        profile = profile_of(
-            fit.split,
-            fit.fitting,
-            fit.recomputed,
-            memory.resting,
-            memory.batch,
-            device=self._model.device.type,
-            waves=self._waves,
-            given=self._given_plan,
-        )
+        profile = self._profile_of(fit, memory)
         # A recomputation, or microbatches inside modules, would repeat the side effects of layers without a word.
         runs_once = profile.peak <= memory.allowed and fit.whole is None and not fit.recomputed
+        if plain is not None and fast is not None and not runs_once:
+            return self._without(fast, context, retry)
         if verdict is not None and split.is_whole_because(Code.SIDE_EFFECT) and not runs_once:
             self._chooser.splitter.allow_side_effect(verdict)
             return self.choose(context, retry)
         if profile.peak <= memory.allowed:
-            return self._gated_choice(fit, verdict, profile, memory, retry)
+            choice = self._gated_choice(fit, verdict, profile, memory, retry)
+            return choice._replace(refusals={**chosen.refusals, **_left_out(fast, fit), **choice.refusals})
         if fast is not None and given is None:
-            raise Refused(*_NO_ROOM_TO_PACK)
+            return self._without(fast, context, retry)
         if verdict := self._chooser.verdicts.get(context.kind):
             verdict.count_batch(was_split=False)  # an inconclusive check must come due again, although nothing runs
         split = fit.split
@@ -235,10 +245,13 @@ class BudgetPlanner:
             "footprints": {key: footprint.state_dict() for key, footprint in self._footprints.items()},
             "inside": self.inside.state_dict(),
             "keeps_caches": self.meter.keeps_caches,
+            "plain_loop": self._plain_loop.state_dict(),
+            "skipping": self.unbounded.fast_paths.verdicts.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore it, unless the budget is another. An automatic budget is the saved one while that still fits."""
+        self.unbounded.fast_paths.verdicts.load_state_dict(state.get("skipping", {}))
         budget, saved_bytes = self._budget, state["bytes"]
         may_grow_to = _SAVED_BUDGET_EXCESS * (budget.bytes or 0) if budget and budget.is_auto else 0
         if budget and saved_bytes and saved_bytes <= may_grow_to:
@@ -250,9 +263,44 @@ class BudgetPlanner:
         self._cap = state["cap"]
         self._last_bytes = state["used"]
         self._min_count = state["min_count"]
+        self._plain_loop.load_state_dict(state.get("plain_loop", {}))
         if "inside" in state:  # from state version 6 on
             self.inside.load_state_dict(state["inside"])
             self.meter.keep_caches(state["keeps_caches"])
+
+    def _measure_plain_loop(self, context: BatchContext, room: float) -> PlainBatch | None:
+        whole = Split.whole(context.batch, _FITS)
+        return self._plain_loop.within(context, whole, partial(self._footprint, self._key(context, whole, None)), room)
+
+    def _as_without_budget(
+        self, context: BatchContext, retry: Retry, plain: PlainBatch, memory: _Memory
+    ) -> BatchChoice:
+        """Return the choice that no budget has a part in. Its forwards wait nowhere, but must take a measured path."""
+        choice = self.unbounded.choose(context, retry, CheckLimit(int(memory.room), self.saving))
+        count = len(choice.split.microbatches)
+        profile = self._profile_of(_Fit(plain.split, plain.fitting, recomputed=0), memory)
+        no_gates = Interlock(((0,) * (self._waves - 1),) * profile.num_blocks)
+        chains = [chain_of(profile, self._waves)] * count
+        watch = partial(self.gating.watch, GatedBatch(choice.split, plain.fitting, 0, chains, [no_gates] * count))
+        self._note_plan(profile, no_gates, memory, max(plain.ample_bytes, profile.peak), count, is_timed=False)
+        return choice._replace(watch=watch, room=int(memory.room) + memory.resting.gradients)
+
+    def _without(self, fast: FastPath, context: BatchContext, retry: Retry) -> BatchChoice:
+        """Plan again without skipping or, if there was none, without the kernels."""
+        retry.give_up([_NO_ROOM_TO_PACK] if fast.skips else map(_NO_ROOM_FOR_KERNELS.of, fast.parts))
+        return self.choose(context, retry)
+
+    def _profile_of(self, fit: _Fit, memory: _Memory) -> Profile:
+        return profile_of(
+            fit.split,
+            fit.fitting,
+            fit.recomputed,
+            memory.resting,
+            memory.batch,
+            device=self._model.device.type,
+            waves=self._waves,
+            given=self._given_plan,
+        )
 
     def _memory_for(self, context: BatchContext) -> _Memory:
         resting = self._count_resting(accumulates=context.accumulates, fused=context.fuses_update)
@@ -279,15 +327,15 @@ class BudgetPlanner:
                 _read_pages(part)
         return max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
-    def _split_request(self, context: BatchContext, room: float) -> SplitRequest:
+    def _split_request(self, context: BatchContext, room: float, *, fits_whole: bool) -> SplitRequest:
         if room < math.inf:
-            min_count = max(2, self._min_count)
+            min_count = 1 if fits_whole else max(2, self._min_count)
             for_checks = int(max(0, room))
         else:  # a ratio is relative to one wave's part of an update
             min_count = math.ceil(self._waves / self._options.settings.accumulate)
             for_checks = self._last_bytes
-        request = self._chooser.split_request(context)
-        return replace(request, min_count=min_count, limit=CheckLimit(for_checks, self.saving))
+        request = self._chooser.split_request(context, CheckLimit(for_checks, self.saving))
+        return replace(request, min_count=min_count, needs_microbatches=not fits_whole)
 
     def _split(
         self, context: BatchContext, request: SplitRequest, retry: Retry, room: float
@@ -324,7 +372,7 @@ class BudgetPlanner:
             return _Fit(split, fitting, recomputed=0)
 
         request = replace(request, overlaps=request.overlaps and self._waves > 1 and self._given_plan is None)
-        if split.is_whole and self._given_plan is None:
+        if split.is_whole and request.needs_microbatches and self._given_plan is None:
             whole = self.inside.choose(context.kind, rows_or_one(context), request, retry, fitting, groups[0])
             if whole is not None:
                 return _Fit(split, whole.as_fitting(fitting, context.batch), len(whole.recomputed), whole)
@@ -399,7 +447,8 @@ class BudgetPlanner:
         # An audit's plain loop frees each gradient at once, so the room for all of them is its own too.
         for_gradients = 0 if self._model.is_sharded else memory.resting.gradients
         room = int(min(memory.room, self._allowed(profile, memory))) + for_gradients
-        return BatchChoice(split, schedule, verdict, features, watch, room=room)
+        refusals = {Feature.SECOND_WAVE: _ONE_WAVE} if fit.recomputed or is_tight else {}
+        return BatchChoice(split, schedule, verdict, features, watch, room=room, is_bounded=True, refusals=refusals)
 
     def _schedule(self, fit: _Fit, verdict: Verdict | None, retry: Retry, *, is_tight: bool) -> tuple[Split, Schedule]:
         """Return the chooser's schedule, or one wave with the reason added to that of the split."""
@@ -415,13 +464,11 @@ class BudgetPlanner:
         elif refusal:
             split = split.with_note(f"there is one wave because {refusal.text}")
         elif not split.is_whole:
-            split = split.with_note("the budget has room for one wave")
+            split = split.with_note(_ONE_WAVE.text)
         return split, schedules.serial(len(split.microbatches), torch.get_num_threads())
 
     def _interlock(self, profile: Profile, schedule: Schedule, memory: _Memory, *, is_timed: bool) -> Interlock:
-        """Return the gates that the largest microbatch needs, and keep `plan` up to date."""
-        one_wave = one_wave_bytes(profile)
-        beside_activations = one_wave - profile.peak
+        """Return the gates that the largest microbatch needs, and note the plan."""
         allowed = self._allowed(profile, memory)
         chain = chain_of(profile, self._waves)
         if schedule.waves > 1:
@@ -429,14 +476,23 @@ class BudgetPlanner:
         else:  # at every gate a forward waits until those before it are done
             all_done = (profile.num_blocks + 1,) * (self._waves - 1)
             interlock = Interlock((all_done,) * profile.num_blocks)
-        self._last_bytes = _least_budget(chain, interlock)
-        self._last_count = schedule.microbatches
-
-        peak = self._last_bytes + beside_activations
-        if self._outgrows_plan(peak, one_wave, memory.resting):
-            speed = predict(profile, interlock, "synchronous", schedule.microbatches) if is_timed else 0.0
-            self._publish(profile, interlock, memory.resting, peak, int(allowed) + beside_activations, speed)
+        most_held = _least_budget(chain, interlock)
+        self._note_plan(profile, interlock, memory, most_held, schedule.microbatches, is_timed=is_timed)
         return interlock
+
+    def _note_plan(
+        self, profile: Profile, interlock: Interlock, memory: _Memory, most_held: int, count: int, *, is_timed: bool
+    ) -> None:
+        """Keep what a batch of ``count`` microbatches may hold, and keep `plan` up to date."""
+        self._last_bytes = most_held
+        self._last_count = count
+        one_wave = one_wave_bytes(profile)
+        beside_activations = one_wave - profile.peak
+        peak = most_held + beside_activations
+        if self._outgrows_plan(peak, one_wave, memory.resting):
+            speed = predict(profile, interlock, "synchronous", count) if is_timed else 0.0
+            step_budget = int(self._allowed(profile, memory)) + beside_activations
+            self._publish(profile, interlock, memory.resting, peak, step_budget, speed)
 
     def _allowed(self, profile: Profile, memory: _Memory) -> float:
         """Return the bytes for activations. Those of a ratio are known only once the microbatches are."""
@@ -472,6 +528,12 @@ class BudgetPlanner:
             replace(profile, model=model_print(self._model.module)),
             self._baseline + total // _HOLES if self._baseline else 0,
         )
+
+
+def _left_out(fast: FastPath | None, fit: _Fit) -> dict[Feature, Refusal]:
+    """Return the refusals of the parts that microbatches inside modules have cost a fast path."""
+    kept = () if fit.fitting.fast is None else fit.fitting.fast.parts
+    return {part: _BESIDE_SPLIT_MODULES.of(part) for part in (fast.parts if fast else ()) if part not in kept}
 
 
 def _read_pages(tensor: torch.Tensor) -> None:

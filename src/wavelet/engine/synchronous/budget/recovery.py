@@ -16,6 +16,7 @@ from wavelet.engine.synchronous.attempts.recovery import Recovery
 from wavelet.engine.synchronous.budget.planner import BudgetPlanner
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.waves.checks.module_changes import CallsDDP
+from wavelet.waves.kernels.registry import parts_without_skipping
 from wavelet.waves.memory.available import is_allocation_failure
 from wavelet.waves.microbatches.retry import may_be_due_to_splitting
 from wavelet.waves.refusal import Code, Feature, Refused, blames_fast_path, refused_feature
@@ -59,8 +60,13 @@ class BudgetRecovery(Recovery):
         return self._after_failed_allocation(error)
 
     def _after_measuring(self, error: Exception) -> bool:
+        fast = self._planner.meter.last_fast_path
+        if fast is not None and not fast.skips and (blames_fast_path(error) or may_be_due_to_splitting(error)):
+            self.retry.give_up(fast.failed(error))
+            return True
         if isinstance(error, Refused) and blames_fast_path(error):
-            self.retry.give_up([error.refusal.of(Feature.TOKENS)])
+            is_kernel = error.refusal.feature in parts_without_skipping()
+            self.retry.give_up([error.refusal if is_kernel else error.refusal.of(Feature.TOKENS)])
             return True
         if may_be_due_to_splitting(error) and not self.retry.must_stay_whole:
             self.retry.after_split_failed(error, None)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import lru_cache
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import torch
@@ -14,9 +15,8 @@ from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.features.interface import AttemptFeature, Rerun
 from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.waves import schedules
-from wavelet.waves.batch import cost
 from wavelet.waves.ledger import Ledger
-from wavelet.waves.microbatches.split import TOO_SMALL, Split
+from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.operator_observer import BeforeCall
 from wavelet.waves.program import Program
@@ -56,6 +56,8 @@ class BatchChoice(NamedTuple):
         refuses_new_program: whether it must be abandoned, and audited first, if that is anything new.
         is_shortcut: whether `shortcut` has made it, so that its schedule says all that there is to say.
         before_call: sees each call of its forward, if that overlaps the backward of another batch.
+        is_bounded: whether it must take no more memory than a budget has measured for it.
+        refusals: why it lacks a part of the fast path or a second wave, where that is not why it is whole.
     """
 
     split: Split
@@ -69,6 +71,8 @@ class BatchChoice(NamedTuple):
     refuses_new_program: bool = False
     is_shortcut: bool = False
     before_call: BeforeCall | None = None
+    is_bounded: bool = False
+    refusals: Mapping[Feature, Refusal] = MappingProxyType({})
 
     @classmethod
     def plain(cls, batch: Any, refusal: Refusal) -> BatchChoice:
@@ -186,9 +190,6 @@ class Shortcuts:
 
     def take(self, context: BatchContext) -> Refusal | None:
         """Return why a batch runs plainly, or None if it needs a closer look."""
-        threads = cost.wave_threads(is_on_gpu=context.model.device.type != "cpu")
-        if cost.is_tiny(context.model.size, context.elements, threads):
-            return TOO_SMALL
         key = str(context.structure)
         shortcut = self._shortcuts.get(key)
         if shortcut is None or not shortcut.batches_left or context.elements > shortcut.max_elements:

@@ -19,7 +19,7 @@ from wavelet._utils.text.warnings import ScheduleWarning, WaveletWarning, warn
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
 from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice, Shortcuts
-from wavelet.engine.synchronous.choosing.fast_paths import FastPaths, is_lasting
+from wavelet.engine.synchronous.choosing.fast_paths import FastChoice, FastPaths, is_lasting
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.features.interface import AttemptFeature, SecondWave
 from wavelet.engine.synchronous.features.microbatches import Microbatches
@@ -34,8 +34,9 @@ from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.loss_state import iterator_reached_by
 from wavelet.waves.checks.module_changes import CALLS_DDP
 from wavelet.waves.microbatches import weighting
+from wavelet.waves.microbatches.check_runs import CheckLimit
 from wavelet.waves.microbatches.retry import Retry
-from wavelet.waves.microbatches.split import Split, SplitRequest
+from wavelet.waves.microbatches.split import TOO_SMALL, Split, SplitRequest
 from wavelet.waves.microbatches.splitter import Splitter
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.refusal import Code, Feature, Refusal
@@ -56,6 +57,9 @@ _ON_GPU = Refusal(Code.SLOWER_ON_GPU, "a GPU keeps batches whole, so that its ke
 _CASTS = Refusal(
     Code.MORE_MEMORY, "under DDP and autocast each microbatch would hold its own 16-bit copy of the weights"
 )
+_JOINED = Refusal(
+    Code.COMMUNICATES, "DistributedDataParallel communicates during the backward, which would hold all microbatches"
+)
 _COMPILED = Refusal(Code.COMPILED, "the model is compiled, and microbatches of new shapes would compile it again")
 _TOO_MANY_KINDS = Refusal(
     Code.TOO_MANY_KINDS, f"more than {MAX_KINDS} differently structured batches have been checked"
@@ -72,6 +76,7 @@ class Chooser:
         model, device, options, waves: the engine's.
         verdicts: about splitting, to start from.
         first: the chooser of another replica of the model, with which this one shares all verdicts instead.
+        is_bounded: whether its choices must fit into a budget that has no room to spare.
 
     Attributes:
         verdicts: about splitting, for each kind of batch.
@@ -88,11 +93,13 @@ class Chooser:
         verdicts: ByKind[Verdict] | None = None,
         *,
         first: Chooser | None = None,
+        is_bounded: bool = False,
     ) -> None:
         self._model = model
         self._options = options
         self._waves = waves
         self._is_cpu = isinstance(device, Cpu)
+        self._is_bounded = is_bounded
         self._shortcuts: Shortcuts = first._shortcuts if first else Shortcuts()
         self._has_warned_of_calls = False
         self._has_warned_of_16_bits = False
@@ -103,42 +110,47 @@ class Chooser:
         self.verdicts: ByKind[Verdict] = ByKind(Verdict) if verdicts is None else verdicts
         self.splitter = Splitter(model.module, options.loss, device, model.others, precision_of_checks(options))
         of_fast_path = first.fast_paths.verdicts if first else ByKind(SkipVerdict)
-        self.fast_paths: FastPaths = FastPaths(model, device, options, of_fast_path, self.verdicts)
+        self.fast_paths: FastPaths = FastPaths(
+            model, device, options, of_fast_path, self.verdicts, is_bounded=is_bounded
+        )
 
         tuning = options.tuning
-        has_budget = options.request is not None
         # Joined microbatches are in memory together, which a budget or a given number of them is meant to prevent.
-        may_fill_memory = tuning.microbatches == "auto" and not has_budget
+        may_fill_memory = tuning.microbatches == "auto" and not is_bounded
         has_only_fast_path = tuning.microbatches == 1 and tuning.has_fast_path
         self._may_join = may_fill_memory and self._is_cpu
-        self._takes_shortcuts = not (tuning.forces_microbatches or has_budget)
-        self.passes_ddp_late = may_fill_memory or (has_only_fast_path and not has_budget)
+        self._takes_shortcuts = not tuning.forces_microbatches and options.request is None
+        self.passes_ddp_late = tuning.microbatches == "auto" or has_only_fast_path
 
     def shortcut(self, context: BatchContext) -> BatchChoice | None:
         """Return the plain loop's way if the batch needs no closer look."""
-        refusal = self._shortcuts.take(context) if self._takes_shortcuts else None
+        if not self._takes_shortcuts:
+            return None
+        refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._shortcuts.take(context)
         return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
-    def choose(self, context: BatchContext, retry: Retry) -> BatchChoice:
-        """Choose for a batch without a budget, given what its earlier attempts have given up."""
-        request = self.split_request(context, is_audited=self._is_audited_alone(context))
+    def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
+        """Choose for a batch whose memory is no concern, given what it has given up. Checks stay within ``limit``."""
+        request = self.split_request(context, limit)
         split, verdict = self.split(context, request, retry)
-        split, fast, unskipped = self.fast_path(context, split, verdict, retry)
+        split, fast = self.fast_path(context, split, verdict, retry)
         split, listed = self._listed_features(context, split, verdict, retry)
 
         split = split._replace(overlapped_bytes=context.overlapped_bytes)
         # After an error the batch runs in one wave, as it does without a verdict.
         schedule = self.schedule(split, verdict if retry.cause is None else None)
+        refusals = dict(fast.refusals)
         if schedule.waves > 1 and (refusal := _against_second_wave(split, schedule, request, retry)):
+            refusals[Feature.SECOND_WAVE] = refusal
             split = split.with_note(f"there is one wave because {refusal.text}")
             schedule = schedules.serial(len(split.microbatches), torch.get_num_threads())
         schedules.validate(schedule, microbatches=len(split.microbatches))
 
-        features = self.in_order(split, schedule, fast, listed)
+        features = self.in_order(split, schedule, fast.path, listed)
         is_plain = not features and not retry.refusals
-        if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(unskipped):
+        if split.refusal and is_plain and _will_stay_whole(split, verdict) and is_lasting(fast.unskipped):
             self._shortcuts.add(context, split.refusal._replace(text=split.reason))
-        return BatchChoice(split, schedule, verdict, features)
+        return BatchChoice(split, schedule, verdict, features, refusals=refusals)
 
     def in_order(
         self, split: Split, schedule: Schedule, fast: FastPath | None, listed: Sequence[AttemptFeature] = ()
@@ -154,7 +166,7 @@ class Chooser:
             features.append(Microbatches(split))
         return tuple(features)
 
-    def split_request(self, context: BatchContext, *, is_audited: bool = False) -> SplitRequest:
+    def split_request(self, context: BatchContext, limit: CheckLimit | None) -> SplitRequest:
         """Return how the options and the device want a batch to be split."""
         tuning = self._options.tuning
         threads = torch.get_num_threads()
@@ -172,7 +184,8 @@ class Chooser:
             resting_bytes=self._model.training_bytes(),
             needs_weighting=context.weighs_ranks,
             num_overlapping=context.num_overlapping,
-            is_audited=is_audited,
+            limit=limit,
+            is_audited=limit is None and self._is_audited_alone(context),
         )
 
     def split(self, context: BatchContext, request: SplitRequest, retry: Retry) -> tuple[Split, Verdict | None]:
@@ -237,20 +250,16 @@ class Chooser:
 
     def fast_path(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
-    ) -> tuple[Split, FastPath | None, Refusal | None]:
-        """Return ``split`` with any reason against skipping added to its own, the fast path, and that refusal."""
+    ) -> tuple[Split, FastChoice]:
+        """Return ``split`` with the reasons against skipping and the kernels added to its own, and the fast path."""
         if verdict is None:
-            fast, unskipped = self._beside_backward_hooks(context, split, retry), retry.refusals.get(Feature.TOKENS)
+            fast = self._beside_backward_hooks(context, split, retry)
+            fast = fast._replace(unskipped=retry.refusals.get(Feature.TOKENS))
         else:
-            fast, unskipped = self.fast_paths.choose(context, split, retry)
+            fast = self.fast_paths.choose(context, split, retry)
             if self.fast_paths.has_16_bits(context):
                 self._warn_if_16_bits_are_slower()
-        for refusal in self.fast_paths.refused_kernels(context):
-            split = split.with_note(_is_off_because(refusal))
-        if unskipped is not None and not unskipped.repeats(split.refusal):
-            consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
-            split = split.with_note(f"{consequence} because {unskipped.text}")
-        return split, fast, unskipped
+        return fast.explained_in(split), fast
 
     def schedule(self, split: Split, verdict: Verdict | None, *, shares_work: bool = True) -> Schedule:
         """Choose the order; ``shares_work`` says whether weight gradients may wait for the other wave."""
@@ -317,16 +326,15 @@ class Chooser:
         for feature, verdicts in self._feature_verdicts.items():
             verdicts.load_state_dict(state.get("features", {}).get(feature.name.value, {}))
 
-    def _beside_backward_hooks(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | None:
+    def _beside_backward_hooks(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
         """Return the kernels of a convolutional network, which give such hooks what the plain loop does."""
-        if not split.is_whole or retry.cause is not None or self._model.calls_outside_ddp():
-            return None
+        if split.refusal is None or retry.cause is not None or self._model.calls_outside_ddp():
+            return FastChoice()
         if not self._model.has_only_detachable_hooks() or _has_too_many_kinds(context, self.fast_paths.verdicts):
-            return None
-        fast = self.fast_paths.without_skipping(context, split, retry)
-        if fast is None or Feature.CHANNELS_LAST not in fast.parts:  # the others gain too little for their audits
-            return None
-        return None if self._against_repeated_calls() else fast
+            return FastChoice()
+        fast = self.fast_paths.without_skipping(context, split, retry, split.refusal)
+        has_layout = fast.path is not None and Feature.CHANNELS_LAST in fast.path.parts  # the others gain too little
+        return fast if has_layout and not self._against_repeated_calls() else fast._replace(path=None)
 
     def _listed_features(
         self, context: BatchContext, split: Split, verdict: Verdict | None, retry: Retry
@@ -339,7 +347,7 @@ class Chooser:
         chosen = []
         for feature_type, verdicts in self._feature_verdicts.items():
             if refusal := retry.refusals.get(feature_type.name):
-                split = split.with_note(_is_off_because(refusal))
+                split = split.with_note(refusal.as_note())
             elif feature := feature_type.choose(context, verdicts[context.kind]):
                 chosen.append(feature)
         return split, chosen
@@ -387,7 +395,9 @@ class Chooser:
             return refusal
         if reason := self_tests.obstacle(self_tests.MICROBATCHES):
             return Refusal(Code.TORCH_INTERFACE, reason)
-        if request.count or request.limit:  # the user or a budget wants microbatches even where they are slower
+        if self._is_bounded and self._model.wrappers:
+            return _JOINED
+        if request.count or request.needs_microbatches:  # even where they are slower
             return None
         if request.is_on_gpu:
             return _ON_GPU
@@ -454,15 +464,11 @@ def notes_on(refusals: Sequence[Refusal]) -> list[str]:
     # One wave, unlike a batch that is whole or skips nothing, would not suggest that the kernels are off too.
     explained = [refusal for refusal in refusals if refusal.feature in names - {Feature.SECOND_WAVE}]
     others = (refusal for refusal in refusals if refusal.feature not in names)
-    return [_is_off_because(refusal) for refusal in others if not any(map(refusal.repeats, explained))]
+    return [refusal.as_note() for refusal in others if not any(map(refusal.repeats, explained))]
 
 
 def _has_too_many_kinds(context: BatchContext, verdicts: ByKind[Any]) -> bool:
     return context.kind not in verdicts and len(verdicts) >= MAX_KINDS
-
-
-def _is_off_because(refusal: Refusal) -> str:
-    return f"{refusal.feature} is off because {refusal.text}"
 
 
 def _against_second_wave(split: Split, schedule: Schedule, request: SplitRequest, retry: Retry) -> Refusal | None:

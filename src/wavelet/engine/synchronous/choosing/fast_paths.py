@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Mapping
+from dataclasses import replace
+from types import MappingProxyType
+from typing import NamedTuple
 
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
+from wavelet.engine.synchronous.choosing.parts import OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.loss import half_dtype, is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
@@ -18,20 +22,25 @@ from wavelet.waves.batch.padding import unmarked_padding
 from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.kernels.attention import FastAttention
-from wavelet.waves.kernels.interface import Kernel
-from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, TOKENS
+from wavelet.waves.kernels.registry import KERNELS, parts_without_skipping
+from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import SkippingCost, Split
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.operator_observer import allows_function_mode
-from wavelet.waves.refusal import Code, Feature, Refusal
+from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.fast_path import FastPath
 from wavelet.waves.skipping.masks import takes_mask
 from wavelet.waves.skipping.skipper import Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
+_IDLE = Refusal(Code.TOO_SMALL, "a recent batch of this size had no call that would gain from it")
+_UNCONFIRMED = Refusal(Code.TOO_LITTLE_TO_SKIP, "the checked samples have given it nothing to do")
+_NOT_WANTED = Refusal(Code.NOT_WANTED, "the options leave skipping off", TOKENS)
+_NOTHING_TO_SKIP = Refusal(Code.TOO_LITTLE_TO_SKIP, "the batch has no tokens or features that can be skipped", TOKENS)
+_EVALUATES = Refusal(Code.NOT_FASTER, "the model is in evaluation mode", DROPOUT)
+_TORCHS_ENCODER = Refusal(Code.HIDDEN_CODE, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
 _COMPILED = Refusal(Code.COMPILED, "a module is compiled", TOKENS)
 _AS_FAST = Refusal(Code.NOT_FASTER, "microbatches alone are predicted to be about as fast, in less memory", TOKENS)
 _SLOWER_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "skipping is predicted to gain nothing on a GPU", TOKENS)
@@ -43,6 +52,34 @@ _MORE_MEMORY = Refusal(
 )
 
 
+class FastChoice(NamedTuple):
+    """A batch's fast path.
+
+    Args:
+        path: None if no part is left.
+        refusals: why it lacks each part that suits the model. It is empty if the batch may have no fast path at all.
+        unskipped: why it skips nothing although it was meant to.
+    """
+
+    path: FastPath | None = None
+    refusals: Mapping[Feature, Refusal] = MappingProxyType({})
+    unskipped: Refusal | None = None
+
+    def explained_in(self, split: Split) -> Split:
+        """Add to the reason of a split why a kernel has failed, and why nothing is skipped."""
+        for kernel in KERNELS:
+            refusal = self.refusals.get(kernel.feature)
+            has_failed = refusal is not None and (
+                refusal.scope is Scope.FOREVER or refusal.code is Code.TORCH_INTERFACE
+            )
+            if refusal is not None and has_failed and not refusal.repeats(self.refusals.get(TOKENS)):
+                split = split.with_note(refusal.as_note())
+        if self.unskipped is None or self.unskipped.repeats(split.refusal):
+            return split
+        consequence = "all tokens are computed" if split.is_whole else "nothing is skipped"
+        return split.with_note(f"{consequence} because {self.unskipped.text}")
+
+
 def is_lasting(unskipped: Refusal | None) -> bool:
     """Whether the reason against skipping, if there is one, is independent of the data of one batch."""
     return unskipped is None or unskipped.code in (Code.COMPILED, Code.SLOWER_ON_GPU, Code.TOO_SMALL)
@@ -52,6 +89,7 @@ class FastPaths:
     """Makes the `FastPath` of each batch. The verdicts ``of_splitting`` say what the gradient check has measured.
 
     Attributes:
+        parts: says which ones suit the model.
         skipper: runs the checks.
         verdicts: about the fast path, for each kind of batch.
     """
@@ -63,22 +101,26 @@ class FastPaths:
         options: Options,
         verdicts: ByKind[SkipVerdict],
         of_splitting: ByKind[Verdict],
+        *,
+        is_bounded: bool,
     ) -> None:
         self._of_splitting = of_splitting
         self._model = model
         self._options = options
         self._is_cpu = isinstance(device, Cpu)
-        self._has_budget = options.request is not None
-        self._unsupported: dict[Feature, Refusal] = {}  # by this version of torch, and so not stored
+        self._is_bounded = is_bounded
+        self.parts = Parts(model, options.tuning, self._is_cpu, is_bounded)
         precision = precision_of_checks(options)
         self.skipper = Skipper(model.module, options.loss, device, model.others, precision, has_one_forward=True)
         self.verdicts = verdicts
 
-    def wants_skipping(self, context: BatchContext) -> bool:
-        """Whether the options allow skipping, and there are tokens or features that can be skipped."""
-        if not (self._options.tuning.skip and (self._model.has_tokens or self._skips_floats(context))):
-            return False
-        return self._model.batch_norm() is None  # its statistics would include the skipped tokens
+    def against_skipping(self, context: BatchContext) -> Refusal | None:
+        """Return a refusal unless the options allow skipping, and there are tokens or features to skip."""
+        if not self._options.tuning.skip:
+            return _NOT_WANTED
+        if not (self._model.has_tokens or self._skips_floats(context)):
+            return _NOTHING_TO_SKIP
+        return self._model.batch_norm()  # its statistics would include the skipped tokens
 
     def has_16_bits(self, context: BatchContext) -> bool:
         """Whether the forward computes in 16 bits. Only a check shows an autocast inside the model or the loss."""
@@ -93,7 +135,7 @@ class FastPaths:
     def cost_of_skipping(self, context: BatchContext, retry: Retry) -> SkippingCost | None:
         """Return it for the parts that a check has seen at work; None unless that has allowed the batch to skip."""
         verdict = self.verdicts.get(context.kind)
-        if verdict is None or verdict.refusal or not self.wants_skipping(context) or self.obstacle(context, retry):
+        if verdict is None or verdict.refusal or self.against_skipping(context) or self.obstacle(context, retry):
             return None
         has_kernel = FastAttention.added_operators <= verdict.added and self._options.tuning.fast_attention
         parts = verdict.allowed(verdict.confirmed)
@@ -112,7 +154,7 @@ class FastPaths:
 
     def check_if_due(self, context: BatchContext, retry: Retry) -> cost.Cost | None:
         """Run the check for skipping if the batch may skip and needs one. Return what `Skipper.check` does."""
-        if not self.wants_skipping(context) or self.obstacle(context, retry):
+        if self.against_skipping(context) or self.obstacle(context, retry):
             return None
         request = self.request(context, retry)
         if not self.skipper.is_due(request):
@@ -120,70 +162,113 @@ class FastPaths:
         with self._model.without_ddp():
             return self.skipper.check(request)
 
-    def choose(self, context: BatchContext, split: Split, retry: Retry) -> tuple[FastPath | None, Refusal | None]:
-        """Return a batch's fast path, if it has one, and why that skips nothing although it was meant to."""
+    def choose(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
+        """Return a batch's fast path, with skipping if that is allowed and pays."""
         if split.is_forced or retry.cause is not None:
-            return None, None
-        if split.is_whole_because(Code.TOO_SMALL):
-            return self.without_skipping(context, split, retry, is_small=True), None
-        if not self.wants_skipping(context):
-            return self.without_skipping(context, split, retry), self._unmarked(context)
-        outcome = self.obstacle(context, retry) or self._skipping(context, split, retry)
-        if isinstance(outcome, FastPath):
-            return outcome, None
-        return self.without_skipping(context, split, retry, is_small=outcome.code is Code.TOO_SMALL), outcome
+            return FastChoice()
+        if split.refusal is not None and split.refusal.code is Code.TOO_SMALL:
+            return self.without_skipping(context, split, retry, split.refusal)
+        if refusal := self.against_skipping(context):
+            return self.without_skipping(context, split, retry, refusal)._replace(unskipped=self._unmarked(context))
+        refusal = self.obstacle(context, retry) or self._check_and_weigh(context, split, retry)
+        if refusal is None:
+            return self.with_skipping(context, retry)
+        return self.without_skipping(context, split, retry, refusal)._replace(unskipped=refusal)
 
-    def refused_kernels(self, context: BatchContext) -> list[Refusal]:
-        """Return what torch or the forwards of this kind of batch have shown to speak against a particular kernel."""
-        verdict = self.verdicts.get(context.kind)
-        if verdict is None or TOKENS in verdict.refused:  # which stands for the whole fast path
-            return []
-        refused = verdict.refused | self._unsupported
-        return [refused[kernel.feature] for kernel in KERNELS if kernel.feature in refused]
+    def with_skipping(self, context: BatchContext, retry: Retry) -> FastChoice:
+        """Return the fast path of a batch that the verdict allows to skip."""
+        chosen = self._build(context, retry, {}, skips=True)
+        assert chosen.path is not None
+        path = chosen.path.as_checked()
+        unconfirmed = {part: _UNCONFIRMED.of(part) for part in chosen.path.parts if part not in path.parts}
+        return FastChoice(path, {**chosen.refusals, **unconfirmed})
+
+    def without_skipping(self, context: BatchContext, split: Split, retry: Retry, unskipped: Refusal) -> FastChoice:
+        """Return the fast dropout and the fast kernels alone, for a batch that skips nothing for this reason."""
+        verdict = self.verdicts[context.kind]
+        alone = parts_without_skipping()
+        refusals = dict.fromkeys(OF_SKIPPING, unskipped)
+        if refusal := self._against_kernels_alone(context, verdict):
+            refusals |= dict.fromkeys(alone, refusal)
+        elif unskipped.code is Code.TOO_SMALL:
+            gaining = self.parts.gains_in_small_forward(self._work_of(context))
+            if gaining:  # the dropout goes by the size of each call, and costs only the interception
+                gaining.add(DROPOUT)
+            refusals |= {part: TOO_SMALL for part in alone if part not in gaining}
+        if not any(module.training for module in self._model.modules):
+            refusals[DROPOUT] = _EVALUATES
+        # A forward that leaves out DDP, or that all ranks of FSDP may repeat, is verified by its check or else here.
+        is_verified = self._model.communicates and split.verdict is None
+        chosen = self._build(context, retry, refusals, skips=False, is_verified=is_verified)
+        if chosen.path is not None:
+            verdict.note_tried(context.number)
+        return chosen
+
+    def is_tiny(self, context: BatchContext) -> bool:
+        """Whether no optimization could gain, even if every parameter met every element of the batch."""
+        if not cost.is_tiny(self._model.size, context.elements, cost.wave_threads(is_on_gpu=not self._is_cpu)):
+            return False
+        return not self.parts.gains_in_small_forward(cost.most_work(self._model.size, context.elements))
 
     def request(self, context: BatchContext, retry: Retry) -> SkipRequest:
         """Describe a batch that would skip."""
-        tuning = self._options.tuning
-        sharded = self._model.sharded_modules()
-        skips_floats = self._skips_floats(context)
-        # A budget has not measured the copies for a layout, FSDP frees weights that a fused backward would read, and
-        # the convolutions of a sequence of floats are those of its tokens.
-        takes_images = self._is_cpu and not (self._has_budget or sharded or skips_floats)
-        kernels = [kernel for kernel in KERNELS if takes_images or not kernel.changes_layout]
-        parts = {TOKENS, SELECTION, *self._usable(kernels, context)}
-        if tuning.fast_dropout:
-            parts.add(DROPOUT)
-        if tuning.chunk_loss:
-            parts.add(CHUNKS)
-        if not sharded:  # it may fail on one rank alone
-            parts.add(QUANTIZED)
-        # These read values on the host, take memory that depends on them, and may fail on one rank alone.
-        if self._is_cpu and not self._has_budget and not sharded:
-            parts |= {PREFIXES, FUSED_HEADS}
-            if FastAttention.feature in parts:
-                parts.add(PACKED_ATTENTION)
-        # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
-        may_hook = not sharded and not self._has_budget
-        before_sequences = self._model.all_modules() if skips_floats else self._model.above_embeddings()
+        path = self._build(context, retry, {}, skips=True).path
+        assert path is not None
+        return SkipRequest(context.batch, context.rows, lambda: context.padding, path, context.number)
+
+    def _build(
+        self,
+        context: BatchContext,
+        retry: Retry,
+        of_batch: Mapping[Feature, Refusal],
+        *,
+        skips: bool,
+        is_verified: bool = False,
+    ) -> FastChoice:
+        """Make a fast path of all parts against which nothing speaks. Each other part keeps its most lasting cause."""
         verdict = self.verdicts[context.kind]
+        verdict.end_refusals(context.number)
+        skips_floats = skips and self._skips_floats(context)
+        suitable = self.parts.refusals(has_16_bits=self.has_16_bits(context), skips_floats=skips_floats)
+        refusals = {}
+        for part, lasting in suitable.items():
+            refusal = lasting or verdict.refused.get(part) or retry.refusals.get(part) or of_batch.get(part)
+            if refusal is not None:
+                refusals[part] = refusal.of(part)
+        parts = suitable.keys() - refusals.keys()
+        if not parts:
+            return FastChoice(refusals=refusals)
+
+        sharded = self._model.sharded_modules()
         path = FastPath(
             verdict,
-            parts - retry.refusals.keys(),
+            parts,
             context.sides_of,
             sharded,
-            is_bounded=self._has_budget,
+            is_bounded=self._is_bounded,
             is_on_gpu=not self._is_cpu,
+            is_verified=is_verified,
+        )
+        return FastChoice(self._for_skipping(path, skips_floats=skips_floats) if skips else path, refusals)
+
+    def _for_skipping(self, path: FastPath, *, skips_floats: bool) -> FastPath:
+        """Add what only skipping must know of the model."""
+        model, tuning = self._model, self._options.tuning
+        # FSDP's hooks must be the only ones, and a hook would keep a budget from making microbatches inside modules.
+        may_hook = not path.sharded and not self._is_bounded
+        before_sequences = model.all_modules() if skips_floats else model.above_embeddings()
+        return replace(
+            path,
             masked=list(filter(takes_mask, before_sequences)) if may_hook else (),
-            early={id(weight) for name, weight in self._model.tree.named_parameters if name in verdict.early},
-            weight_names={id(weight): name for name, weight in self._model.tree.named_parameters},
+            early={id(weight) for name, weight in model.tree.named_parameters if name in path.verdict.early},
+            weight_names={id(weight): name for name, weight in model.tree.named_parameters},
             is_audited=tuning.audit is not None,
             skips_floats=skips_floats,
         )
-        return SkipRequest(context.batch, context.rows, lambda: context.padding, path, context.number)
 
     def _skips_floats(self, context: BatchContext) -> bool:
         """A budget has not measured that, FSDP's ranks would not agree on it, and a failed batch must be repeatable."""
-        is_possible = self._is_cpu and not self._has_budget and not self._model.is_sharded and context.can_repeat
+        is_possible = self._is_cpu and not self._is_bounded and not self._model.is_sharded and context.can_repeat
         return is_possible and context.has_padded_floats
 
     def _unmarked(self, context: BatchContext) -> Refusal | None:
@@ -195,20 +280,18 @@ class FastPaths:
             return Refusal(Code.NOT_PADDING, text, TOKENS)
         return None
 
-    def _skipping(self, context: BatchContext, split: Split, retry: Retry) -> FastPath | Refusal:
-        """Return how the batch skips or why it does not, after a check if one is due."""
+    def _check_and_weigh(self, context: BatchContext, split: Split, retry: Retry) -> Refusal | None:
+        """Count the batch, after a check if one is due. Return why it does not skip, if it does not."""
         if not split.needs_skipping:
             return _AS_FAST
         verdict = self.verdicts[context.kind]
         if self._never_gains_on_gpu(context, split, verdict) is None:
             self.check_if_due(context, retry)
-        outcome = self.skipper.plan(self.request(context, retry))
-        if isinstance(outcome, Refusal):
-            return outcome
+        verdict.checks.count_batch()
         return (
-            self._never_gains_on_gpu(context, split, verdict)
+            verdict.refusal
+            or self._never_gains_on_gpu(context, split, verdict)
             or self._has_too_little_padding_for_gpu(context, split, verdict)
-            or outcome
         )
 
     def _never_gains_on_gpu(self, context: BatchContext, split: Split, verdict: SkipVerdict) -> Refusal | None:
@@ -218,7 +301,7 @@ class FastPaths:
         if not self._is_faster_on_gpu(split, verdict, cost.LEAST_COMPUTED):
             return _SLOWER_ON_GPU
         # Otherwise the earlier gradients are kept apart anyway, or not at all.
-        if context.accumulates and split.is_whole and not self._model.wrappers and not self._has_budget:
+        if context.accumulates and split.is_whole and not self._model.wrappers and not self._is_bounded:
             gradient_bytes = sum(parameter.nbytes for parameter in self._model.parameters if parameter.requires_grad)
             is_cast = is_autocast(self._model, self._options)
             if gradient_bytes > verdict.workload.activation_bytes(split.elements(), is_cast=is_cast):
@@ -247,55 +330,21 @@ class FastPaths:
             half=half_dtype(self._model, self._options),
         )
 
-    def without_skipping(
-        self, context: BatchContext, split: Split, retry: Retry, *, is_small: bool = False
-    ) -> FastPath | None:
-        """Return the fast dropout and the fast kernels alone, if the batch may gain from any.
-
-        ``is_small`` says that it is too small for microbatches or for skipping.
-        """
-        verdict = self.verdicts[context.kind]
-        if self._has_budget or not self._is_cpu:  # a budget has measured the forward as it is written
-            return None
-        is_unchecked_beside_ranks = self._model.communicates and split.verdict is None
-        if is_unchecked_beside_ranks and not self._model.has_plain_ddp():
-            return None
+    def _against_kernels_alone(self, context: BatchContext, verdict: SkipVerdict) -> Refusal | None:
+        """Return why a forward that skips nothing is not intercepted at all, if it is not."""
+        if not self._is_cpu:
+            return ONLY_ON_CPU
         if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
-            return None
-        if verdict.expects_idle(context.elements, context.number):
-            return None
-        work = self._work_of(context)
-        parts = self._usable(
-            [kernel for kernel in KERNELS if not is_small or kernel.gains_in_small_forward(work)], context
-        )
-        has_dropout = self._options.tuning.fast_dropout and any(module.training for module in self._model.modules)
-        if has_dropout and not is_small:
-            parts.add(DROPOUT)
-        parts = verdict.allowed(parts) - retry.refusals.keys()
-        if not parts or self._against_fast_path(context):
-            return None
-        if is_unchecked_beside_ranks and Feature.FAST_CONVOLUTIONS not in parts:  # the others gain too little
-            return None
-        verdict.note_tried(context.number)
-        return FastPath(verdict, parts, context.sides_of, is_verified=is_unchecked_beside_ranks)
+            return _TORCHS_ENCODER
+        if refusal := self._against_fast_path(context):
+            return refusal
+        return _IDLE if verdict.expects_idle(context.elements, context.number) else None
 
     def _work_of(self, context: BatchContext) -> float:
         """Return that of a batch's forward, which is infinite unless a check has counted it."""
         verdict = self._of_splitting.get(context.kind)
         measured = None if verdict is None else verdict.evidence.cost
         return math.inf if measured is None else measured.per_element * context.elements
-
-    def _usable(self, kernels: Iterable[type[Kernel]], context: BatchContext) -> set[Feature]:
-        """Return the features of those among some kernels that are switched on and suit the model."""
-        switched_on = [kernel for kernel in kernels if self._options.tuning.is_on(kernel.option)]
-        suitable = [kernel for kernel in switched_on if kernel.suits(self._model.modules)]
-        features = set()
-        for kernel in suitable:
-            if reason := self_tests.obstacle(kernel.interfaces):
-                self._unsupported[kernel.feature] = Refusal(Code.TORCH_INTERFACE, reason, kernel.feature)
-            elif not kernel.needs_16_bits or self.has_16_bits(context):
-                features.add(kernel.feature)
-        return features
 
     def _against_fast_path(self, context: BatchContext) -> Refusal | None:
         """Return why no operator may be rewritten in this kind of batch, if none may."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from wavelet.engine.synchronous.features.interface import AttemptFeature, FinishedForward, Rerun
-from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.kernels.registry import parts_without_skipping
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.microbatch import Result
@@ -23,7 +23,7 @@ _GO_ON_WITH_TORCHS_VALUES = frozenset({Feature.CHANNELS_LAST, Feature.FAST_CONVO
 
 
 class RewrittenOperators(AttemptFeature):
-    """The forward runs under a fast ``path``. Skipping needs verification, and kernels alone only under DDP."""
+    """The forward runs under a fast ``path``. Skipping needs verification, and kernels alone only beside ranks."""
 
     name = Feature.TOKENS
     remedy = "To compute all tokens from the start, pass skip=False."
@@ -87,7 +87,7 @@ class RewrittenOperators(AttemptFeature):
 
     def unchecked_parts(self) -> list[Feature]:
         """The other parts need skipping, and so go with it."""
-        unchecked = {Feature.TOKENS, Feature.DROPOUT, *(kernel.feature for kernel in KERNELS)}
+        unchecked = {Feature.TOKENS, *parts_without_skipping()}
         return sorted(unchecked.intersection(self.path.parts))
 
     def awaits_comparison(self) -> bool:

@@ -220,6 +220,7 @@ class _Recomputation:
     """
 
     direct = True
+    is_bounded = True
     on_complete: Callable[[Tensor], None] | None = None
 
     def __init__(self, forwards: Forwards, first_runs: Sequence[_FirstRun], gradients: Mapping[int, Tensor]) -> None:

@@ -93,6 +93,7 @@ class OverlappedBatches:
         self._largest = 0
         self._threads_if_alone = 1
         self.direct = direct
+        self.is_bounded = False
         self.attempts: list[Attempt] = []
         self.failure: Exception | None = None
         self.gradients = EarlierGradients()

@@ -138,7 +138,7 @@ class Overlapper:
         if self.verdicts and context.kind in self.verdicts:  # a tiny model never needs the kind
             self.verdicts[context.kind].audits.count_batch()
         if objection is not None:
-            self._runner.add_to_reason(f"batches do not overlap because {objection.text}")
+            self._runner.note_overlap(objection)
 
     def run(self, waiting: Sequence[WaitingBatch]) -> list[tuple[Shares, Schedule]]:
         """Run as many of the first batches as can overlap. `objection` must have found nothing against the first."""
@@ -163,7 +163,7 @@ class Overlapper:
                 described.append(schedule)
             if len(chosen) > 1 and verdict.audits.is_due:
                 self._audit(verdict, chosen[:2], first)
-            return self._run_chosen(verdict, chosen, described) if chosen else []
+            return self._run_chosen(verdict, chosen, described, first) if chosen else []
         except (NoProgressError, WaveletWarning):  # the user may have made warnings errors
             raise
         except Exception as error:
@@ -256,7 +256,11 @@ class Overlapper:
         verdict.accept(first.number, setting if isinstance(setting, int) else None)
 
     def _run_chosen(
-        self, verdict: OverlapVerdict, chosen: Sequence[ChosenBatch], described: Sequence[Schedule]
+        self,
+        verdict: OverlapVerdict,
+        chosen: Sequence[ChosenBatch],
+        described: Sequence[Schedule],
+        context: BatchContext,
     ) -> list[tuple[Shares, Schedule]]:
         schedule = self._schedule(len(chosen))
         with OverlappedBatches(self._runner.workspace, self._streams, chosen) as work:
@@ -271,7 +275,10 @@ class Overlapper:
         for attempt, alone in zip(work.attempts, described, strict=False):
             verdict.audits.count_batch()
             as_it_ran = attempt.choice._replace(schedule=together).conclude(None, awaits_audit=alone.audit is None)
-            self._runner.report(replace(as_it_ran, reason=alone.reason, audit=alone.audit))
+            as_it_ran = replace(as_it_ran, reason=alone.reason, audit=alone.audit)
+            self._runner.report(self._runner.listing.complete(as_it_ran, attempt.choice, context, Retry()))
+            if num_run > 1:
+                self._runner.note_overlap(None)
             results.append((attempt.gradient.shares, self._runner.schedule))
         return results
 

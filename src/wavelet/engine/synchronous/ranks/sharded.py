@@ -5,9 +5,10 @@ The ranks vote before each batch, and it runs in the first of these ways that al
 1. Under a budget it stays whole and is never gathered whole. What does not fit runs as microbatches inside each unit.
 2. It stays whole and skips tokens, and FSDP2 works as it does alone.
 3. The weights are gathered once, each rank runs its own microbatches, and the gradient is reduce-scattered once.
-4. It runs as in the plain loop.
+4. It stays whole, and has the fast kernels.
+5. It runs as in the plain loop.
 
-In the first two ways the ranks also vote after each attempt, and all repeat the batch if one must.
+Under a budget or with a fast path, the ranks also vote after each attempt, and all repeat the batch if one must.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from torch import Tensor
 from wavelet._utils._torch.wrappers import can_gather, kept_gathered, reduce_gathered, reduces_each_backward
 from wavelet.devices.gradients import Gradients
 from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
+from wavelet.engine.synchronous.choosing.fast_paths import FastChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.features.rewritten import RewrittenOperators
 from wavelet.engine.synchronous.model import Model
@@ -32,17 +34,20 @@ from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.runner import Runner
 from wavelet.exchange.counts import agreed, offer
 from wavelet.exchange.transport.fsdp import sum_over_shards
-from wavelet.waves.batch import cost
 from wavelet.waves.faults import is_own_fault
 from wavelet.waves.graph import Graph
 from wavelet.waves.memory.plan import BudgetError
 from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.split import Split
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope
-from wavelet.waves.skipping.fast_path import FastPath
 
 _SKIPS = Refusal(Code.COMMUNICATES, "under FSDP a batch that skips tokens stays whole")
 _UNDER_BUDGET = Refusal(Code.COMMUNICATES, "FSDP gathers each unit for the whole batch")
-_FAILED_ELSEWHERE = Refusal(Code.OTHER_RANK, "skipping has failed on another rank", Feature.TOKENS, Scope.UNTIL_RETRY)
+_UNGATHERED = Refusal(Code.COMMUNICATES, "FSDP communicates during the backward")
+_IDLE_ELSEWHERE = Refusal(Code.OTHER_RANK, "another rank does without the fast path")
+_FAILED_ELSEWHERE = Refusal(
+    Code.OTHER_RANK, "the fast path has failed on another rank", Feature.TOKENS, Scope.UNTIL_RETRY
+)
 
 
 class Sharding:
@@ -82,7 +87,7 @@ class Sharding:
 
 
 class _Mode(Enum):
-    """The ways above, and `FREE` where gathering is no option, so that the chooser decides as the options say."""
+    """The ways above, with `WHOLE` for the last two, and `FREE` where the chooser decides as the options say."""
 
     BUDGET = auto()
     SKIPPING = auto()
@@ -106,8 +111,8 @@ class ShardedPeers(Peers):
         self._is_count_given = context.tuning.microbatches != "auto"
         self._stack = ExitStack()
         self._mode = _Mode.FREE
-        self._fast: FastPath | None = None
-        self._unskipped: Refusal | None = None
+        self._fast = FastChoice()
+        self._unsplit = self._gathering.refusal
         self._is_first_choice = True
         self._has_voted_on_choice = False
 
@@ -127,7 +132,7 @@ class ShardedPeers(Peers):
             return self._whole_with_fast_path(_SKIPS, retry)
         if self._mode is _Mode.GATHERED:
             return self._runner.chooser.choose(self._context, retry)
-        return self._whole(self._gathering.refusal, self._unskipped)
+        return self._whole_with_fast_path(self._unsplit, retry)
 
     def agree_on(self, choice: BatchChoice) -> BatchChoice:
         is_first = self._is_first_choice
@@ -140,7 +145,7 @@ class ShardedPeers(Peers):
             if not self._is_count_given and self._any_objects(self._gathering.objection_to(choice, self._model)):
                 self._stack.close()
                 self._mode = _Mode.WHOLE
-                return self._whole(self._gathering.refusal, self._unskipped)
+                return self._whole(self._gathering.refusal, self._fast)
             self._gathering.note_success()
         elif self._mode is _Mode.FREE and is_first and not choice.split.is_whole:
             self._stack.enter_context(kept_gathered(self._model.module))  # or each microbatch would gather again
@@ -155,7 +160,8 @@ class ShardedPeers(Peers):
             self._gathering.note_activations(Graph(loss).activation_bytes(), self._context.elements)
 
     def failure_of_any(self, failure: Refusal | None) -> Refusal | None:
-        if self._mode not in (_Mode.BUDGET, _Mode.SKIPPING) or not self._sharding.on_any_rank(failure is not None):
+        may_be_repeated = self._mode is _Mode.BUDGET or self._fast.path is not None
+        if not may_be_repeated or not self._sharding.on_any_rank(failure is not None):
             return None
         if failure is not None and failure.feature.is_part_of_fast_path:
             return failure.of(Feature.TOKENS)
@@ -175,27 +181,38 @@ class ShardedPeers(Peers):
                 "all of it: leave set_requires_gradient_sync(False) out."
             )
         self._model.refresh()
-        if self._may_skip():
+        may_have_fast_path = self._may_have_fast_path()
+        if may_have_fast_path and not self._runner.chooser.fast_paths.against_skipping(self._context):
             self._vote_on_skipping(retry)
         if has_budget:
             return _Mode.BUDGET
-        if self._fast is None and not self._may_gather():
-            return _Mode.FREE
-        self._runner.keep_freed_memory()
-        if self._fast is not None:
+        if self._fast.path is not None:
+            self._runner.keep_freed_memory()
             return _Mode.SKIPPING
 
+        may_gather = self._may_gather()
+        if may_gather and self._gathers():
+            return _Mode.GATHERED
+        self._unsplit = self._model.batch_norm() or (self._gathering.refusal if may_gather else _UNGATHERED)
+        if may_have_fast_path:
+            self._vote_on_kernels(retry)
+        return _Mode.WHOLE if may_gather or may_have_fast_path else _Mode.FREE
+
+    def _gathers(self) -> bool:
+        """Gather the weights if the ranks agree to."""
+        self._runner.keep_freed_memory()
         self.begin()  # the earlier gradients belong to the shards, which gathering hides
         self._gathering.note_batch(self._context.elements)
         if not self._is_count_given and not self._agree_to_gather():
-            return _Mode.WHOLE
+            return False
         self._stack.enter_context(self._model.gathered())
-        return _Mode.GATHERED
+        return True
 
     def _may_gather(self) -> bool:
         """On a GPU FSDP2 communicates beside the computation, which gathering would give up."""
         count = self._context.tuning.microbatches
-        is_wanted = self._model.device.type == "cpu" if count == "auto" else count > 1
+        may_split = self._model.device.type == "cpu" and not self._model.batch_norm()
+        is_wanted = may_split if count == "auto" else count > 1
         return is_wanted and self._runner.released is None and can_gather(self._model.module)
 
     def _agree_to_gather(self) -> bool:
@@ -209,17 +226,17 @@ class ShardedPeers(Peers):
         self._gathering.note_objection(objection)
         return True
 
-    def _may_skip(self) -> bool:
-        """Whether the options and the model allow skipping, which is the same on all ranks."""
+    def _may_have_fast_path(self) -> bool:
+        """Whether the options and the model allow a whole batch one, which is the same on all ranks."""
         stays_whole = not self._context.tuning.forces_microbatches or self._runner.planner is not None
         if not stays_whole or self._runner.released is not None or self._model.wrappers:
             return False
-        return self._model.device.type == "cpu" and self._runner.chooser.fast_paths.wants_skipping(self._context)
+        return self._model.device.type == "cpu" and self._context.tuning.has_fast_path
 
     def _vote_on_skipping(self, retry: Retry) -> None:
         """Find how the batch skips, if all ranks' do."""
         fast_paths = self._runner.chooser.fast_paths
-        if self._sharding.on_any_rank(self._objects_to_skipping(retry)):
+        if self._sharding.on_any_rank(bool(self._objects_to_fast_path() or fast_paths.obstacle(self._context, retry))):
             return
         try:
             fast_paths.check_if_due(self._context, retry)
@@ -227,36 +244,52 @@ class ShardedPeers(Peers):
             if not is_own_fault(error):
                 raise
             retry.note_fault(error)  # the verdict now refuses, which the other ranks learn below
-        outcome = fast_paths.skipper.plan(fast_paths.request(self._context, retry))
-        has_any_refused = self._sharding.on_any_rank(isinstance(outcome, Refusal))
-        if isinstance(outcome, Refusal):
-            self._unskipped = outcome
-        elif has_any_refused:
-            self._unskipped = _FAILED_ELSEWHERE
+        verdict = fast_paths.verdicts[self._context.kind]
+        verdict.checks.count_batch()
+        if self._sharding.on_any_rank(verdict.refusal is not None):
+            unskipped = verdict.refusal or _FAILED_ELSEWHERE
+            self._fast = FastChoice(refusals={Feature.TOKENS: unskipped}, unskipped=unskipped)
         else:
-            self._fast = outcome
+            self._fast = fast_paths.with_skipping(self._context, retry)
 
-    def _objects_to_skipping(self, retry: Retry) -> bool:
-        """Whether this rank cannot skip, whatever a check would show."""
+    def _vote_on_kernels(self, retry: Retry) -> None:
+        """Find the kernels of a whole batch, if all ranks have any."""
+        fast_paths = self._runner.chooser.fast_paths
+        fast = self._fast
+        if not self._objects_to_fast_path():
+            unskipped = fast.unskipped or fast_paths.against_skipping(self._context) or self._unsplit
+            whole = Split.whole(self._context.batch, self._unsplit)
+            fast = fast_paths.without_skipping(self._context, whole, retry, unskipped)._replace(
+                unskipped=fast.unskipped
+            )
+        if self._sharding.on_any_rank(fast.path is None) and fast.path is not None:
+            fast = fast._replace(
+                path=None, refusals={**fast.refusals, **dict.fromkeys(fast.path.parts, _IDLE_ELSEWHERE)}
+            )
+        if fast.path is not None:
+            self._runner.keep_freed_memory()
+        self._fast = fast
+
+    def _objects_to_fast_path(self) -> bool:
+        """Whether this rank can have none, whatever a check or an audit would show."""
         context, model = self._context, self._model
         fast_paths = self._runner.chooser.fast_paths
         if context.kind not in fast_paths.verdicts and len(fast_paths.verdicts) >= MAX_KINDS:
             return True
-        if cost.is_tiny(model.size, context.elements) or not reduces_each_backward(model.module):
+        if fast_paths.is_tiny(context) or not reduces_each_backward(model.module):
             return True
-        return bool(fast_paths.obstacle(context, retry) or model.needs_own_backward())
+        return model.needs_own_backward() is not None
 
     def _whole_with_fast_path(self, refusal: Refusal, retry: Retry) -> BatchChoice:
         """Return the whole batch and what is left of its fast path. A planner must take both as they are."""
+        fast = self._fast.path
         given_up = retry.refusals.get(Feature.TOKENS)
-        choice = self._whole(refusal, given_up or self._unskipped)
-        if given_up or self._fast is None:
+        choice = self._whole(refusal, self._fast._replace(unskipped=given_up or self._fast.unskipped))
+        if fast is None or (given_up and fast.skips):
             return choice
-        fast = replace(self._fast, parts={*self._fast.parts} - retry.refusals.keys())
-        return choice._replace(features=(RewrittenOperators(fast),))
+        parts = {*fast.parts} - retry.refusals.keys()
+        return choice._replace(features=(RewrittenOperators(replace(fast, parts=parts)),)) if parts else choice
 
-    def _whole(self, refusal: Refusal, unskipped: Refusal | None) -> BatchChoice:
+    def _whole(self, refusal: Refusal, fast: FastChoice) -> BatchChoice:
         choice = BatchChoice.plain(self._context.batch, refusal)
-        if unskipped is None or unskipped.repeats(refusal):
-            return choice
-        return choice._replace(split=choice.split.with_note(f"all tokens are computed because {unskipped.text}"))
+        return choice._replace(split=fast.explained_in(choice.split), refusals=fast.refusals)

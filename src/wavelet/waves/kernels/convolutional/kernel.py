@@ -17,6 +17,7 @@ class FastConvolutions(Kernel):
 
     feature = Feature.FAST_CONVOLUTIONS
     option = "fast_convolutions"
+    nothing_to_do = "no large float32 images have had the layout channels-last, or no compiler has built the kernels"
     changes_layout = True
     added_operators = frozenset({"FastConvolutionBackward", "FastNormalizationBackward", "FastMaxPoolBackward"})
 

@@ -18,7 +18,7 @@ from wavelet._utils._torch.autograd import node_number
 from wavelet._utils._torch.interception import apply_own, has_forward_derivatives, has_users_saved_tensor_hooks
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet._utils.blame import delegate
-from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for
+from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for, bounded_algorithm_for
 from wavelet.devices.convolutional.native import image_kernels
 from wavelet.devices.convolutional.normalization import Normalization, NormSettings
 from wavelet.devices.convolutional.windows import SquareWindow
@@ -47,6 +47,10 @@ from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 _FEATURE = Feature.FAST_CONVOLUTIONS
 _WORK_PER_ELEMENT = 100
 """Images need one element for each so many of `cost.MIN_WORK`. Smaller ones do not pay for our Python code."""
+_WORK_PER_NORMALIZED_ELEMENT = 10
+"""The same for each thread of a normalization, which has more of that code and saves mostly memory."""
+_MIN_PRODUCTS_BESIDE_SILU = 256
+"""For each element of its input, in a convolution that computes a SiLU again. With fewer, that would add over 4%."""
 
 _ACTIVATIONS: dict[Any, Activation] = {
     **dict.fromkeys((F.relu, torch.relu, Tensor.relu, torch.relu_, Tensor.relu_), RELU),
@@ -93,16 +97,24 @@ class ImageOperators:
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        if not (_suits(images) and _is_float32(weight) and weight.dim() == 4 and weight.numel()):
+        if not (
+            self._suits(images, _WORK_PER_ELEMENT) and _is_float32(weight) and weight.dim() == 4 and weight.numel()
+        ):
             return None
         window = _window_of(images, weight.shape[2:], stride, padding, dilation)
         fits = weight.size(1) * groups == images.size(1) and len(weight) % groups == 0
         if window is None or not fits or not _are_vectors(len(weight), bias):
             return None
-        algorithm = algorithm_for(images, weight, window, groups)
+        if self._ledger.is_bounded:
+            algorithm = bounded_algorithm_for(images, weight, window, groups, is_measuring=self._ledger.is_measuring)
+        else:
+            algorithm = algorithm_for(images, weight, window, groups)
         origin = self._origins.of(images)
         if origin is not None and origin.residual is not None:
             origin = None
+        if origin is not None and origin.activation.is_silu and not self._ledger.is_bounded:
+            products_per_element = weight.numel() / (images.size(1) * window.stride**2)
+            origin = origin if products_per_element >= _MIN_PRODUCTS_BESIDE_SILU else None
         if algorithm is DirectSum and origin is None:
             return None
         if (run := self._start()) is None:
@@ -153,7 +165,8 @@ class ImageOperators:
 
     def _start_normalization(self, images: Tensor, epsilon: Any, *vectors: Any) -> KernelRun | None:
         has_epsilon = isinstance(epsilon, float) and epsilon > 0
-        return self._start() if has_epsilon and _suits(images) and _are_vectors(images.size(1), *vectors) else None
+        suits = self._suits(images, _WORK_PER_NORMALIZED_ELEMENT / torch.get_num_threads())
+        return self._start() if has_epsilon and suits and _are_vectors(images.size(1), *vectors) else None
 
     def _normalize(self, run: KernelRun, norm: Normalization, mean: Any = None, variance: Any = None) -> Tensor:
         origin = Normalized(norm)
@@ -224,12 +237,21 @@ class ImageOperators:
         ceil_mode: bool,
         return_indices: bool,
     ) -> Tensor | None:
-        if ceil_mode or return_indices or not _suits(images) or isinstance(padding, str):
+        if ceil_mode or return_indices or not self._suits(images, _WORK_PER_ELEMENT) or isinstance(padding, str):
             return None
         window = _window_of(images, size, size if stride is None else stride, padding, dilation)
         if window is None or not window.is_native or (run := self._start()) is None:
             return None
         return apply_own(FastMaxPool, images, run, window)
+
+    def _suits(self, value: Any, work_per_element: float) -> bool:
+        """Whether it is a large batch of channels-last images. A budget measures one size for all others."""
+        if not _is_float32(value) or value.dim() != 4:
+            return False
+        count, channels, height, width = value.shape
+        elements = count * channels * height * width
+        is_large = elements > 0 if self._ledger.is_bounded else work_per_element * elements > cost.MIN_WORK
+        return is_large and height * width > 1 and is_channels_last(value) and not torch.is_autocast_enabled("cpu")
 
     def _start(self) -> KernelRun | None:
         """Note that a call is replaced, unless the kernels cannot be had or must not run here."""
@@ -276,14 +298,6 @@ def _is_float32(value: Any) -> bool:
 
 def _are_vectors(size: int, *values: Any) -> bool:
     return all(value is None or (_is_float32(value) and value.shape == (size,)) for value in values)
-
-
-def _suits(value: Any) -> bool:
-    """Whether it is a large batch of channels-last images."""
-    if not _is_float32(value) or value.dim() != 4 or torch.is_autocast_enabled("cpu"):
-        return False
-    has_several_pixels = value.size(2) * value.size(3) > 1
-    return bool(has_several_pixels and _WORK_PER_ELEMENT * value.numel() > cost.MIN_WORK and is_channels_last(value))
 
 
 def _window_of(images: Tensor, sizes: Any, strides: Any, paddings: Any, dilations: Any) -> SquareWindow | None:

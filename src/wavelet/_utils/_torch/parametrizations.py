@@ -1,0 +1,38 @@
+"""Keeping a parametrization that lasts for one forward from counting as a write to its weight.
+
+Registering one calls ``weight.set_(weight)``, which changes nothing but the weight's version. PEFT does so in each
+forward, for LoRA on a parameter such as those of fused experts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+
+from torch import Tensor
+from torch.nn.utils import parametrize
+
+from wavelet._utils._torch.patches import NoticingPatch, wrap_attribute
+from wavelet._utils.blame import delegate
+
+_SETTER = "_maybe_set"
+
+
+def without_setting_to_itself() -> AbstractContextManager[None]:
+    """Let this thread's parametrizations leave such a call out."""
+    return _PATCH.reporting_to(lambda: None)
+
+
+def _install(stack: ExitStack) -> None:
+    def unless_itself(set_to: Callable[[Tensor, Tensor], None]) -> Callable[[Tensor, Tensor], None]:
+        def maybe_set(target: Tensor, source: Tensor) -> None:
+            if target is not source or not _PATCH.listeners:
+                delegate(set_to, target, source)
+
+        return maybe_set
+
+    if hasattr(parametrize, _SETTER):  # otherwise the call is taken for a write, and the batch runs plainly
+        wrap_attribute(stack, parametrize, _SETTER, unless_itself)
+
+
+_PATCH = NoticingPatch("parametrizations", _install)

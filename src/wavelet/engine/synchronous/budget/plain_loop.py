@@ -1,0 +1,83 @@
+"""Finding out whether the plain loop would fit a batch into a budget, and whether it would leave room to spare.
+
+For example, the plain loop takes 300 MB for a batch. With room for 1 GB, the batch runs as without a budget. With 400
+MB it need not be split, but the way in which it runs is measured. With 200 MB it needs microbatches or recomputation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+
+from wavelet.engine.synchronous.budget.cutting import fitting_for
+from wavelet.engine.synchronous.budget.fitting import Fitting
+from wavelet.engine.synchronous.budget.meter import Meter
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.batch.rows import Rows
+from wavelet.waves.faults import is_due_to_the_loss
+from wavelet.waves.memory.footprint import Footprint
+from wavelet.waves.microbatches.split import Split
+
+AMPLE = 2
+"""No way through a batch takes more than so many times the plain loop's memory, whatever the data are. The costliest
+holds each activation in two layouts."""
+_WORKSPACE = 8 * 2**20
+"""For each thread's buffers in the kernels, which do not shrink with the batch."""
+
+
+class PlainBatch(NamedTuple):
+    """A batch that fits whole, what is known of its memory, and the bytes that suffice for any way through it."""
+
+    split: Split
+    fitting: Fitting
+    ample_bytes: int
+
+
+class PlainLoop:
+    """Measures batches as they are written, and as little of them as it can."""
+
+    def __init__(self, meter: Meter, waves: int) -> None:
+        self._meter = meter
+        self._waves = waves
+        self._too_large: dict[str, float] = {}  # for each kind of batch, the elements from which none is tried
+
+    def within(
+        self, context: BatchContext, whole: Split, footprint: Callable[[int], Footprint], room: float
+    ) -> PlainBatch | None:
+        """Return None unless the ``whole`` batch is known to fit into a ``room`` that is given in bytes."""
+        if not 0 < room < math.inf or context.elements >= self._too_large.get(context.kind, math.inf):
+            return None
+        if not isinstance(context.rows, Rows) or context.model.is_compiled():  # only all of it could be measured
+            return None
+        fitting, (samples,) = fitting_for(context, whole, self._meter, footprint, room, self._waves, None)
+        if not footprint(0).measured and (saved := self._saved_bytes(fitting, samples)) > room:
+            self._too_large[context.kind] = context.elements * room / saved
+            return None
+        peak = fitting.peak(samples, 0, room / AMPLE)
+        if peak > room:
+            peak = fitting.peak(samples, 0, room)
+        if peak > room:
+            self._too_large[context.kind] = context.elements
+            return None
+        return PlainBatch(whole, fitting, AMPLE * int(peak) + _WORKSPACE * torch.get_num_threads())
+
+    def state_dict(self) -> dict[str, float]:
+        """Return plain values."""
+        return dict(self._too_large)
+
+    def load_state_dict(self, state: dict[str, float]) -> None:
+        """Restore them."""
+        self._too_large = dict(state)
+
+    def _saved_bytes(self, fitting: Fitting, samples: list[int]) -> float:
+        """Estimate the activations of all samples from a forward of a few, which keeps none; 0 if the loss refuses."""
+        few = samples[: fitting.min_rows]
+        try:
+            return self._meter.activation_bytes(fitting.select(few), ()) * len(samples) / max(1, len(few))
+        except Exception as error:
+            if not is_due_to_the_loss(error):
+                raise
+            return 0

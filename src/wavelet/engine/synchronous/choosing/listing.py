@@ -1,0 +1,152 @@
+"""Listing the optimizations that suit a model, after a batch has run: each is on, or has a cause and a remedy.
+
+The cause is the first of these that there is:
+
+1. The optimization's own refusal.
+2. If it was allowed, that it has found nothing to do.
+3. Why the batch is whole, which is then also why it may have no optimization at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+import torch
+from torch import nn
+
+from wavelet._utils.text.warnings import OptionWarning, warn
+from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
+from wavelet.engine.synchronous.choosing.parts import OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts, option_of
+from wavelet.engine.synchronous.choosing.remedies import remedy_for
+from wavelet.engine.synchronous.context import BatchContext
+from wavelet.waves.kernels.channels_last import MIN_CHANNELS
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS
+from wavelet.waves.microbatches.retry import Retry
+from wavelet.waves.microbatches.split import NOT_FASTER
+from wavelet.waves.refusal import Code, Feature, Refusal
+from wavelet.waves.schedules import Optimization, Schedule
+
+_CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
+_NOTHING_TO_DO = {
+    PREFIXES: "the samples have too few first tokens in common",
+    CHUNKS: "the loss has no cross-entropy over a large head",
+    PACKED_ATTENTION: "no attention has had padded tokens in a form that it can keep packed",
+    DROPOUT: "no dropout has had a large input",
+}
+"""For the parts that are no kernels, and that are listed for any model with tokens. The others are if they run."""
+_PASSING = Code.TOO_LITTLE_TO_SKIP, Code.NOT_AUDITED, Code.LOSS_CHANGED, Code.LAZY_PARAMETERS
+"""The next batch may not have such a cause, so an option that was asked for is not warned about."""
+
+_NO_WIDE_LAYERS = Refusal(Code.NOT_FASTER, f"the model has fewer than two Conv2d layers with {MIN_CHANNELS} channels")
+_UNSUITABLE = Refusal(Code.NOT_FASTER, "the model has no layer that it would speed up on this processor")
+_FORCED = Refusal(Code.COUPLES_SAMPLES, "microbatches were asked for against the gradient check")
+_UNTRIMMED = Refusal(Code.NOT_WANTED, "the options leave it off")
+_WHOLE = Refusal(Code.NOT_FASTER, "the batch is not split")
+_NO_PADDING = Refusal(Code.TOO_LITTLE_TO_SKIP, "the batch has no padding")
+_ONE_WAVE = Refusal(Code.NOT_WANTED, "there is only one wave or one thread")
+_ONE_STREAM = Refusal(Code.SLOWER_ON_GPU, "a GPU runs the microbatches of a batch on one stream")
+
+
+def described(feature: Feature, refusal: Refusal | None) -> Optimization:
+    """Return the entry of a feature, which is on unless it has a refusal."""
+    name = "skipping" if feature is TOKENS else feature.value
+    if refusal is None:
+        return Optimization(name, is_on=True)
+    return Optimization(name, False, refusal.text, remedy_for(refusal.of(feature)))
+
+
+class Listing:
+    """Completes the schedules of one runner, given its `Parts` and its waves. It shares its warnings with ``first``."""
+
+    def __init__(self, parts: Parts, waves: int, first: Listing | None = None) -> None:
+        self._parts = parts
+        self._waves = waves
+        self._unwarned: set[str] = set(parts.tuning.asked) if first is None else first._unwarned
+        self._of_shortcuts: dict[tuple[str, int], Schedule] = {}  # by the reason and the number of threads
+
+    def complete(self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry) -> Schedule:
+        """Return the schedule of a batch with its list. Warn of each option that was asked for in vain, once."""
+        key = schedule.reason, torch.get_num_threads()
+        if choice.is_shortcut and key in self._of_shortcuts:
+            return self._of_shortcuts[key]
+        refusals = {
+            **dict(self._around_forward(schedule, choice, context, retry)),
+            **dict(self._of_fast_path(schedule, choice, context, retry)),
+        }
+        schedule = replace(schedule, optimizations=tuple(map(described, refusals, refusals.values())))
+        if not choice.features and len(self._of_shortcuts) < MAX_KINDS:  # the next batches may follow it unseen
+            self._of_shortcuts[key] = replace(schedule, audit=None)
+        if self._unwarned:
+            self._warn_of_asked(refusals)
+        return schedule
+
+    def _around_forward(
+        self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry
+    ) -> Iterator[tuple[Feature, Refusal | None]]:
+        split = choice.split
+        is_split = schedule.microbatches > 1
+        yield Feature.SPLIT, None if is_split else split.refusal or NOT_FASTER
+        if context.model.has_tokens or split.is_trimmed:
+            is_trimmed = split.is_trimmed or schedule.kept < 1
+            yield Feature.TRIM, None if is_trimmed else self._against_trimming(choice, retry)
+        yield Feature.SECOND_WAVE, None if schedule.waves > 1 else self._against_second_wave(choice)
+
+    def _against_trimming(self, choice: BatchChoice, retry: Retry) -> Refusal:
+        verdict = choice.split.verdict
+        if not self._parts.tuning.trim:
+            return _UNTRIMMED
+        if verdict is None:
+            return _FORCED if choice.split.is_forced else _WHOLE
+        return retry.refusals.get(Feature.TRIM) or verdict.evidence.untrimmed or _NO_PADDING
+
+    def _against_second_wave(self, choice: BatchChoice) -> Refusal:
+        if not self._parts.is_cpu:
+            return _ONE_STREAM
+        if self._waves == 1 or torch.get_num_threads() == 1:
+            return _ONE_WAVE
+        if choice.split.is_forced:
+            return _FORCED
+        return choice.refusals.get(Feature.SECOND_WAVE, _WHOLE)
+
+    def _of_fast_path(
+        self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry
+    ) -> Iterator[tuple[Feature, Refusal | None]]:
+        used = {*map(Feature, schedule.rewritten), *([TOKENS] if choice.skips else [])}
+        allowed = set(choice.parts())
+        suitable: Mapping[Feature, Refusal | None] = {**dict.fromkeys(allowed), **choice.refusals}
+        if DROPOUT not in suitable:  # the batch could have no fast path, so no part has been asked
+            suitable = {**self._parts.refusals(has_16_bits=context.model.has_16_bit_weights), **suitable}
+        has_tokens = context.model.has_tokens or choice.skips or choice.split.is_trimmed
+
+        def cause(part: Feature, nothing_to_do: str) -> Refusal | None:
+            if part in used:
+                return None
+            if refusal := suitable.get(part) or retry.refusals.get(part):
+                return refusal
+            if part in allowed:
+                runs_elsewhere = not self._parts.is_cpu and part not in OF_SKIPPING
+                return ONLY_ON_CPU if runs_elsewhere else Refusal(Code.TOO_LITTLE_TO_SKIP, nothing_to_do)
+            whole = choice.split.refusal or _FORCED
+            return TOO_SMALL if whole.code is Code.TOO_SMALL else whole
+
+        for part in (*OF_SKIPPING, DROPOUT):
+            suits = has_tokens if part is not DROPOUT else has_tokens or bool(context.model.tree.of_kind(nn.Dropout))
+            if part in used or (suits and part in suitable and (part is TOKENS or part in _NOTHING_TO_DO)):
+                yield part, cause(part, _NOTHING_TO_DO.get(part, ""))
+        for kernel in KERNELS:
+            if kernel.feature in suitable:
+                yield kernel.feature, cause(kernel.feature, kernel.nothing_to_do)
+            elif kernel.changes_layout and context.model.tree.of_kind(_CONVOLUTIONS):
+                yield kernel.feature, _NO_WIDE_LAYERS
+
+    def _warn_of_asked(self, refusals: dict[Feature, Refusal | None]) -> None:
+        for option in sorted(self._unwarned):
+            switched = [(part, refusal) for part, refusal in refusals.items() if option_of(part) == option]
+            if any(refusal is None or refusal.code in _PASSING for _, refusal in switched):
+                continue
+            part, refusal = switched[-1] if switched else (Feature.SPLIT, _UNSUITABLE)
+            entry = described(part, refusal)
+            self._unwarned.remove(option)
+            warn(f"{option}=True has no effect, because {entry.cause}. {entry.remedy}".rstrip(), OptionWarning)

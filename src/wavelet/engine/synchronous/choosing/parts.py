@@ -1,0 +1,100 @@
+"""The parts of the fast path: which of them suit a model, and what speaks against each one.
+
+Each part decides for itself. For example, under FSDP2 the shared prefixes are refused, since they may fail on one rank
+alone. That says nothing against the fast attention beside them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from wavelet._utils._torch import self_tests
+from wavelet.engine.common.options import Tuning
+from wavelet.engine.synchronous.model import Model
+from wavelet.waves.kernels.attention import FastAttention
+from wavelet.waves.kernels.registry import KERNELS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, SELECTION, TOKENS
+from wavelet.waves.refusal import Code, Feature, Refusal
+
+OF_SKIPPING = TOKENS, SELECTION, CHUNKS, PREFIXES, FUSED_HEADS, QUANTIZED, PACKED_ATTENTION
+"""The parts that run only in a batch that skips."""
+
+ONLY_ON_CPU = Refusal(Code.SLOWER_ON_GPU, "it runs only on a CPU")
+TOO_SMALL = Refusal(Code.TOO_SMALL, "the forward is too small to pay for its host time")
+
+_OPTIONS = {TOKENS: "skip", CHUNKS: "chunk_loss", DROPOUT: "fast_dropout", PACKED_ATTENTION: FastAttention.option}
+_READING_VALUES = PREFIXES, FUSED_HEADS, PACKED_ATTENTION
+"""These read values on the host, take memory that depends on them, and may fail on one rank alone."""
+
+_OFF_BY_OPTIONS = Refusal(Code.NOT_WANTED, "the options leave it off")
+_UNMEASURED = Refusal(Code.OVER_BUDGET, "its memory depends on the data, for which the budget has no room to spare")
+_UNDER_FSDP = Refusal(Code.COMMUNICATES, "under FSDP it may fail on one rank alone")
+_OF_TOKENS = Refusal(Code.NOT_FASTER, "the convolutions read padded features, which are skipped instead")
+
+
+def option_of(part: Feature) -> str | None:
+    """Return the engine's argument that switches a part, if it has one."""
+    return next((kernel.option for kernel in KERNELS if kernel.feature is part), _OPTIONS.get(part))
+
+
+@dataclass
+class Parts:
+    """What the options, the model and the device say about each part.
+
+    Args:
+        model, tuning: the engine's.
+        is_cpu: whether the model is on one.
+        is_bounded: whether a forward must take no more memory than one that a budget has measured.
+    """
+
+    model: Model
+    tuning: Tuning
+    is_cpu: bool
+    is_bounded: bool
+
+    def refusals(self, *, has_16_bits: bool, skips_floats: bool = False) -> dict[Feature, Refusal | None]:
+        """Return all parts that suit the model, each with what speaks against it whatever a batch's values are."""
+        is_sharded = bool(self.model.sharded_modules())
+        refusals: dict[Feature, Refusal | None] = {}
+        for kernel in KERNELS:
+            if (has_16_bits or not kernel.needs_16_bits) and kernel.suits(self.model.modules):
+                refusal = self._by_option(kernel.option) or _by_torch(kernel.interfaces)
+                if kernel.changes_layout and not self.is_cpu:
+                    refusal = refusal or ONLY_ON_CPU
+                if kernel.changes_layout and skips_floats:
+                    refusal = refusal or _OF_TOKENS
+                refusals[kernel.feature] = refusal
+
+        for part in (DROPOUT, *OF_SKIPPING):
+            option = _OPTIONS.get(part)
+            refusals[part] = None if option is None else self._by_option(option)
+        if FastAttention.feature in refusals:
+            refusals[PACKED_ATTENTION] = refusals[FastAttention.feature]
+        else:
+            del refusals[PACKED_ATTENTION]
+        if is_sharded:
+            refusals[QUANTIZED] = _UNDER_FSDP
+        for part in refusals.keys() & _READING_VALUES:
+            refusals[part] = refusals[part] or self._against_reading_values(is_sharded=is_sharded)
+        return refusals
+
+    def gains_in_small_forward(self, work: float) -> set[Feature]:
+        """Return the kernels that may gain in a forward which is too small for microbatches and for skipping."""
+        switched_on = (kernel for kernel in KERNELS if self.tuning.is_on(kernel.option))
+        gaining = (kernel for kernel in switched_on if kernel.gains_in_small_forward(work))
+        return {kernel.feature for kernel in gaining if self.is_cpu and kernel.suits(self.model.modules)}
+
+    def _by_option(self, option: str | None) -> Refusal | None:
+        return None if self.tuning.is_on(option) else _OFF_BY_OPTIONS
+
+    def _against_reading_values(self, *, is_sharded: bool) -> Refusal | None:
+        if not self.is_cpu:
+            return ONLY_ON_CPU
+        if is_sharded:
+            return _UNDER_FSDP
+        return _UNMEASURED if self.is_bounded else None
+
+
+def _by_torch(interfaces: tuple[self_tests.Interface, ...]) -> Refusal | None:
+    reason = self_tests.obstacle(interfaces)
+    return Refusal(Code.TORCH_INTERFACE, reason) if reason else None
