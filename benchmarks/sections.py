@@ -72,6 +72,10 @@ SECTIONS = {
         "benchmarks/speed/images/run.py --cases two-convolutions four-convolutions resnet18-frozen --rounds 12 "
         "--json benchmarks/speed/images/small.json"
     ),
+    "images-light": (
+        "benchmarks/speed/images/run.py --cases mobilenet-v3 efficientnet yolo --without-compiling "
+        "--json benchmarks/speed/images/light.json"
+    ),
     "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
     "images-accuracy": "benchmarks/speed/images/accuracy.py",
@@ -144,6 +148,7 @@ SECTIONS = {
 EXTRA_PACKAGES = dict.fromkeys(("trainers-qlora", "start-qlora"), Path(sys.prefix, "quantized"))
 """The Makefile installs bitsandbytes apart, since peft would import it in every other section too."""
 NEEDED_PACKAGES = dict.fromkeys(("paper-data", "paper-model", "two_hosts-vgg-16", "two_hosts-vgg-19-bn"), "torchvision")
+NEEDED_PACKAGES["images-light"] = "ultralytics"  # which needs torchvision
 """Without its package, such a section would leave out some models, and replace the stored result with a part of it."""
 
 

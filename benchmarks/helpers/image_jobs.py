@@ -51,6 +51,12 @@ def yolo() -> nn.Module:
     return model
 
 
+def of_torchvision(name: str) -> nn.Module:
+    from torchvision.models import get_model
+
+    return get_model(name, num_classes=NUM_CLASSES)
+
+
 def vgg() -> nn.Module:
     """The 13 convolutions of VGG-16 with BatchNorm, and one linear layer in place of its three."""
     layers: list[nn.Module] = []
@@ -165,5 +171,11 @@ SMALL = {
     "resnet18-frozen": ImageJob(frozen_resnet, 8, 96, steps_per_turn=4),
 }
 """Their batches are too small to split, and their steps so short that a turn needs more of them."""
-WITH_VIEWS = {"convnext": ImageJob(convnext, 8, 128), "yolo": ImageJob(yolo, 8, 320, detect)}
-"""These take views of their activations, for which those must have the plain loop's layout."""
+LIGHT = {
+    "mobilenet-v3": ImageJob(partial(of_torchvision, "mobilenet_v3_large"), 16, 160),
+    "efficientnet": ImageJob(partial(of_torchvision, "efficientnet_b0"), 16, 160),
+    "yolo": ImageJob(yolo, 8, 320, detect),
+}
+"""People choose these for a CPU. They need torchvision, and YOLO also ultralytics, which CI does not install."""
+WITH_VIEWS = {"convnext": ImageJob(convnext, 8, 128)}
+"""It takes views of its activations, for which those must have the plain loop's layout."""

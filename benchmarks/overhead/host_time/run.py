@@ -112,7 +112,7 @@ def report(results: dict[str, Any]) -> None:
         times = (spread(model[way], ".0f") for way in ("plain", "skipping"))
         extra = 1000 * (Spread(*model["skipping"]).median - Spread(*model["plain"]).median) / model["operators"]
         rows.append([name, str(model["operators"]), *times, spread(model["ratio"]), f"{extra:.0f}"])
-    print_markdown("Host time", ["Model", "Operators", "Plain, ms", "Skipping, ms", "Ratio", "More µs each"], rows)
+    print_markdown("Host time", ["Model", "Operators", "Plain, ms", "Wavelet, ms", "Ratio", "More µs each"], rows)
 
     if jobs := results.get("jobs"):
         measured = {name: speedups(job["ours"], over=job["tuned"]) for name, job in jobs.items()}
@@ -138,7 +138,8 @@ def main() -> None:
         parser.error("--narrow needs DATA")
 
     if not given.narrow:
-        store(given.json, "models", {name: call(measure_model, os.environ, name=name) for name in host_time.MODELS})
+        names = *host_time.MODELS, host_time.RESNET
+        store(given.json, "models", {name: call(measure_model, os.environ, name=name) for name in names})
     cases = given.cases or (NARROW if given.narrow else (*ENCODERS, *DECODERS))
     for name in cases if given.data else ():
         job = call(measure_job, os.environ, name=name, data=given.data, rounds=given.rounds, is_narrow=given.narrow)

@@ -33,12 +33,12 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from, over_best, systems_in
 from helpers.harness import read_cases, run_script, store_case
-from helpers.image_jobs import JOBS, SMALL, Batch, ImageJob, sgd
+from helpers.image_jobs import JOBS, LIGHT, SMALL, Batch, ImageJob, sgd
 from helpers.trainer_sides import TrainerSide, run_sides
 
 TUNED, LAST, COMPILED = "Tuned", "Channels-last", "That and compiled"
 SYSTEMS = TUNED, AS_WRITTEN, LAST, COMPILED, DEFAULT
-OWN_LOOPS = JOBS | SMALL
+OWN_LOOPS = JOBS | SMALL | LIGHT
 TRIES_FOR_RATE = 5
 """Other load can slow a single one to a third."""
 
@@ -135,8 +135,8 @@ def seconds_of_products(job: ImageJob) -> float:
     return 3 * counter.get_total_flops() / max(matmul_rate("cpu") for _ in range(TRIES_FOR_RATE))
 
 
-def measure(case: str, rounds: int) -> dict[str, Any]:
-    systems = SYSTEMS if case in OWN_LOOPS else (TUNED, DEFAULT)
+def measure(case: str, rounds: int, *, compiles: bool) -> dict[str, Any]:
+    systems = [name for name in SYSTEMS if compiles or name != COMPILED] if case in OWN_LOOPS else (TUNED, DEFAULT)
     ideal = seconds_of_products(job_of(case)) if case in OWN_LOOPS else None
     sources = {name: "" if name == DEFAULT else None for name in systems}
     num_ranks = 2 if case == "ddp" else 1
@@ -186,10 +186,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cases", nargs="*", choices=[*OWN_LOOPS, *FRONT_ENDS], default=list(JOBS))
     parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--without-compiling", action="store_true", help="leave out the compiled peer")
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     for case in given.cases:
-        found = measure(case, given.rounds)
+        found = measure(case, given.rounds, compiles=not given.without_compiling)
         store_case(given.json, case, found)
         print(f"{case}: {found['rounds'][DEFAULT][-1]['schedule']}", flush=True)
     report(read_cases(given.json))

@@ -42,7 +42,7 @@ from helpers.trainer_sides import TrainerSide, run_sides
 RUN_STEPS = 300
 FIRST_STEPS = 2
 TRAINERS = "trainer", "sft-lora", "dpo"
-IMAGE_JOBS = image_jobs.JOBS | image_jobs.WITH_VIEWS
+IMAGE_JOBS = image_jobs.JOBS | image_jobs.SMALL | image_jobs.LIGHT | image_jobs.WITH_VIEWS
 BUDGET = "budget"
 """A case for ``--start``: DistilBERT, with the batch size and the budget of ``benchmarks/memory/budgets``."""
 

@@ -21,6 +21,8 @@ from wavelet.tools.report.meters import seconds_of
 
 ENCODER, DECODER, T5 = "BERT, 12 layers", "Llama with LoRA, 30 layers", "T5, 6 + 6 layers"
 MODELS = ENCODER, DECODER, T5
+RESNET = "ResNet, 50 layers"
+"""It has the image kernels in place of skipping."""
 _LENGTHS = 12, 4, 6, 8
 _VOCABULARY = 100
 _WARM_UP = 3
@@ -29,7 +31,7 @@ _WARM_UP = 3
 
 @dataclass(frozen=True)
 class HostTime:
-    """The milliseconds of a forward and a backward, in the plain loop and as a whole batch that skips."""
+    """The milliseconds of a forward and a backward, in the plain loop and as a whole batch with the fast path."""
 
     model: str
     operators: int
@@ -40,7 +42,7 @@ class HostTime:
 
 
 def measure_host_time(name: str, rounds: int) -> HostTime:
-    """Let the plain loop and the engine take turns on one of `MODELS`, with one thread."""
+    """Let the plain loop and the engine take turns on one of `MODELS` or on `RESNET`, with one thread."""
     model, batch = narrow_model(name)
     with ExitStack() as stack:
         stack.enter_context(_one_thread())
@@ -71,16 +73,20 @@ def count_operators(forward: Callable[[], object]) -> int:
 
 
 def narrow_model(name: str) -> tuple[nn.Module, dict[str, Tensor]]:
-    """Return one of `MODELS`, and a padded batch for it."""
+    """Return one of `MODELS` and a padded batch for it, or `RESNET` and two small images."""
     import peft
     import transformers
 
+    library: Any = transformers
     generator = torch.Generator().manual_seed(0)
+    if name == RESNET:  # no narrower one would get the kernels
+        model = library.ResNetForImageClassification(library.ResNetConfig(embedding_size=16, hidden_sizes=[32] * 4))
+        return model, {"pixel_values": torch.randn(2, 3, 64, 64, generator=generator), "labels": torch.arange(2)}
+
     mask = (torch.arange(max(_LENGTHS)) < torch.tensor(_LENGTHS)[:, None]).long()
     ids = torch.randint(3, _VOCABULARY, mask.shape, generator=generator) * mask
     labels = ids.masked_fill(mask == 0, -100)
     sizes: Any = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2, "vocab_size": _VOCABULARY}
-    library: Any = transformers
     if name == ENCODER:
         model = library.BertForSequenceClassification(library.BertConfig(num_hidden_layers=12, **sizes))
         labels = torch.arange(len(ids)) % 2
