@@ -22,6 +22,7 @@ nav:
   - GPUs: gpus.md
   - Distributed training: ranks.md
   - The paper: paper.md
+  - What works together: together.md
   - Troubleshooting: troubleshooting.md
 - Reference:
   - The guarantee: guarantee.md
