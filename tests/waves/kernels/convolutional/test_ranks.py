@@ -74,19 +74,29 @@ class Units(nn.Module):
         return {"loss": F.cross_entropy(self.third(normalized).mean((2, 3)), labels)}
 
 
-def train_sharded(rank, size, hooked_from):
+def adversarial(model, batch):
+    """In some batches it trains on images that their own gradient has changed. FSDP2 has no second derivatives."""
+    if not model.is_perturbed:
+        return classify(model, batch)
+    pixels = batch["pixel_values"].clone().requires_grad_()
+    (slopes,) = torch.autograd.grad(classify(model, {**batch, "pixel_values": pixels}), pixels)
+    return classify(model, {**batch, "pixel_values": pixels.detach() + 10 * slopes})
+
+
+def train_sharded(rank, size, hooked_from, perturbed=()):
     """Return for each batch whether it has had the fast convolutions."""
     schedule_as_large()
     model, plain, have_kernels = Units(), Units(), []
     for network in (model, plain):
         for unit in (network.first, network.second, network.third, network):
             fully_shard(unit)
-    with wavelet.Wavelet(model, None, classify) as engine:
+    with wavelet.Wavelet(model, None, adversarial) as engine:
         for step in range(5):
             model.is_hooked = plain.is_hooked = rank == 1 and step >= hooked_from
+            model.is_perturbed = plain.is_perturbed = step in perturbed
             batch = images(size * step + rank)
             engine.backward(batch)
-            classify(plain, batch).backward()
+            adversarial(plain, batch).backward()
             found, wanted = ([weight.grad.full_tensor() for weight in side.parameters()] for side in (model, plain))
             assert_close(found, wanted)
             torch.testing.assert_close(list(model.buffers()), list(plain.buffers()))
@@ -101,3 +111,7 @@ def test_under_fsdp_they_run_and_all_ranks_repeat_a_batch_in_which_they_fail_on_
     assert never == ([True] * 5,) * 2
     assert later == ([True, True, False, True, True], [True, True, False, False, False])
     assert at_once == ([True] * 5, [False] * 5)
+
+
+def test_under_fsdp_the_loss_may_begin_to_take_a_gradient_at_any_batch():
+    assert run(train_sharded, 2, 5, (2, 4)) == [[True, True, False, False, False]] * 2
