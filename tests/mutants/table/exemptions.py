@@ -66,7 +66,7 @@ EXEMPTIONS = [
     Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedules", REPORTS),
     Exemption("engine/synchronous/choosing/choice.py", "Split.whole(batch, refusal), schedule,", REPORTS),
     Exemption(CHOOSER, "BatchChoice.shortcut(context.batch, refusal)", SAVES_TIME),
-    Exemption(CHOOSER, "Split.whole(batch, _NOT_WANTED)", "It follows the options."),
+    Exemption(CHOOSER, "Split.whole(batch, of_fast_path or _NOT_WANTED)", "It follows the options."),
     Exemption(
         CHOOSER,
         "return Split.whole(batch, refusal), verdict",
@@ -78,7 +78,8 @@ EXEMPTIONS = [
     Exemption(SHARDED, "BatchChoice.plain(self._context.batch, refusal)", REPORTS),
     Exemption(RELEASED, "if not context.is_last or", AS_RELEASED),
     Exemption(RELEASED, "if count < 2:", AS_RELEASED),
-    Exemption(PLANNER, "raise Refused(*_NO_ROOM_TO_PACK)", BOUNDS_MEMORY),
+    Exemption(SHARDED, "Split.whole(self._context.batch, self._unsplit)", REPORTS),
+    Exemption(PLANNER, "Split.whole(context.batch, _FITS)", BOUNDS_MEMORY),
     Exemption(PLANNER, "raise Refused(*(_FITS", REPORTS),
     Exemption("engine/synchronous/budget/gating.py", "raise Refused(Code.NEW_PATH", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(Code.MORE_MEMORY", BOUNDS_MEMORY),

@@ -116,9 +116,16 @@ MUTANTS = [
     Mutant(
         "layout-unseen-reader",
         KERNEL,
-        "self._ledger.note(Code.HIDDEN_CODE",
+        "self._ledger.stop(Code.HIDDEN_CODE",
         "(Code.HIDDEN_CODE",
         f"{OFF}[an extension]",
+    ),
+    Mutant(
+        "layout-unseen-code",
+        KERNEL,
+        "self._ledger.note(Code.HIDDEN_CODE",
+        "(Code.HIDDEN_CODE",
+        f"{TESTS}::test_an_audit_notices_unseen_code_that_leaves_neither_a_node_nor_an_alias",
     ),
     Mutant(
         "layout-own-gradient", KERNEL, "self._ledger.stop(Code.OWN_BACKWARD", "(Code.OWN_BACKWARD", f"{OFF}[a gradient]"

@@ -146,7 +146,7 @@ def test_the_cost_model_makes_fewer_microbatches_since_skipped_padding_costs_les
     assert num_microbatches(True) < num_microbatches(False)
 
 
-@pytest.mark.parametrize(("options", "is_packed"), [({}, True), ({"budget": "1GiB"}, False)], ids=["packed", "padded"])
+@pytest.mark.parametrize(("options", "is_packed"), [({}, True), ({"budget": "16MiB"}, False)], ids=["packed", "padded"])
 def test_a_slow_average_of_its_output_is_the_plain_loops(options, is_packed, monkeypatch):
     """The average includes the skipped queries, and one step changes it by less than the audit's tolerance."""
 

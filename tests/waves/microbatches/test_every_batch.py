@@ -172,7 +172,7 @@ def test_a_weight_that_follows_a_schedule_is_not_checked_at_every_batch():
     assert engine.runtime.chooser.splitter.num_checks == 2
 
 
-@pytest.mark.parametrize("options", [{}, {"budget": "1GiB"}])
+@pytest.mark.parametrize("options", [{}, {"budget": "12MiB"}])
 def test_a_sum_over_a_number_that_changes_with_each_batch_is_split(options, monkeypatch):
     """As the Trainer divides by the labels of all accumulated batches. The budget has no room to compare losses."""
     monkeypatch.setattr("wavelet.waves.batch.cost.Cost.inference_bytes", lambda *_: 1e18)

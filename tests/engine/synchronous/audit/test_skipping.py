@@ -86,6 +86,7 @@ def test_a_loss_whose_state_cannot_be_restored_is_called_once_after_a_warning():
     with wavelet.Wavelet(Text(depth=1), None, counting_samples(noisy, sizes), **WHOLE) as engine:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
+            warnings.simplefilter("ignore", wavelet.OptionWarning)
             for _ in range(3):  # by chance, an audit may blame one feature after another before it sees the cause
                 engine.backward(texts())
         sizes.clear()

@@ -77,10 +77,10 @@ def test_the_batches_of_an_update_say_whether_they_overlap():
     for budget, is_on in (None, True), ("1GiB", False):
         with wavelet.Wavelet(Text(), None, next_token, microbatches=1, budget=budget) as engine:
             for _ in range(2):
-                step, *_ = engine.backward_many([texts(seed) for seed in range(3)])
-        (entry,) = (entry for entry in step.schedule.optimizations if entry.name == "overlapping batches")
+                engine.backward_many([texts(seed) for seed in range(3)])
+        (entry,) = (entry for entry in engine.schedule.optimizations if entry.name == "overlapping batches")
         assert (entry.is_on, "budget" in entry.cause) == (is_on, not is_on)
-        assert pickle.loads(pickle.dumps(step.schedule)).explain() == step.schedule.explain()
+        assert pickle.loads(pickle.dumps(engine.schedule)).explain() == engine.schedule.explain()
 
 
 @pytest.mark.parametrize(
@@ -100,6 +100,13 @@ def test_an_option_that_cannot_be_honoured_warns_once(model, loss, batch, option
     with pytest.warns(wavelet.OptionWarning, match=f"{option}=True has no effect, because .*{cause}") as caught:
         listed(model(), loss, batch(), steps=3, **{option: True})
     assert len(caught) == 1
+
+
+def test_whole_batches_name_what_keeps_them_from_skipping():
+    model = Text()
+    model.layers[0].register_full_backward_hook(lambda *_: None)
+    with pytest.warns(wavelet.OptionWarning, match="skip=True has no effect, because .*hook"):
+        listed(model, next_token, texts(), microbatches=1, skip=True)
 
 
 def test_an_option_that_runs_or_lacks_only_data_does_not_warn():

@@ -78,7 +78,8 @@ def train(rank, size, how):
             else:
                 engine.step(batch_of(rank, step))
     assert engine.schedule.trimmed or (how, rank) == ("given", 0), (how, str(engine.schedule))
-    assert (engine.schedule.name != "layer by layer") == (how in ("given", "strategy", "forward", "backward")), how
+    has_failed = how in ("forward", "backward") and rank > 0
+    assert (engine.schedule.name != "layer by layer") == (has_failed or how in ("given", "strategy")), how
     return trained_weights(model)
 
 

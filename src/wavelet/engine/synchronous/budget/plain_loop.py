@@ -36,7 +36,7 @@ class PlainBatch(NamedTuple):
     ample_bytes: int
 
 
-class PlainLoop:
+class PlainLoopMemory:
     """Measures batches as they are written, and as little of them as it can."""
 
     def __init__(self, meter: Meter, waves: int) -> None:

@@ -36,7 +36,7 @@ from wavelet.engine.synchronous.budget.fitting import Fitting
 from wavelet.engine.synchronous.budget.gating import GatedBatch, Gating
 from wavelet.engine.synchronous.budget.inside import InsidePlanner, WholeBatchPlan
 from wavelet.engine.synchronous.budget.meter import Meter
-from wavelet.engine.synchronous.budget.plain_loop import PlainBatch, PlainLoop
+from wavelet.engine.synchronous.budget.plain_loop import PlainBatch, PlainLoopMemory
 from wavelet.engine.synchronous.budget.recompute import recomputable
 from wavelet.engine.synchronous.budget.resting import Resting
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
@@ -152,7 +152,7 @@ class BudgetPlanner:
         self.gating = Gating(model, device, waves)
         self.inside = InsidePlanner(model, device, self.meter, options.timeout)
         self.unbounded = Chooser(model, device, options, waves, chooser.verdicts)
-        self._plain_loop = PlainLoop(self.meter, waves)
+        self._plain_loop = PlainLoopMemory(self.meter, waves)
 
         if model.device.type not in ("cpu", "cuda"):
             raise ValueError(

@@ -40,7 +40,7 @@ _UNCONFIRMED = Refusal(Code.TOO_LITTLE_TO_SKIP, "the checked samples have given 
 _NOT_WANTED = Refusal(Code.NOT_WANTED, "the options leave skipping off", TOKENS)
 _NOTHING_TO_SKIP = Refusal(Code.TOO_LITTLE_TO_SKIP, "the batch has no tokens or features that can be skipped", TOKENS)
 _EVALUATES = Refusal(Code.NOT_FASTER, "the model is in evaluation mode", DROPOUT)
-_TORCHS_ENCODER = Refusal(Code.HIDDEN_CODE, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
+_TORCHS_ENCODER = Refusal(Code.NOT_FASTER, "an nn.TransformerEncoder in evaluation mode takes torch's own fused path")
 _COMPILED = Refusal(Code.COMPILED, "a module is compiled", TOKENS)
 _AS_FAST = Refusal(Code.NOT_FASTER, "microbatches alone are predicted to be about as fast, in less memory", TOKENS)
 _SLOWER_ON_GPU = Refusal(Code.SLOWER_ON_GPU, "skipping is predicted to gain nothing on a GPU", TOKENS)
@@ -334,6 +334,8 @@ class FastPaths:
         """Return why a forward that skips nothing is not intercepted at all, if it is not."""
         if not self._is_cpu:
             return ONLY_ON_CPU
+        if self.is_tiny(context):  # which takes no shortcut under a budget
+            return TOO_SMALL
         if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
             return _TORCHS_ENCODER
         if refusal := self._against_fast_path(context):
