@@ -70,10 +70,10 @@ SECTIONS = {
     "images-jobs": "benchmarks/speed/images/run.py",
     "images-small": (
         "benchmarks/speed/images/run.py --cases two-convolutions four-convolutions resnet18-frozen --rounds 12 "
-        "--json benchmarks/speed/images/small.json"
+        "--without-compiling --json benchmarks/speed/images/small.json"
     ),
     "images-light": (
-        "benchmarks/speed/images/run.py --cases mobilenet-v3 efficientnet yolo --without-compiling "
+        "benchmarks/speed/images/run.py --cases mobilenet-v3 efficientnet yolo --without-compiling --rounds 8 "
         "--json benchmarks/speed/images/light.json"
     ),
     "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
@@ -81,6 +81,7 @@ SECTIONS = {
     "images-accuracy": "benchmarks/speed/images/accuracy.py",
     "large_state": "benchmarks/overhead/large_state/run.py DATA",
     "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
+    "host_time-images": "benchmarks/overhead/host_time/run.py --images",
     "host_time-narrow": "benchmarks/overhead/host_time/run.py DATA --narrow",
     **{f"accuracy-{seed}": f"benchmarks/speed/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
     **{f"trainers-{case}": f"{_SLOW_TRAINERS} {case}" for case in ("sft-defaults", "dpo-defaults")},

@@ -1,6 +1,7 @@
 """The host time of a step, and what it leaves of each job's gain on more cores.
 
 python benchmarks/overhead/host_time/run.py                    # models with real depths and tiny widths
+python benchmarks/overhead/host_time/run.py --images           # instead a ResNet with the image kernels
 python benchmarks/overhead/host_time/run.py DATA [--cases ...] # also the jobs, computed for 8, 16 and 64 cores too
 python benchmarks/overhead/host_time/run.py DATA --narrow      # instead three jobs with a third of their widths
 
@@ -108,7 +109,7 @@ def computed_speeds(name: str, job: dict[str, Any], models: dict[str, Any]) -> l
 def report(results: dict[str, Any]) -> None:
     models = results.get("models", {})
     rows = []
-    for name, model in models.items():
+    for name, model in (models | results.get("images", {})).items():
         times = (spread(model[way], ".0f") for way in ("plain", "skipping"))
         extra = 1000 * (Spread(*model["skipping"]).median - Spread(*model["plain"]).median) / model["operators"]
         rows.append([name, str(model["operators"]), *times, spread(model["ratio"]), f"{extra:.0f}"])
@@ -131,15 +132,18 @@ def main() -> None:
     parser.add_argument("data", nargs="?")
     parser.add_argument("--cases", nargs="+", choices=[*ENCODERS, *DECODERS])
     parser.add_argument("--narrow", action="store_true")
+    parser.add_argument("--images", action="store_true")
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
     if given.narrow and not given.data:
         parser.error("--narrow needs DATA")
+    if given.images and given.data:
+        parser.error("--images takes no DATA")
 
     if not given.narrow:
-        names = *host_time.MODELS, host_time.RESNET
-        store(given.json, "models", {name: call(measure_model, os.environ, name=name) for name in names})
+        key, names = ("images", [host_time.RESNET]) if given.images else ("models", host_time.MODELS)
+        store(given.json, key, {name: call(measure_model, os.environ, name=name) for name in names})
     cases = given.cases or (NARROW if given.narrow else (*ENCODERS, *DECODERS))
     for name in cases if given.data else ():
         job = call(measure_job, os.environ, name=name, data=given.data, rounds=given.rounds, is_narrow=given.narrow)
