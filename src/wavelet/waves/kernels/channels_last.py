@@ -57,7 +57,8 @@ _MIN_WORK = 100
 """The least work of a convolution that is converted, in `cost.MIN_WORK`. It must pay for the conversion."""
 _MIN_WORK_PER_THREAD = 24
 """It must also pay for the host, whose time no thread can share. This is an estimate, in which a layer's kernels save
-a third of its forward and backward at 80 GFLOPS for each thread, and their calls take 0.45 ms."""
+a third of its forward and backward at 80 GFLOPS for each thread, and their calls take 0.45 ms. That is half of what
+a convolution with its normalization was measured to take, since the normalization has a threshold of its own."""
 MIN_CHANNELS = 32
 """A model needs two convolutions with so many output channels. Narrower ones would only be rounded worse."""
 _MIN_CONVERTED_CHANNELS = 16
