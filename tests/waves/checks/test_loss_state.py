@@ -268,7 +268,7 @@ def sizes_in_one_batch(**options):
 
 
 def test_a_batch_with_a_side_effect_stays_whole_if_it_fits_in_the_budget():
-    assert sizes_in_one_batch(budget="1GiB") == [32]
+    assert sizes_in_one_batch(budget="8MiB") == [32]
 
 
 def test_under_a_budget_only_the_microbatches_leave_their_side_effects_and_the_user_is_told():
