@@ -14,7 +14,7 @@ _BY_CODE = {
     Code.TOO_SMALL: "It pays with larger batches or fewer threads.",
     Code.OVER_BUDGET: "Raise the budget.",
     Code.TOO_MANY_KINDS: "Remove the strings and keys that change from batch to batch.",
-    Code.BATCH_STATISTICS: "Keep BatchNorm in one mode. Only evaluation mode allows microbatches and skipping.",
+    Code.BATCH_STATISTICS: "It needs BatchNorm to stay in evaluation mode.",
     Code.HOOK: "Remove the hook, or register it only for the batches that need it.",
     Code.COMPILED: "Stop compiling if this gains more.",
     Code.LAZY_PARAMETERS: "The first batch initializes them.",
