@@ -82,11 +82,13 @@ def object_of_a_library():
     def effect(features):
         optimizer.factor *= 0.5
         optimizer.param_groups[0]["lr"] += 1
+        loader.dataset[0] += 1
         return optimizer.factor
 
+    loader = torch.utils.data.DataLoader([0])
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=1)
     optimizer.factor, optimizer.device = 1.0, torch.device("cpu")  # so that it holds more than values
-    return effect, lambda: [optimizer.factor, optimizer.param_groups[0]["lr"]]
+    return effect, lambda: [optimizer.factor, optimizer.param_groups[0]["lr"], loader.dataset[0]]
 
 
 def module_outside_the_model():
