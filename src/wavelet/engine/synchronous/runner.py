@@ -82,7 +82,7 @@ class Runner:
 
             self.planner = planner.BudgetPlanner(model, optimizer, device, exchange, options, self.chooser, waves)
             self._recovery_for = partial(recovery.BudgetRecovery, self.planner)
-        unbounded = self.chooser if self.planner is None else self.planner.unbounded
+        unbounded = self.chooser if self.planner is None else self.planner.ample.chooser
         self.listing: Listing = Listing(unbounded.fast_paths.parts, waves, first.listing if first else None)
         self.released: ReleasedSplit | None = None
         executor = Executor(model.device, options.timeout)

@@ -77,7 +77,7 @@ class SynchronousRuntime(Runtime):
 
     @property
     def plan(self) -> Plan | None:
-        return self._runner.planner.plan if self._runner.planner else None
+        return self._runner.planner.record.plan if self._runner.planner else None
 
     def step(self, batch: Any) -> Step:
         self._warn_of_unused_streams()

@@ -1,4 +1,4 @@
-"""Finding out whether the plain loop would fit a batch into a budget, and whether it would leave room to spare.
+"""Finding out whether the plain loop would fit a batch into a budget, and planning one that leaves room to spare.
 
 For example, the plain loop takes 300 MB for a batch. With room for 1 GB, the batch runs as without a budget. With 400
 MB it need not be split, but the way in which it runs is measured. With 200 MB it needs microbatches or recomputation.
@@ -8,19 +8,31 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import torch
 
 from wavelet.engine.synchronous.budget.cutting import fitting_for
 from wavelet.engine.synchronous.budget.fitting import Fitting
+from wavelet.engine.synchronous.budget.gating import GatedBatch, Gating
 from wavelet.engine.synchronous.budget.meter import Meter
+from wavelet.engine.synchronous.budget.record import PlanRecord
+from wavelet.engine.synchronous.budget.room import Memory
+from wavelet.engine.synchronous.choosing.choice import BatchChoice
+from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.faults import is_due_to_the_loss
+from wavelet.waves.memory.costs import chain_of
 from wavelet.waves.memory.footprint import Footprint
+from wavelet.waves.memory.interlock import Interlock
+from wavelet.waves.microbatches.check_runs import CheckLimit
+from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import Split
+from wavelet.waves.refusal import Code, Refusal
 
+FITS = Refusal(Code.SLOWER_ON_GPU, "the whole batch fits in the budget")
 AMPLE = 2
 """No way through a batch takes more than so many times the plain loop's memory, whatever the data are. The costliest
 holds each activation in two layouts."""
@@ -44,14 +56,13 @@ class PlainLoopMemory:
         self._waves = waves
         self._too_large: dict[str, float] = {}  # for each kind of batch, the elements from which none is tried
 
-    def within(
-        self, context: BatchContext, whole: Split, footprint: Callable[[int], Footprint], room: float
-    ) -> PlainBatch | None:
-        """Return None unless the ``whole`` batch is known to fit into a ``room`` that is given in bytes."""
+    def within(self, context: BatchContext, footprint: Callable[[int], Footprint], room: float) -> PlainBatch | None:
+        """Return None unless the whole batch is known to fit into a ``room`` that is given in bytes."""
         if not 0 < room < math.inf or context.elements >= self._too_large.get(context.kind, math.inf):
             return None
         if not isinstance(context.rows, Rows) or context.model.is_compiled():  # only all of it could be measured
             return None
+        whole = Split.whole(context.batch, FITS)
         fitting, (samples,) = fitting_for(context, whole, self._meter, footprint, room, self._waves, None)
         if not footprint(0).measured and (saved := self._saved_bytes(fitting, samples)) > room:
             self._too_large[context.kind] = context.elements * room / saved
@@ -81,3 +92,31 @@ class PlainLoopMemory:
             if not is_due_to_the_loss(error):
                 raise
             return 0
+
+
+class AmpleBatches:
+    """Makes the choice that no budget has a part in.
+
+    Attributes:
+        chooser: shares the verdicts on splitting with the chooser of tight batches, but has its own on skipping. Its
+            forwards skip in more ways, so a check of one says nothing of the other.
+    """
+
+    def __init__(self, chooser: Chooser, gating: Gating, record: PlanRecord, waves: int) -> None:
+        self.chooser = chooser
+        self._gating = gating
+        self._record = record
+        self._waves = waves
+
+    def choose(
+        self, context: BatchContext, retry: Retry, plain: PlainBatch, memory: Memory, limit: CheckLimit
+    ) -> BatchChoice:
+        """Plan a batch whose checks stay within ``limit``. Its forwards wait nowhere, but must take a measured path."""
+        choice = self.chooser.choose(context, retry, limit)
+        count = len(choice.split.microbatches)
+        profile = self._record.profile_of(plain.split, plain.fitting, 0, memory)
+        no_gates = Interlock(((0,) * (self._waves - 1),) * profile.num_blocks)
+        chains = [chain_of(profile, self._waves)] * count
+        watch = partial(self._gating.watch, GatedBatch(choice.split, plain.fitting, 0, chains, [no_gates] * count))
+        self._record.note(profile, no_gates, memory, max(plain.ample_bytes, profile.peak), count, is_timed=False)
+        return choice._replace(watch=watch, room=int(memory.room) + memory.resting.gradients)

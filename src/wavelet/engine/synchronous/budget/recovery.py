@@ -107,7 +107,7 @@ class BudgetRecovery(Recovery):
         logger.warning(
             "An allocation failed within the budget, so the batch is repeated in less memory: %s", str(error)
         )
-        self._planner.shrink()
+        self._planner.room.shrink()
         return True
 
 
