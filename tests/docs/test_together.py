@@ -135,10 +135,11 @@ IN_ONE_PROCESS = {
 ON_RANKS = {"DDP": ddp, "FSDP2": fsdp}
 
 
-def optimizations_of(train, wrap=lambda model: model):
+def optimizations_of(train, wrap=lambda model: model, jobs=JOBS):
     """Return the names of those that run in any job. The weights stay, and the momentum adds up their gradients."""
     names = set()
-    for job, (make_model, make_batch) in JOBS.items():
+    for job in jobs:
+        make_model, make_batch = JOBS[job]
         model, batch = make_model(), make_batch()
         plain = copy.deepcopy(model)
         model = wrap(model)
@@ -186,3 +187,30 @@ def test_on_two_ranks():
     for setting, ranks in zip(ON_RANKS, run_all(on_rank, 2, [(setting,) for setting in ON_RANKS]), strict=True):
         for names in ranks:
             assert_row(setting, names)
+
+
+def combined_on_rank(rank, size, setting, budget, job):
+    torch.set_num_threads(2)
+    schedule_as_large()
+    return optimizations_of(partial(own_loop, budget=budget), ON_RANKS[setting], [job])
+
+
+@pytest.mark.distributed
+def test_a_budget_on_two_ranks():
+    cases = [
+        ("DDP", "100MiB", "texts"),
+        ("DDP", "8MiB", "images"),
+        ("FSDP2", "4GiB", "texts"),
+        ("FSDP2", "4GiB", "images"),
+    ]
+    for ddp_texts, ddp_images, fsdp_texts, fsdp_images in zip(*run_all(combined_on_rank, 2, cases), strict=True):
+        assert {"skipping", "fast attention", "fused gelu"} <= ddp_texts & fsdp_texts
+        assert not {"microbatches", "packed attention"} & (ddp_texts | ddp_images | fsdp_texts)
+        assert "fast convolutions" in ddp_images
+        assert not {"fast convolutions", "channels-last"} & fsdp_images
+
+
+def test_an_asynchronous_rule_with_a_budget(large_models):
+    model = decoder()
+    schedule = own_loop(model, torch.optim.SGD(model.parameters()), chats(), update="delayed", budget="4GiB")
+    assert (schedule.overlap, schedule.rewritten) == ("backward", ())

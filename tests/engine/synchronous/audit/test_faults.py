@@ -48,6 +48,7 @@ def test_a_fault_that_shows_only_in_a_buffer_is_caught():
     with wavelet.Wavelet(model, None, loss) as engine:
         engine.backward(torch.randn(4, 3, 8, 8))
     assert "channels-last is off because an audit has found the buffers" in engine.schedule.reason
+    assert "a tensor's strides" in engine.schedule.explain()
     assert model.stride == 4 * 4
 
 

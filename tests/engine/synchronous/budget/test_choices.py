@@ -172,6 +172,20 @@ def test_a_whole_batch_recomputes_as_few_blocks_as_suffice(peak):
         assert_same(each, wanted)
 
 
+def test_recomputed_blocks_repeat_the_masks_of_the_fast_dropout(peak):
+    """Its masks are not torch's, so the reference is a run that recomputes nothing."""
+    (batch,), found = models.batches(1, size=64, image=True), []
+    for budget, recomputes in ((6, True), (20, False)):
+        model = residual()
+        with wavelet.Wavelet(model, None, models.loss, budget=budget * MIB) as engine:
+            engine.backward(batch)
+        assert peak() <= budget * MIB
+        assert ("blocks recomputed" in engine.schedule.reason) == recomputes
+        assert "fast dropout" in engine.schedule.rewritten
+        found.append([*gradients(model), *model.buffers()])
+    assert_close(*found)
+
+
 def test_a_sample_that_is_too_large_is_recomputed(peak):
     model, batch = Text(width=32, depth=12), texts(0, 4, longest=150, padding="none")
     with wavelet.Wavelet(model, None, next_token, budget=3 * MIB + MIB // 2) as engine:

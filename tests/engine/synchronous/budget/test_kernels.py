@@ -90,12 +90,14 @@ def test_the_plan_bounds_a_batch_whose_data_make_a_kernel_fall_back(peak, monkey
 
 
 def test_a_kernel_that_fails_in_a_measurement_leaves_the_microbatches(peak):  # noqa: F811
-    def penalized(model, batch):
+    def with_extension(model, batch):
         maps = model[:3](batch[0])
-        torch.vmap(torch.neg)(maps.detach())
-        return F.cross_entropy(model[3:](torch.autograd.Variable(maps).detach() + maps), batch[1])
+        with torch._C.DisableTorchFunction():
+            maps = maps.tanh()
+        return F.cross_entropy(model[3:](maps), batch[1])
 
-    *_, schedule = train(network(group_norm), [batch_of()] * 2, peak, 22 * MIB, penalized)
+    *_, schedule = train(network(group_norm), [batch_of()] * 2, peak, 22 * MIB, with_extension)
+    assert "TanhBackward" in next(entry.cause for entry in schedule.optimizations if entry.name == "channels-last")
     assert schedule.microbatches > 1
 
 

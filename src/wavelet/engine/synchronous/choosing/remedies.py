@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wavelet.engine.synchronous.choosing.parts import option_of
+from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.refusal import Code, Feature, Refusal
 
 _MASK = "Give the model the mask, and leave the padding out of pooling, the loss and the outputs."
@@ -47,6 +48,10 @@ _BY_CODE = {
     Code.RAISED: "Make the loss accept any subset of a batch, and call extensions inside MyFunction.apply.",
     Code.OWN_FAULT: "Please report this.",
 }
+_OF_KERNEL_THAT_DIFFERS = (
+    "A small difference can be torch's own rounding, which grows with the batch. For a large one, look for code that "
+    "depends on a tensor's strides."
+)
 _OF_DEFAULTS = "Leave out waves=1 and microbatches=1."
 _BY_FEATURE = {
     Feature.SPLIT: "Pass microbatches='auto'.",
@@ -59,6 +64,9 @@ _BY_FEATURE = {
 
 def remedy_for(refusal: Refusal) -> str:
     """Return a sentence, or an empty string if there is nothing to do."""
+    is_kernel = any(refusal.feature is kernel.feature for kernel in KERNELS)
+    if refusal.code is Code.DIFFERENT_RESULT and is_kernel:  # it sees all samples and all padding
+        return _OF_KERNEL_THAT_DIFFERS
     if refusal.code is not Code.NOT_WANTED:
         return _BY_CODE.get(refusal.code, "")
     option = option_of(refusal.feature)
