@@ -11,6 +11,13 @@ TIMING = "tests/engine/synchronous/audit/test_timing.py"
 
 MUTANTS = [
     Mutant(
+        "audit-of-one-microbatch",
+        "engine/synchronous/audit/auditor.py",
+        "if verdict.checks.passed_at != self._context.number:",
+        "if False:",
+        f"{LIMITS}::test_an_audit_without_room_for_two_microbatches_has_the_split_checked_again",
+    ),
+    Mutant(
         "audit-reads-size",
         "waves/program.py",
         "function in _READ_SIZES",

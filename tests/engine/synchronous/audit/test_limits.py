@@ -4,6 +4,7 @@ import errno
 import logging
 import shutil
 import tempfile
+import warnings
 from unittest import mock
 
 import pytest
@@ -16,7 +17,7 @@ from tests.engine.synchronous.budget.test_choices import MIB, peak  # noqa: F401
 from tests.support.models import assert_same
 from tests.support.texts import Text, assert_close, assert_plain, classify, gradients, next_token, texts
 from wavelet.engine.synchronous.attempts.shares import Shares
-from wavelet.engine.synchronous.audit import spilling
+from wavelet.engine.synchronous.audit import comparison, spilling
 from wavelet.waves.refusal import Code, Refused
 
 from .test_faults import convolutions, of_images
@@ -235,3 +236,32 @@ def test_dropout_adds_nothing_to_what_the_plain_loop_spills():
         return pack.call_count
 
     assert num_spilled(0.3) == num_spilled(0.0) > 0
+
+
+@pytest.mark.parametrize("num_fitting", [1, 0], ids=["one sample", "none"])
+def test_an_audit_without_room_for_two_microbatches_has_the_split_checked_again(num_fitting):
+    """The loss begins to mix samples in a batch that is audited anyway, for its width."""
+
+    def loss(model, batch):
+        features = model(batch).mean(1)
+        if batch.size(1) > 4:
+            features = features / features.detach().abs().max()
+        return features.square().mean()
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 8))
+    with (
+        mock.patch.object(comparison.BatchComparison, "_num_fitting", return_value=num_fitting),
+        wavelet.Wavelet(model, None, loss, budget="1x") as engine,
+    ):
+        for _ in range(3):
+            engine.backward(torch.randn(8, 4, 8))
+        assert engine.schedule.microbatches > 1
+        model.zero_grad()
+        wider = torch.randn(8, 12, 8)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", wavelet.ScheduleWarning)
+            engine.backward(wider)
+    found = gradients(model)
+    loss(model, wider).backward()
+    assert_close(found, gradients(model))

@@ -109,3 +109,11 @@ def test_microbatches_inside_modules_leave_the_layout_to_torch(peak):  # noqa: F
     (schedule,) = train(network(group_norm), [batch_of()], peak, 14 * MIB, contrastive)
     assert (schedule.name, schedule.rewritten) == ("inside modules", ())
     assert "channels-last: off, because the budget needs microbatches inside modules" in schedule.explain()
+
+
+@pytest.mark.parametrize(("count", "mebibytes", "has_kernels"), [(2, 24, False), (4, 40, False), (4, 100, True)])
+def test_the_audit_of_a_few_large_images_stays_within_the_budget(peak, count, mebibytes, has_kernels):  # noqa: F811
+    batch = torch.randn(count, 3, 96, 96), torch.arange(count) % 2
+    (schedule,) = train(network(depth=1), [batch], peak, mebibytes * MIB)
+    assert ("fast convolutions" in schedule.rewritten) == has_kernels
+    assert ("no room to compare the image kernels" in schedule.reason) != has_kernels

@@ -6,7 +6,7 @@
 3. When it then passes, or has become the plain loop, the feature that went last is at fault. That one stays off for
    this kind of batch, and the others come back with the next batch, which is audited too.
 4. If it cannot be made, it permits nothing. The fast path waits unless an earlier audit covers the batch, and
-   microbatches rely on their own check.
+   microbatches rely on their own check. That is repeated, as it is if the audit has room for only one of them.
 5. A large batch's audit takes only a part at the start under a budget, or if only the first update has caused it.
 6. Under ``audit=None``, skipping is still compared on four samples whenever its check has passed.
 7. Where `real_run` allows it, the real attempt is compared, so that the batch runs twice and not three times.
@@ -124,6 +124,7 @@ class BatchAudit:
         self._traits: tuple[BatchChoice, set[str]] | None = None  # of the data, under the last choice
         self._has_new_program = False
         self._may_compare_real_run = not self._is_off  # which is worth only one try
+        self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
 
     def candidate(self, choice: BatchChoice) -> Attempt | None:
@@ -210,6 +211,8 @@ class BatchAudit:
         if not difference.is_rounding:
             suspect = _suspect_in(choice, candidate.choice)
             self._fail(difference.refusal_of(suspect, skips=suspect is choice.skipper))
+        if candidate.choice.split.is_whole:
+            self._check_split_again(choice)
         self._note_pass(choice, candidate, difference)
 
     def watching(self, choice: BatchChoice) -> BatchChoice:
@@ -335,7 +338,18 @@ class BatchAudit:
             text = f"the batch could not be audited, as {self._obstacle}"
             self._waiting.append(Refusal(Code.NOT_AUDITED, text, waiting[0], Scope.UNTIL_RETRY))
             raise AuditFailed(*self._waiting[-1])
+        self._check_split_again(choice)
         self._settle(choice)
+
+    def _check_split_again(self, choice: BatchChoice) -> None:
+        """The audit has not compared microbatches, so it would vouch for a loss that has begun to mix samples."""
+        verdict = choice.split.verdict
+        if verdict is None or choice.split.is_whole or self._is_off or self._is_routine or self._has_asked_for_check:
+            return
+        if verdict.checks.passed_at != self._context.number:
+            self._has_asked_for_check = True
+            verdict.forget()
+            raise AuditAgain
 
     def _refusals_after_errors(self, choice: BatchChoice, retry: Retry) -> list[Refusal]:
         """Return those of rule 8, given the choice that has run in the end."""

@@ -47,6 +47,11 @@ from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.memory.sizing import most_samples
 from wavelet.waves.refusal import Code, Refused
 
+_COPIES_FOR_KERNEL = 16
+"""Comparing one kernel holds up to so many copies of an activation: in both layouts, from torch, and in float64."""
+_SHARE_FOR_KERNEL = 0.5
+"""Of a budget's room. The rest is for the activations of the few samples that are compared."""
+
 
 class AuditAgain(Exception):
     """The batch must be chosen and audited again, and gives nothing up."""
@@ -244,11 +249,17 @@ class BatchComparison:
 
         fewest = min(rows.size, parts.fewest_samples(choice))
         size = min(rows.size, max(fewest, self._max_samples or rows.size))
-        if choice.room is not None and fewest < rows.size:
+        if choice.room is not None and fewest == rows.size:  # nothing smaller could be measured
+            self._run(self._context.batch)
+            assert self._baseline is not None
+            _require_room_for_kernels(self._baseline, choice)
+            return None
+        if choice.room is not None:
             try:
                 size = self._num_fitting(rows, choice, fewest, size)
             except Exception as error:  # the loss may need more samples
-                if isinstance(error, (Refused, OSError)) or not is_due_to_the_loss(error) or 2 * fewest >= rows.size:
+                is_of_loss = not isinstance(error, (Refused, OSError, Inconclusive)) and is_due_to_the_loss(error)
+                if not is_of_loss or 2 * fewest >= rows.size:
                     raise
                 fewest *= 2
                 size = self._num_fitting(rows, choice, fewest, max(fewest, size))
@@ -275,7 +286,7 @@ class BatchComparison:
         def peak_of(size: int) -> float:
             try:
                 with record_heap(self._workspace.model.device) as heap:
-                    self._rehearse(parts.part_of(self._context, choice, size), choice)
+                    self._rehearse(parts.part_of(self._context, choice, size), choice, is_first=size == fewest)
             except OSError:  # the disk or the host has no room for that many
                 if size == fewest:
                     raise
@@ -286,11 +297,13 @@ class BatchComparison:
         self._record.note_size(parts.MeasuredSize(fitting, fewest, fitting >= wanted, width, choice.room))
         return min(wanted, fitting)
 
-    def _rehearse(self, part: parts.AuditedPart, choice: BatchChoice) -> None:
+    def _rehearse(self, part: parts.AuditedPart, choice: BatchChoice, *, is_first: bool) -> None:
         """Run what the budget's plan does not bound: the plain loop, and kernels that keep torch's results too."""
         baseline = self._baseline_of(part.rows.batch)
-        if not any(feature.rounds_otherwise_in_audit for feature in choice.features):
+        if not _compares_kernels(choice):
             return
+        if is_first:  # the later sizes follow from its measurement
+            _require_room_for_kernels(baseline, choice)
         if (of_part := parts.choice_for(part, choice, self._context)) is not None:
             attempt = candidate_for(self._workspace, of_part, self._request, is_trial=True, stand_ins=self._stand_ins)
             assert attempt.choice.ledger is not None
@@ -313,3 +326,15 @@ class BatchComparison:
             traces=traces,
             reads_terms=self._reads_terms,
         )
+
+
+def _compares_kernels(choice: BatchChoice) -> bool:
+    return any(feature.rounds_otherwise_in_audit for feature in choice.features)
+
+
+def _require_room_for_kernels(baseline: Baseline, choice: BatchChoice) -> None:
+    """Raise `Inconclusive` if even a measurement of their comparison on these samples could break the budget."""
+    assert choice.room is not None
+    needed = _COPIES_FOR_KERNEL * baseline.reference.largest_activation
+    if _compares_kernels(choice) and needed > _SHARE_FOR_KERNEL * choice.room:
+        raise Inconclusive("the budget has no room to compare the image kernels with torch's")

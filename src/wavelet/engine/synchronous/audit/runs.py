@@ -60,6 +60,7 @@ class Reference(NamedTuple):
         is_loss_rounded: whether that has reached the loss, or a trained tensor has 16 bits.
         conduct: what else it has done.
         terms: of its loss, if they were asked for.
+        largest_activation: in bytes.
     """
 
     outcome: BatchOutcome
@@ -69,6 +70,7 @@ class Reference(NamedTuple):
     is_loss_rounded: bool
     conduct: Conduct
     terms: Terms | None
+    largest_activation: int
 
 
 def run_plainly(
@@ -142,7 +144,9 @@ def run_plainly(
             leaves_no_trace=not has_changes and random_state.is_current(),
             returns_features=returns_features,
         )
-    return Reference(outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded, conduct, terms)
+    return Reference(
+        outcome, trained, state.called, sandbox.has_rounded, is_loss_rounded, conduct, terms, activations.largest
+    )
 
 
 class NotFinite(Refused):

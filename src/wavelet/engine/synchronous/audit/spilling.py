@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import math
 import shutil
 import tempfile
 import weakref
@@ -85,6 +84,9 @@ class Spill:
     Args:
         resting: tensors that are in memory anyway, such as weights.
         may_fill_gpu: whether a tensor stays on its GPU if the host has no room for it.
+
+    Attributes:
+        largest: the bytes of the largest tensor that it has taken.
     """
 
     def __init__(self, resting: Iterable[Tensor] = (), *, may_fill_gpu: bool) -> None:
@@ -93,6 +95,7 @@ class Spill:
         self._file: Any = None
         self._capacity = 0
         self._end = 0
+        self.largest = 0
         self._room_on_host: float | None = None  # known from the first copy on
         self._failure: OSError | None = None
         # By the id of the storage, which several operators may save. The graph drops an entry by freeing it.
@@ -117,6 +120,7 @@ class Spill:
             if contents is None:
                 flat = _tensor_on(tensor.untyped_storage(), torch.uint8, tensor.device)
                 contents = self._unmoved[storage_id(tensor)] = _Contents(flat, tensor.device, len(flat))
+                self.largest = max(self.largest, len(flat))
             return _View(contents, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
 
     def unpack(self, packed: Packed) -> Tensor:
@@ -178,7 +182,7 @@ class Spill:
     def _offloaded(self, flat: Tensor) -> Tensor:
         """Return a copy on the host of a GPU's tensor, or the tensor itself if the host has no room."""
         if self._room_on_host is None:
-            self._room_on_host = _PART_OF_HOST * _free_on_host()
+            self._room_on_host = _PART_OF_HOST * available_bytes(torch.device("cpu"))
         self._room_on_host -= flat.nbytes
         if self._room_on_host >= 0:
             return flat.cpu()
@@ -208,13 +212,6 @@ class Spill:
 def _tensor_on(storage: UntypedStorage, dtype: torch.dtype, device: torch.device, *geometry: Any) -> Tensor:
     """Return a tensor with this offset, shape and strides in a storage; without those, all of it."""
     return torch.empty(0, dtype=dtype, device=device).set_(storage, *geometry)
-
-
-def _free_on_host() -> float:
-    try:
-        return available_bytes(torch.device("cpu"))
-    except ValueError:  # Only Linux tells. Elsewhere an allocation that fails makes the audit take fewer samples.
-        return math.inf
 
 
 def _close(file: Any) -> None:
