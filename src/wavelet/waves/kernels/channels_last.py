@@ -70,7 +70,7 @@ class ChannelsLast(Kernel):
 
     feature = CHANNELS_LAST
     option = "channels_last"
-    nothing_to_do = "no float32 convolution has had enough work for this number of threads to pay for the conversion"
+    nothing_to_do = "no convolution has had float32 images in the usual layout and enough work for so many threads"
     interfaces = self_tests.CHANNELS_LAST
     changes_layout = True
 

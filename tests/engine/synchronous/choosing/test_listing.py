@@ -53,6 +53,21 @@ def test_small_layers_say_so_in_every_batch():
         assert "larger batches" in entries["channels-last"].remedy
 
 
+def test_the_remedy_for_the_kernels_names_the_layout_that_they_need():
+    for options in {}, {"fast_convolutions": True}:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", wavelet.OptionWarning)
+            entries = listed(Network(), classify, images(), channels_last=False, **options)
+        assert entries["fast convolutions"].remedy == "Pass channels_last=True."
+
+
+def test_float64_is_not_told_to_take_larger_batches():
+    batch = {name: field.double() if field.is_floating_point() else field for name, field in images().items()}
+    for steps in 1, 3:
+        entry = listed(Network().double(), classify, batch, steps)["channels-last"]
+        assert ("float32" in entry.cause, entry.remedy) == (True, "")
+
+
 def test_a_loss_that_reads_the_padding_keeps_the_other_optimizations():
     def unmasked(model, batch):
         return model(batch["ids"], batch["attention_mask"]).square().mean()
@@ -87,6 +102,7 @@ def test_the_batches_of_an_update_say_whether_they_overlap():
     ("model", "loss", "batch", "option", "cause"),
     [
         (Text, next_token, texts, "fast_convolutions", "no layer"),
+        (Network, classify, images, "skip", "no tokens"),
         (
             lambda: nn.Sequential(Text(), nn.BatchNorm1d(2)),
             lambda m, b: next_token(m[0], b),

@@ -106,7 +106,7 @@ class Recovery:
         """Give up a suspect. The one before it was not at fault, so its reason must not quote the difference."""
         if refusal.code is Code.DIFFERENT_RESULT:
             if self._suspect is not None:
-                self.retry.give_up([self._suspect._replace(text=_LEFT_OUT)])
+                self.retry.give_up([self._suspect._replace(code=Code.NOT_AUDITED, text=_LEFT_OUT)])
             self._suspect = refusal
         self.retry.give_up([refusal])
 

@@ -96,7 +96,8 @@ class Pacing:
         # An audit's plain loop frees each gradient at once, so the room for all of them is its own too.
         for_gradients = 0 if self._model.is_sharded else memory.resting.gradients
         room = int(min(memory.room, self._room.allowed(profile, memory))) + for_gradients
-        refusals = {Feature.SECOND_WAVE: _ONE_WAVE} if fit.recomputed or is_tight else {}
+        has_lost_wave = not split.is_whole and (fit.recomputed or is_tight)
+        refusals = {Feature.SECOND_WAVE: _ONE_WAVE} if has_lost_wave else {}
         return BatchChoice(split, schedule, verdict, features, watch, room=room, is_bounded=True, refusals=refusals)
 
     def _schedule(self, fit: Fit, verdict: Verdict | None, retry: Retry, *, is_tight: bool) -> tuple[Split, Schedule]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.choosing.parts import OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts
+from wavelet.engine.synchronous.choosing.parts import IDLE, OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.loss import half_dtype, is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
@@ -35,7 +35,6 @@ from wavelet.waves.skipping.skipper import Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
-_IDLE = Refusal(Code.TOO_SMALL, "a recent batch of this size had no call that would gain from it")
 _UNCONFIRMED = Refusal(Code.TOO_LITTLE_TO_SKIP, "the checked samples have given it nothing to do")
 _NOT_WANTED = Refusal(Code.NOT_WANTED, "the options leave skipping off", TOKENS)
 _NOTHING_TO_SKIP = Refusal(Code.TOO_LITTLE_TO_SKIP, "the batch has no tokens or features that can be skipped", TOKENS)
@@ -340,7 +339,7 @@ class FastPaths:
             return _TORCHS_ENCODER
         if refusal := self._against_fast_path(context):
             return refusal
-        return _IDLE if verdict.expects_idle(context.elements, context.number) else None
+        return IDLE if verdict.expects_idle(context.elements, context.number) else None
 
     def _work_of(self, context: BatchContext) -> float:
         """Return that of a batch's forward, which is infinite unless a check has counted it."""

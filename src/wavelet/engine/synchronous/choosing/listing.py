@@ -17,7 +17,7 @@ from torch import nn
 
 from wavelet._utils.text.warnings import OptionWarning, warn
 from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
-from wavelet.engine.synchronous.choosing.parts import OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts, option_of
+from wavelet.engine.synchronous.choosing.parts import IDLE, OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts, option_of
 from wavelet.engine.synchronous.choosing.remedies import remedy_for
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves.kernels.channels_last import MIN_CHANNELS
@@ -33,7 +33,7 @@ _NOTHING_TO_DO = {
     PREFIXES: "the samples have too few first tokens in common",
     CHUNKS: "the loss has no cross-entropy over a large head",
     PACKED_ATTENTION: "no attention has had padded tokens in a form that it can keep packed",
-    DROPOUT: "no dropout has had a large input",
+    DROPOUT: "no dropout with a rate above zero has had a large input",
 }
 """For the parts that are no kernels, and that are listed for any model with tokens. The others are if they run."""
 _PASSING = Code.TOO_LITTLE_TO_SKIP, Code.NOT_AUDITED, Code.LOSS_CHANGED, Code.LAZY_PARAMETERS
@@ -41,6 +41,9 @@ _PASSING = Code.TOO_LITTLE_TO_SKIP, Code.NOT_AUDITED, Code.LOSS_CHANGED, Code.LA
 
 _NO_WIDE_LAYERS = Refusal(Code.NOT_FASTER, f"the model has fewer than two Conv2d layers with {MIN_CHANNELS} channels")
 _UNSUITABLE = Refusal(Code.NOT_FASTER, "the model has no layer that it would speed up on this processor")
+_NO_TOKENS = Refusal(Code.NOT_FASTER, "the batch has no tokens or padded features")
+_SHARDED_IN_BUDGET = Refusal(Code.NOT_FASTER, "under FSDP with a budget, only a batch that skips tokens can have it")
+_UNDER_DDP = Refusal(Code.NOT_FASTER, "DistributedDataParallel takes all microbatches through one backward")
 _FORCED = Refusal(Code.COUPLES_SAMPLES, "microbatches were asked for against the gradient check")
 _UNTRIMMED = Refusal(Code.NOT_WANTED, "the options leave it off")
 _WHOLE = Refusal(Code.NOT_FASTER, "the batch is not split")
@@ -55,6 +58,14 @@ def described(feature: Feature, refusal: Refusal | None) -> Optimization:
     if refusal is None:
         return Optimization(name, is_on=True)
     return Optimization(name, False, refusal.text, remedy_for(refusal.of(feature)))
+
+
+def _entry(feature: Feature, refusals: Mapping[Feature, Refusal | None]) -> Optimization:
+    """The fast convolutions need channels-last, so their own option would not be enough."""
+    entry, of_layout = described(feature, refusals[feature]), refusals.get(Feature.CHANNELS_LAST)
+    if feature is Feature.FAST_CONVOLUTIONS and not entry.is_on and of_layout and of_layout.code is Code.NOT_WANTED:
+        return entry._replace(cause="the options leave channels-last off", remedy="Pass channels_last=True.")
+    return entry
 
 
 class Listing:
@@ -75,7 +86,7 @@ class Listing:
             **dict(self._around_forward(schedule, choice, context, retry)),
             **dict(self._of_fast_path(schedule, choice, context, retry)),
         }
-        schedule = replace(schedule, optimizations=tuple(map(described, refusals, refusals.values())))
+        schedule = replace(schedule, optimizations=tuple(_entry(feature, refusals) for feature in refusals))
         if not choice.features and len(self._of_shortcuts) < MAX_KINDS:  # the next batches may follow it unseen
             self._of_shortcuts[key] = replace(schedule, audit=None)
         if self._unwarned:
@@ -91,7 +102,7 @@ class Listing:
         if context.model.has_tokens or split.is_trimmed:
             is_trimmed = split.is_trimmed or schedule.kept < 1
             yield Feature.TRIM, None if is_trimmed else self._against_trimming(choice, retry)
-        yield Feature.SECOND_WAVE, None if schedule.waves > 1 else self._against_second_wave(choice)
+        yield Feature.SECOND_WAVE, None if schedule.waves > 1 else self._against_second_wave(choice, context)
 
     def _against_trimming(self, choice: BatchChoice, retry: Retry) -> Refusal:
         verdict = choice.split.verdict
@@ -101,14 +112,17 @@ class Listing:
             return _FORCED if choice.split.is_forced else _WHOLE
         return retry.refusals.get(Feature.TRIM) or verdict.evidence.untrimmed or _NO_PADDING
 
-    def _against_second_wave(self, choice: BatchChoice) -> Refusal:
+    def _against_second_wave(self, choice: BatchChoice, context: BatchContext) -> Refusal:
         if not self._parts.is_cpu:
             return _ONE_STREAM
+        if context.model.wrappers:
+            return _UNDER_DDP
         if self._waves == 1 or torch.get_num_threads() == 1:
             return _ONE_WAVE
         if choice.split.is_forced:
             return _FORCED
-        return choice.refusals.get(Feature.SECOND_WAVE, _WHOLE)
+        of_earlier_batch = None if choice.verdict is None else choice.verdict.obstacle
+        return choice.refusals.get(Feature.SECOND_WAVE) or of_earlier_batch or _WHOLE
 
     def _of_fast_path(
         self, schedule: Schedule, choice: BatchChoice, context: BatchContext, retry: Retry
@@ -124,10 +138,12 @@ class Listing:
             if part in used:
                 return None
             if refusal := suitable.get(part) or retry.refusals.get(part):
-                return refusal
+                return Refusal(Code.NOT_FASTER, nothing_to_do) if refusal.text == IDLE.text else refusal
             if part in allowed:
                 runs_elsewhere = not self._parts.is_cpu and part not in OF_SKIPPING
                 return ONLY_ON_CPU if runs_elsewhere else Refusal(Code.TOO_LITTLE_TO_SKIP, nothing_to_do)
+            if context.model.is_sharded and choice.room is not None:
+                return _SHARDED_IN_BUDGET
             whole = choice.split.refusal or _FORCED
             return TOO_SMALL if whole.code is Code.TOO_SMALL else whole
 
@@ -146,7 +162,8 @@ class Listing:
             switched = [(part, refusal) for part, refusal in refusals.items() if option_of(part) == option]
             if any(refusal is None or refusal.code in _PASSING for _, refusal in switched):
                 continue
-            part, refusal = switched[-1] if switched else (Feature.SPLIT, _UNSUITABLE)
-            entry = described(part, refusal)
+            unlisted = _NO_TOKENS if option in map(option_of, (TOKENS, CHUNKS)) else _UNSUITABLE
+            part, refusal = switched[-1] if switched else (Feature.SPLIT, unlisted)
+            entry = _entry(part, {**refusals, part: refusal})
             self._unwarned.remove(option)
             warn(f"{option}=True has no effect, because {entry.cause}. {entry.remedy}".rstrip(), OptionWarning)

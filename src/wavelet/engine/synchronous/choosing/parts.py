@@ -20,6 +20,7 @@ OF_SKIPPING = TOKENS, SELECTION, CHUNKS, PREFIXES, FUSED_HEADS, QUANTIZED, PACKE
 """The parts that run only in a batch that skips."""
 
 ONLY_ON_CPU = Refusal(Code.SLOWER_ON_GPU, "it runs only on a CPU")
+IDLE = Refusal(Code.TOO_SMALL, "a recent batch of this size had no call that would gain from it")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the forward is too small to pay for its host time")
 
 _OPTIONS = {TOKENS: "skip", CHUNKS: "chunk_loss", DROPOUT: "fast_dropout", PACKED_ATTENTION: FastAttention.option}
