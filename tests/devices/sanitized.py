@@ -4,7 +4,8 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from wavelet.devices import building
+from tests.support.compilers import build_only_with
+from wavelet._utils.native.compilers import system_compilers
 
 SAMPLE = (
     "test_the_error_is_at_most_twice_that_of_torch?native?",
@@ -37,10 +38,8 @@ def pytest_collection_modifyitems(config, items):
 @pytest.fixture(scope="session", autouse=True)
 def _only_sanitized_kernels():
     """If the compiler in CXX fails, the next one must not build a kernel without the sanitizers."""
-    sanitizing = building.system_compilers()[:1]
-    assert any(option.startswith("-fsanitize") for option in sanitizing[0].options)
+    sanitizing = system_compilers()[0]
+    assert any(option.startswith("-fsanitize") for option in sanitizing.options)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(building, "system_compilers", lambda: sanitizing)
-        patch.setattr(building, "packaged_compilers", list)
-        patch.setattr(building, "_KERNEL_FLAGS", (*building._KERNEL_FLAGS, "-Og"))  # which builds much sooner
+        build_only_with(patch, sanitizing, flags=["-Og"])  # which builds much sooner
         yield

@@ -12,6 +12,7 @@ import torch
 from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from tests.support.compilers import has_kernels
 from wavelet.devices.attention.function import Arguments, RangedAttention, Settings
 from wavelet.devices.attention.native import NativeAttention
 from wavelet.devices.attention.portable import PortableAttention
@@ -30,7 +31,7 @@ def implementation_named(name):
     """The vectors of other machines, which have 4 or 16 lanes, are compiled to this one's instructions."""
     if name == "portable":
         return PortableAttention()
-    if find_compiler() is None:
+    if not has_kernels() or (name.endswith("-lanes") and find_compiler() is None):
         pytest.skip("needs a C++ compiler")
     if name == "in-parts":  # as long texts are
         return NativeAttention(max_keys_per_part=24)

@@ -13,12 +13,13 @@ from torch.nn import functional as F
 from torch.utils.flop_counter import FlopCounterMode
 
 import wavelet
-from tests.support.compilers import hide_compilers, use_empty_cache
+from tests.support.compilers import build_only_with, hide_compilers, use_empty_cache
+from wavelet._utils.native import recipe
+from wavelet._utils.native.compilers import BuildFailed, Compiler, system_compilers
 from wavelet.devices import building, library_cache
 from wavelet.devices.attention import native as attention
 from wavelet.devices.attention.function import RangedAttention, Settings
 from wavelet.devices.attention.problem import Dropout, Ranges
-from wavelet.devices.compilers import BuildFailed, Compiler, system_compilers
 from wavelet.devices.products import native as products
 
 pytestmark = pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
@@ -192,7 +193,7 @@ class Call(ctypes.Structure):
 
 
 def test_a_kernel_whose_structure_has_another_size_is_never_called(monkeypatch, tmp_path):
-    monkeypatch.setattr(building, "packaged_compilers", list)
+    build_only_with(monkeypatch, Compiler("g++"))
     source = tmp_path / "packed.cpp"
     source.write_text(SOURCE.replace("return 16", "return 9"))
     with pytest.raises(BuildFailed, match=r"9 bytes in C\+\+ and 16 in Python"):
@@ -225,8 +226,7 @@ def assert_attends_as_torch(kernel):
 
 
 def test_a_compiler_with_fast_math_builds_the_right_attention(monkeypatch):
-    monkeypatch.setattr(building, "system_compilers", lambda: [Compiler("g++", ("-ffast-math",))])
-    monkeypatch.setattr(building, "packaged_compilers", list)
+    build_only_with(monkeypatch, Compiler("g++", ("-ffast-math",)))
     assert_attends_as_torch(attention.NativeAttention())
 
 
@@ -242,9 +242,7 @@ def test_a_miscompiled_kernel_is_refused_with_one_warning(monkeypatch, tmp_path,
     source = tmp_path / "miscompiled.cpp"
     source.write_text(module._SOURCE.read_text().replace(right, wrong))
     monkeypatch.setattr(module, "_SOURCE", source)
-    monkeypatch.setattr(building, "_KERNEL_FLAGS", ("-std=c++17", "-O0"))  # a third of the time
-    monkeypatch.setattr(building, "system_compilers", lambda: [Compiler("g++")])
-    monkeypatch.setattr(building, "packaged_compilers", list)
+    build_only_with(monkeypatch, Compiler("g++"), flags=["-O0", f"-I{recipe.SOURCES / 'attention'}"])  # for its headers
     loader = cache(loader.__wrapped__)
     with pytest.warns(wavelet.KernelWarning, match="differs from torch") as caught:
         assert [loader(), loader()] == [None, None]

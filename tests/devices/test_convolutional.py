@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from wavelet.devices import building, compilers
-from wavelet.devices.convolutional import algorithms, depthwise, winograd
+from tests.support.compilers import build_only_with_zig, has_kernels
+from wavelet.devices import building
+from wavelet.devices.convolutional import algorithms, winograd
 from wavelet.devices.convolutional.library import channels_last
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import UNBOUNDED, NormSettings, Unnormalized
@@ -21,13 +22,11 @@ NARROWER = {"AVX512": ("AVX2", "DEFAULT"), "AVX2": ("DEFAULT",)}
 
 @pytest.fixture(scope="module", params=["this processor", "AVX2", "DEFAULT", "zig"])
 def kernels(request):
-    if building.obstacle_to_kernels() or not compilers.find_compiler():
+    if building.obstacle_to_kernels() or not has_kernels():
         pytest.skip("the kernels cannot be built here")
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "zig":
-            pytest.importorskip("ziglang")
-            patch.setattr(building, "system_compilers", list)
-            patch.setattr(building, "_KERNEL_FLAGS", (*building._KERNEL_FLAGS, "-DOTHER_ENTRY_IN_THE_CACHE"))
+            build_only_with_zig(patch)
         elif request.param in NARROWER.get(torch.backends.cpu.get_cpu_capability(), ()):
             patch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: request.param)
         elif request.param != "this processor":
@@ -117,7 +116,9 @@ def test_convolutions(kernels, draw, kind, monkeypatch):
     for _ in range(150 if kind in (algorithms.Depthwise, algorithms.InBlocks) else 50):
         monkeypatch.setattr(winograd, "MAX_SMALL_FILTERS", draw.choice([0, math.inf]))
         window = SquareWindow(*draw.choice(WINDOWS[kind]))
-        channels = draw.choice([count for count in CHANNELS if not is_depthwise or depthwise.is_native(count, window)])
+        channels = draw.choice(
+            [count for count in CHANNELS if not is_depthwise or kernels.depthwise.takes(count, window)]
+        )
         images = some_images(draw, channels, max(1, window.size - 2 * window.padding))
         filters = (channels, 1) if is_depthwise else (draw.choice(CHANNELS), channels)
         weight = torch.randn(*filters, window.size, window.size)
@@ -131,7 +132,9 @@ def test_convolutions_that_normalize_their_input_again(kernels, draw, kind):
     is_depthwise = kind is algorithms.Depthwise
     for _ in range(60):
         window = SquareWindow(*draw.choice(WINDOWS[kind] if is_depthwise else [(1, 1, 0)]))
-        channels = draw.choice([count for count in CHANNELS if not is_depthwise or depthwise.is_native(count, window)])
+        channels = draw.choice(
+            [count for count in CHANNELS if not is_depthwise or kernels.depthwise.takes(count, window)]
+        )
         images = some_images(draw, channels, max(3, window.size - 2 * window.padding))
         scale, shift, bounds = torch.randn(channels), torch.randn(channels), draw.choice([UNBOUNDED, (0, 1.5)])
         statistics = kernels.normalization.measure(NormSettings(None, 1e-5), images, scale, shift).statistics

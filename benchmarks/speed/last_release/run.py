@@ -3,6 +3,7 @@
 python benchmarks/speed/last_release/run.py COMMIT DATA [--cases minilm dpo] [--between-checks] [--json FILE]
 python benchmarks/speed/last_release/run.py COMMIT DATA --start [--cases minilm]  # the first two steps, with checks
 python benchmarks/speed/last_release/run.py COMMIT . --between-checks --cases resnet18 yolo  # images need no data
+python benchmarks/speed/last_release/run.py HEAD DATA --wheel FILE --json FILE  # packaged kernels over those built here
 
 DATA holds the data files. Each system gets a fresh process and the same batches, and they take turns. The time of
 checks and audits is taken out of the rounds, and charged at its share of a run of 300 steps. For the pretrained jobs,
@@ -186,6 +187,10 @@ def has_module(package: Path, path: str) -> bool:
     return location.is_dir() or location.with_suffix(".py").is_file()
 
 
+def search_path_with(folder: str) -> str:
+    return os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
@@ -197,6 +202,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, help="by default results.json or start.json beside this script")
     parser.add_argument("--between-checks", action="store_true", help="do not charge the checks and audits")
     parser.add_argument("--start", action="store_true", help="time only the first two steps")
+    parser.add_argument("--wheel", type=Path, help="measure this wheel of Wavelet in place of this tree")
     given = parser.parse_args()
     if BUDGET in given.cases and not given.start:
         parser.error(f"the case {BUDGET} needs --start")
@@ -206,8 +212,10 @@ def main() -> None:
         subprocess.run(archive, check=True, cwd=Path(__file__).parents[3])
         shutil.unpack_archive(f"{folder}/tree.zip", folder)
         share_harness(Path(folder, "src", "wavelet"))
-        search_path = os.pathsep.join(filter(None, [f"{folder}/src", os.environ.get("PYTHONPATH")]))
-        sources = {"before": search_path, "now": ""}
+        sources = {"before": search_path_with(f"{folder}/src"), "now": ""}
+        if given.wheel:
+            shutil.unpack_archive(given.wheel, f"{folder}/wheel", "zip")
+            sources["now"] = search_path_with(f"{folder}/wheel")
         if given.start:
             for case in given.cases:
                 seconds = measure_start(case, sources, given.data, given.rounds)

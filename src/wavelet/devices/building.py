@@ -1,10 +1,9 @@
-"""Loading Wavelet's C++ sources when they are first wanted: from the cache, or else built into it."""
+"""Loading Wavelet's C++ sources when they are first wanted: from the package, from the cache, or else built into it."""
 
 from __future__ import annotations
 
 import ctypes
 import platform
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,18 +13,16 @@ import torch
 from torch import Tensor
 
 from wavelet._utils._torch.processor import openmp_entry
+from wavelet._utils.native import recipe
+from wavelet._utils.native.compilers import BuildFailed as BuildFailed  # noqa: PLC0414  (released under this module)
+from wavelet._utils.native.compilers import Compiler, how_to_get_compiler, kernel_compilers
+from wavelet._utils.native.compilers import find_compiler as find_compiler  # noqa: PLC0414  (likewise)
 from wavelet.devices import library_cache
-from wavelet.devices.compilers import BuildFailed as BuildFailed  # noqa: PLC0414  (released under this module)
-from wavelet.devices.compilers import Compiler, how_to_get_compiler, packaged_compilers, system_compilers
-from wavelet.devices.compilers import find_compiler as find_compiler  # noqa: PLC0414  (likewise)
 
 _Loaded = TypeVar("_Loaded")
 
-_KERNEL_FLAGS = ("-std=c++17", "-O3", "-fno-fast-math", "-ffp-contract=fast")
-"""The exponential rounds by adding and subtracting a constant, which a compiler must not simplify."""
-_INSTRUCTIONS = {"AVX2": ("-mavx2", "-mfma"), "AVX512": ("-mavx512f", "-mavx512dq", "-mfma")}
-"""By torch's name for what the processor offers; NEON needs no flag. Unlike ``-march=native``, these flags tell apart
-the libraries of different machines that share a cache."""
+_UNUSABLE = BuildFailed, OSError, AttributeError
+"""What a trial raises, and what ``ctypes`` does for a library that it cannot load or that lacks a function."""
 _TOLERANCE = 1e-5
 """Of a kernel's relative error in its trial. Rounding gives a few times 1e-7, and a simplified exponential 0.1."""
 
@@ -44,22 +41,16 @@ Trial = Callable[[LoadedKernel], Iterable[tuple[Tensor, Tensor]]]
 
 def obstacle_to_kernels() -> str:
     """Return why no compiler could give this machine a kernel, or an empty string."""
-    if sys.platform == "win32":
-        return "it is for Linux and macOS"
     return "this build of torch has no OpenMP threads that it could use" if openmp_entry() is None else ""
 
 
 def load_kernel(
-    source: Path,
-    name: str,
-    structure: type[ctypes.Structure],
-    trial: Trial,
-    flags: Sequence[str] = (),
-    headers: Sequence[Path] = (),
+    source: Path, name: str, structure: type[ctypes.Structure], trial: Trial, flags: Sequence[str] = ()
 ) -> LoadedKernel:
     """Load the functions ``name`` and ``name_workspace`` of a source, built for this processor and compared with torch.
 
     ``structure`` is Python's copy of their argument. With those nested in it, it must have ``name_call_size()`` bytes.
+    With further ``flags`` for the compiler, the package's own library is not used.
 
     Raises:
         BuildFailed: it cannot be had on this machine.
@@ -81,15 +72,24 @@ def load_kernel(
             thread.submit(_compare_with_torch, kernel, trial).result()
         return kernel
 
-    instructions = _INSTRUCTIONS.get(torch.backends.cpu.get_cpu_capability(), ())
-    return load_library(
-        source,
-        [*_KERNEL_FLAGS, *instructions, *flags],
-        load,
-        compilers=[*system_compilers(), *packaged_compilers()],
-        how_to_install=how_to_get_compiler(),
-        headers=headers,
-    )
+    target, variant = recipe.this_platform(), recipe.variant_for(torch.backends.cpu.get_cpu_capability())
+    cause = recipe.why_not_packaged()
+    if target and not flags and (packaged := recipe.packaged_path(source, variant, target)).exists():
+        try:
+            return load(packaged)
+        except _UNUSABLE as error:
+            cause = f"the library that came with Wavelet cannot be used ({error})"
+    try:
+        return load_library(
+            source,
+            [*recipe.flags_for(variant, target), *flags],
+            load,
+            compilers=kernel_compilers(),
+            how_to_install=how_to_get_compiler(),
+            headers=recipe.headers_of(source),
+        )
+    except BuildFailed as error:
+        raise BuildFailed(f"{cause}, and {error}" if cause else str(error)) from error
 
 
 def load_library(
@@ -119,7 +119,7 @@ def load_library(
             for path in _libraries(compiler, source, flags, headers):
                 try:
                     return load(path)
-                except (BuildFailed, OSError, AttributeError) as error:
+                except _UNUSABLE as error:
                     failures.append(f"its library cannot be used: {error}")
         except BuildFailed as error:
             failures.append(str(error))

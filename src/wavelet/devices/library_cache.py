@@ -4,6 +4,8 @@
 2. Only what no other user can write is loaded, since it runs as this user's code.
 3. An intact file is never replaced. Over NFS that would kill the processes that have loaded it on other machines.
 4. All users may read root's cache, so that an image which root has built keeps its libraries under another user.
+
+On Windows, modes and owners say nothing. There both folders lie in the user's profile, to which others cannot write.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import os
 import stat
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -33,7 +36,7 @@ def folders() -> list[Path]:
     with suppress(OSError, RuntimeError):  # the user has no home
         found.append(Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", _NAME).resolve())
     with suppress(OSError, RuntimeError):
-        found.append(Path(tempfile.gettempdir(), f"{_NAME}-{os.geteuid()}").resolve())
+        found.append(Path(tempfile.gettempdir(), f"{_NAME}-{_user()}").resolve())
     return found
 
 
@@ -64,9 +67,15 @@ def store(name: str, contents: bytes) -> Iterator[Path]:
             yield target
 
 
+def _user() -> int:
+    """Windows has no such numbers, and gives 0 as the owner of every file."""
+    return 0 if sys.platform == "win32" else os.geteuid()
+
+
 def _is_private(path: Path) -> bool:
     status = path.stat()
-    return status.st_uid in (os.geteuid(), _ROOT) and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    others_may_write = sys.platform != "win32" and status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return status.st_uid in (_user(), _ROOT) and not others_may_write
 
 
 def _is_writable(folder: Path) -> bool:
@@ -84,14 +93,14 @@ def _is_intact(library: Path) -> bool:
 
 def _mode_of(folder: Path) -> int:
     """No other user looks into the temporary folder, which has the user's id in its name."""
-    return 0o755 if os.geteuid() == _ROOT and folder.name == _NAME else 0o700
+    return 0o755 if _user() == _ROOT and folder.name == _NAME else 0o700
 
 
 def _make_private(folder: Path) -> None:
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700, parents=True)
         folder.chmod(_mode_of(folder))  # whatever the umask is
-    if not _is_private(folder) and folder.stat().st_uid == os.geteuid():
+    if not _is_private(folder) and folder.stat().st_uid == _user():
         folder.chmod(_mode_of(folder))  # earlier releases left the mode to the umask
     if not _is_private(folder):
         raise PermissionError(f"other users may write to {folder}")

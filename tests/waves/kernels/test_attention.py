@@ -12,7 +12,7 @@ from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selectiv
 import wavelet
 from tests.engine.synchronous.budget.test_choices import MIB, peak  # noqa: F401
 from tests.exchange.ranks import run
-from tests.support.compilers import hide_compilers, use_empty_cache
+from tests.support.compilers import has_kernels, hide_compilers, use_empty_cache
 from tests.support.texts import (
     WORDS,
     assert_close,
@@ -25,11 +25,11 @@ from tests.support.texts import (
     texts,
 )
 from tests.support.torch_versions import IS_OLDEST, TICK_TOCK, fully_shard
+from wavelet._utils.native.compilers import how_to_get_compiler
 from wavelet.devices import allocator
 from wavelet.devices.attention.function import Settings
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.problem import Ranges
-from wavelet.devices.building import find_compiler
 from wavelet.tools.cli import diagnoses
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.layouts import Layout
@@ -47,7 +47,7 @@ WHOLE = {"microbatches": 1, "skip": True}
 ALONE = {"microbatches": 1, "fast_attention": True}
 WIDTH, HEAD_SIZE = 16, 4
 shows_saved_tensors = pytest.mark.skipif(IS_OLDEST, reason="on torch 2.8 every saved tensor counts as hooked")
-pytestmark = pytest.mark.skipif(find_compiler() is None, reason="without the kernel, more calls are left to torch")
+pytestmark = pytest.mark.skipif(not has_kernels(), reason="without the kernel, more calls are left to torch")
 
 
 class Layer(nn.Module):
@@ -216,10 +216,10 @@ def test_without_a_compiler_plain_torch_leaves_out_the_padding(monkeypatch, tmp_
     with wavelet.Wavelet(model, None, next_token, **WHOLE) as engine, pytest.warns(wavelet.KernelWarning) as caught:
         assert_plain(engine, model, next_token, long_texts(), path="whole skipping")
     (warning,) = caught
-    assert "install g++, or the extra wavelet-train[compiler]" in str(warning.message)
+    assert f"there is no C++ compiler: {how_to_get_compiler()}" in str(warning.message)
     assert engine.schedule.rewritten == (FAST,)
     assert "plain torch" in diagnoses._attention().sentence
-    assert "install g++" in diagnoses._attention().sentence
+    assert how_to_get_compiler() in diagnoses._attention().sentence
 
 
 @pytest.mark.without_audits("a loss with its own backward cannot be audited, so the kernel would stay off")

@@ -9,9 +9,9 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import wavelet
+from tests.support.compilers import has_kernels
 from tests.support.texts import WORDS, assert_close, assert_plain, gradients, logits
 from tests.support.texts import texts as any_texts
-from wavelet.devices.building import find_compiler
 from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.dropout import Mask
@@ -21,7 +21,7 @@ from wavelet.waves.skipping.rows import TokenRows
 
 PACKED = "packed attention"
 WIDTH, HEAD_SIZE = 16, 4
-pytestmark = pytest.mark.skipif(find_compiler() is None, reason="only the compiled kernel takes packed rows")
+pytestmark = pytest.mark.skipif(not has_kernels(), reason="only the compiled kernel takes packed rows")
 
 
 def texts(seed=0, **options):

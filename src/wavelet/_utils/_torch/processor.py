@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import platform
+import sys
 from pathlib import Path
 
 import torch
@@ -27,21 +28,34 @@ def lacks_16_bit_units() -> bool:
 
 @functools.cache
 def has_mkl_on(vendor: str) -> bool:
-    """Whether torch multiplies with MKL, and Linux gives the processor's vendor this name."""
+    """Whether torch multiplies with MKL, and the processor gives its vendor this name."""
     try:
-        return torch.backends.mkl.is_available() and vendor in Path("/proc/cpuinfo").read_text(encoding="utf-8")
+        description = Path("/proc/cpuinfo").read_text(encoding="utf-8")
     except OSError:
-        return False
+        description = platform.processor()  # which ends in that name on Windows
+    return torch.backends.mkl.is_available() and vendor in description
+
+
+@functools.cache
+def has_matrix_unit() -> bool:
+    """Whether torch multiplies on the matrix unit of Apple Silicon, through Accelerate.
+
+    Published figures for an M1 are 1,000 to 1,500 GFLOPS for that unit, and about 100 for the NEON loop of one core.
+    """
+    return sys.platform == "darwin" and platform.machine() == "arm64"
 
 
 def openmp_entry() -> int | None:
-    """Return the address of ``GOMP_parallel`` in the OpenMP runtime that torch has loaded; None if it has none.
+    """Return the address of the function that starts the threads of torch's OpenMP runtime; None if it has none.
 
-    The runtimes of GCC, LLVM and Intel all offer it. A library that linked its own runtime would start a second set of
-    threads, or abort the process.
+    That is ``GOMP_parallel``, which the runtimes of GCC and LLVM offer, and on Windows Intel's ``__kmpc_fork_call``. A
+    library that linked its own runtime would start a second set of threads, or abort the process.
     """
+    # Outside Windows, the search includes the libraries that this one needs.
+    library, function = torch._C.__file__, "GOMP_parallel"
+    if sys.platform == "win32":
+        library, function = "libiomp5md.dll", "__kmpc_fork_call"  # without a folder it is the one that torch has loaded
     try:
-        entry = ctypes.CDLL(torch._C.__file__).GOMP_parallel  # the search includes the libraries that it needs
+        return ctypes.cast(ctypes.CDLL(library)[function], ctypes.c_void_p).value
     except (OSError, AttributeError):
         return None
-    return ctypes.cast(entry, ctypes.c_void_p).value

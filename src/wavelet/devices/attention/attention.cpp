@@ -9,16 +9,16 @@
 //    the keys have several parts, it needs the forward's output, and each query's largest score and sum of weights.
 //
 // The interface is plain C, so this needs no header of torch's and runs without the GIL. It allocates nothing.
-// native.py is its only caller. It needs the vector extensions of GCC or Clang.
-
-#include <sched.h>
+// native.py is its only caller.
 
 #include <algorithm>
-#include <atomic>
 #include <cmath>
 #include <cstdint>
 #include <cstring>
 #include <limits>
+
+#include "../threads.hpp"
+#include "../vectors.hpp"
 
 // ---- The interface. native.py repeats these structures field by field. ----
 
@@ -41,9 +41,6 @@ struct View {
   }
 };
 
-// The signature of GOMP_parallel. With that of torch's own OpenMP runtime, tasks run on the calling wave's threads.
-using RunOnThreads = void (*)(void (*work)(void*), void* argument, unsigned num_threads, unsigned flags);
-
 struct Call {
   View<const float> query, key, value;
   View<const int32_t> ranges;   // two columns: a query's first key, and the one after its last
@@ -63,38 +60,16 @@ struct Call {
   uint32_t drop_below;  // a weight is dropped if its random number is below this
   uint64_t seed;
   float* workspace;  // wavelet_attention_workspace() floats for each thread
-  int64_t num_threads;
-  RunOnThreads run_on_threads;
+  Team team;
 };
 
 namespace {
 
 // ---- Vectors ----
 
-#if defined(WAVELET_LANES)  // lets one machine test the widths of the others
-constexpr int kLanes = WAVELET_LANES;
-#elif defined(__AVX512F__)
-constexpr int kLanes = 16;
-#elif defined(__AVX__)
-constexpr int kLanes = 8;
-#else  // NEON and SSE
-constexpr int kLanes = 4;
-#endif
-
-typedef float Floats __attribute__((vector_size(4 * kLanes)));
-typedef int32_t Integers __attribute__((vector_size(4 * kLanes)));
 typedef uint32_t Bits __attribute__((vector_size(4 * kLanes)));
 
 constexpr float kInfinity = std::numeric_limits<float>::infinity();
-
-template <class Vector = Floats, class Element>
-inline Vector load(const Element* source) {
-  Vector vector;
-  std::memcpy(&vector, source, sizeof vector);
-  return vector;
-}
-
-inline void store(float* target, Floats vector) { std::memcpy(target, &vector, sizeof vector); }
 
 inline Floats splat(float value) { return value - Floats{}; }
 
@@ -187,15 +162,13 @@ inline void multiply_tile(Left left, Matrix right, Matrix result, int64_t depth,
   for (int64_t term = 0; term < depth; term++) {
     const Floats first = load(right.row(term));
     const Floats second = load(right.row(term) + kLanes);
-#pragma GCC unroll 6
-    for (int row = 0; row < kRows; row++) {
+    UNROLLED for (int row = 0; row < kRows; row++) {
       const float factor = *left.from(row, term).data;
       sums[row][0] += factor * first;
       sums[row][1] += factor * second;
     }
   }
-#pragma GCC unroll 6
-  for (int row = 0; row < kRows; row++) {
+  UNROLLED for (int row = 0; row < kRows; row++) {
     float* target = result.row(row);
     if (write == Write::kAdd) {
       sums[row][0] += load(target);
@@ -241,8 +214,6 @@ void multiply(Left left, Matrix right, Matrix result, Sizes sizes, Write write =
 constexpr int kBlock = 32;
 static_assert(kBlock % kTileColumns == 0);
 
-constexpr int64_t round_up(int64_t count, int64_t unit) { return (count + unit - 1) / unit * unit; }
-
 struct Workspace {
   Matrix keys, values;  // copies, since rows that lie far apart would compete for a few sets of the cache
   Matrix key_tags;      // of the dropout; one row of 32-bit integers
@@ -286,26 +257,26 @@ struct Workspace {
 // ---- One part of the keys of one head of one sample ----
 
 // The keys from `begin` up to the one before `end`.
-struct Range {
+struct Keys {
   int32_t begin = 0, end = 0;
 
   bool is_empty() const { return begin >= end; }
   int64_t size() const { return end - begin; }
 
   // Grows to the smallest range that also covers another.
-  void cover(Range other) {
+  void cover(Keys other) {
     if (other.is_empty()) return;
-    *this = is_empty() ? other : Range{std::min(begin, other.begin), std::max(end, other.end)};
+    *this = is_empty() ? other : Keys{std::min(begin, other.begin), std::max(end, other.end)};
   }
 
-  Range within(Range other) const { return {std::max(begin, other.begin), std::min(end, other.end)}; }
+  Keys within(Keys other) const { return {std::max(begin, other.begin), std::min(end, other.end)}; }
 };
 
 struct Block {
   int64_t first_query = 0;
   int num_queries = 0;
   int num_columns = 0;  // up to the last query that reads a key, and then on to the end of its tile
-  Range keys;           // of the part that any of its queries reads. Row 0 of the weights belongs to the first.
+  Keys keys;           // of the part that any of its queries reads. Row 0 of the weights belongs to the first.
   int32_t turn = -1;    // how many tasks write its results before this one; negative if this one writes none
   int32_t begins[kBlock] = {}, ends[kBlock] = {};
   uint32_t tags[kBlock] = {};
@@ -367,7 +338,7 @@ class Task {
   }
 
  private:
-  Range range_of(int64_t query) const {
+  Keys range_of(int64_t query) const {
     const int32_t* range = call_.ranges.row(sample_, head_, query);
     return {range[0], range[1]};
   }
@@ -407,9 +378,9 @@ class Task {
     Block block;
     block.first_query = first_query;
     block.num_queries = std::min<int64_t>(kBlock, call_.num_queries - first_query);
-    Range in_all_parts;
+    Keys in_all_parts;
     for (int column = 0; column < block.num_queries; column++) {
-      const Range whole = range_of(first_query + column), range = whole.within(part_);
+      const Keys whole = range_of(first_query + column), range = whole.within(part_);
       in_all_parts.cover(whole);
       if (range.is_empty()) continue;
       block.keys.cover(range);
@@ -428,7 +399,7 @@ class Task {
   void in_turn(const Block& block, WriteResults write) const {
     if (!call_.turns) return write();
     int32_t* turn = call_.turns + head_index_ * call_.num_queries + block.first_query;
-    while (__atomic_load_n(turn, __ATOMIC_ACQUIRE) != block.turn) sched_yield();
+    while (__atomic_load_n(turn, __ATOMIC_ACQUIRE) != block.turn) yield_to_other_threads();
     write();
     __atomic_store_n(turn, block.turn + 1, __ATOMIC_RELEASE);
   }
@@ -534,8 +505,8 @@ class Task {
     Floats largest = splat(-kInfinity);
     float* entry = space_.weights.data + column;
     for (int32_t key = block.keys.begin, end = block.keys.end; key < end; key++, entry += kBlock) {
-      const Floats scores = (begins <= key) & (key < ends) ? load(entry) : splat(-kInfinity);
-      store(entry, scores);
+      const Floats scores = ((begins <= key) & (key < ends)) ? load(entry) : splat(-kInfinity);
+      store_all_lanes(entry, scores);
       largest = scores > largest ? scores : largest;
     }
     return largest == -kInfinity ? Floats{} : largest;  // a query that sees nothing gets zeros from torch, and no NaN
@@ -607,7 +578,7 @@ class Task {
     if (has_parts) sums = sums_of_all_parts(block, column);
     const auto keep = [=](int64_t offset, Floats weights, Integers is_kept) {
       const Floats gradient = is_kept ? load(gradients + offset) : Floats{};
-      store(gradients + offset, gradient);
+      store_all_lanes(gradients + offset, gradient);
       store(entries + offset, is_kept ? weights : -weights);  // the sign saves drawing the mask again below
       return weights * gradient;
     };
@@ -656,32 +627,9 @@ class Task {
   const int64_t head_index_;  // among the heads of all samples
   const int64_t part_index_, sample_, head_;
   const uint64_t first_tag_;  // the index of its first query's tag. Those of its keys follow those of its queries.
-  Range part_;
-  Range read_keys_;  // those of the part that any query reads
+  Keys part_;
+  Keys read_keys_;  // those of the part that any query reads
 };
-
-// ---- Threads ----
-
-struct Queue {
-  const Call& call;
-  std::atomic<int64_t> num_started_threads{0}, num_started_tasks{0};
-};
-
-// Each thread takes the next task until none is left, since samples differ in length.
-void work(void* argument) {
-  Queue& queue = *static_cast<Queue*>(argument);
-  const Call& call = queue.call;
-  const Workspace space(call, call.workspace + queue.num_started_threads++ * Workspace(call, nullptr).num_floats);
-  const int64_t num_parts = (call.num_keys + call.keys_per_part - 1) / call.keys_per_part;
-  for (int64_t index; (index = queue.num_started_tasks++) < call.num_samples * call.num_heads * num_parts;) {
-    const Task task(call, space, index);
-    if (call.output_gradient.data) {
-      task.backward();
-    } else {
-      task.forward();
-    }
-  }
-}
 
 }  // namespace
 
@@ -693,10 +641,15 @@ extern "C" int64_t wavelet_attention_workspace(const Call* call) { return Worksp
 
 // Runs the backward if the call has an output's gradient, and otherwise the forward.
 extern "C" void wavelet_attention(const Call* call) {
-  Queue queue{*call};
-  if (call->num_threads > 1) {
-    call->run_on_threads(work, &queue, call->num_threads, 0);
-  } else {
-    work(&queue);
-  }
+  const int64_t num_tasks = call->num_samples * call->num_heads * divide_up(call->num_keys, call->keys_per_part);
+  const int64_t floats_per_thread = wavelet_attention_workspace(call);
+  for_each(call->team, num_tasks, [&](int64_t index, int64_t thread) {
+    const Workspace space(*call, call->workspace + thread * floats_per_thread);
+    const Task task(*call, space, index);
+    if (call->output_gradient.data) {
+      task.backward();
+    } else {
+      task.forward();
+    }
+  });
 }

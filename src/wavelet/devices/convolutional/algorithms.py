@@ -7,7 +7,9 @@ import math
 import torch
 from torch import Tensor
 
-from wavelet.devices.convolutional import depthwise, winograd
+from wavelet._utils._torch import processor
+from wavelet.devices.convolutional import winograd
+from wavelet.devices.convolutional.convolution import NativeDepthwise
 from wavelet.devices.convolutional.library import channels_last, empty_images
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.convolutional.normalization import Unnormalized
@@ -52,8 +54,8 @@ class DirectSum:
         self._groups = groups
 
     def in_torch(self) -> DirectSum:
-        """Return torch's kernel for the same call."""
-        return DirectSum(self._kernels, self._window, self._groups)
+        """Return torch's kernel for the same call, which also takes operands in float64."""
+        return InSlices(self._kernels, self._window, self._groups)
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         """Return what ``F.conv2d`` does."""
@@ -78,6 +80,31 @@ class DirectSum:
     ) -> ConvolutionGradients | None:
         """Return the same from the input of a BatchNorm before the convolution, or None if that must be computed."""
         return None
+
+
+class InSlices(DirectSum):
+    """Torch unfolds images in float64, which takes a copy for each tap. So there it gets a few channels at a time."""
+
+    def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        first, *others = self._slices(images, weight)
+        output = super().convolve(*first, bias)
+        for operands in others:
+            output += super().convolve(*operands, None)
+        return output
+
+    def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
+        slices = self._slices(images, weight)
+        if len(slices) == 1:
+            return super().gradients(gradient, images, weight, needs)
+        parts = zip(*(DirectSum.gradients(self, gradient, *operands, needs) for operands in slices), strict=True)
+        of_images, of_weight = (None if each[0] is None else torch.cat(each, 1) for each in parts)
+        return of_images, of_weight
+
+    def _slices(self, images: Tensor, weight: Tensor) -> list[tuple[Tensor, Tensor]]:
+        if images.dtype != torch.float64 or self._groups > 1:  # it takes the groups one by one anyway
+            return [(images, weight)]
+        num_taps = self._window.size**2
+        return list(zip(images.chunk(num_taps, 1), weight.chunk(num_taps, 1), strict=True))
 
 
 class Winograd(DirectSum):
@@ -195,10 +222,10 @@ def algorithm_for(images: Tensor, weight: Tensor, window: SquareWindow, groups: 
     """Choose for a valid call that is not empty."""
     if groups > 1:
         is_depthwise = groups == images.size(1) == len(weight)
-        return Depthwise if is_depthwise and depthwise.is_native(groups, window) else DirectSum
+        return Depthwise if is_depthwise and NativeDepthwise.takes(groups, window) else DirectSum
     if _suits_winograd(images, weight, window):
         return Winograd
-    if _is_small(weight, window) and (window == _SINGLE_PIXELS or _gains_from_folding(images, window)):
+    if _suits_blocks(weight, window) and (window == _SINGLE_PIXELS or _gains_from_folding(images, window)):
         return InBlocks
     if window.size == 1 and window.padding == 0:
         return Pointwise
@@ -221,7 +248,9 @@ def bounded_algorithm_for(
     return DirectSum  # the choice among the others depends on the number of samples
 
 
-def _is_small(weight: Tensor, window: SquareWindow) -> bool:
+def _suits_blocks(weight: Tensor, window: SquareWindow) -> bool:
+    if processor.has_matrix_unit():  # which torch's products reach, and our loops do not
+        return False
     out_channels, size = weight.size(0), weight.numel()
     is_thin = min(out_channels, size // out_channels) <= _MAX_THIN_CHANNELS
     return is_thin and size <= _MAX_THIN_WEIGHT and 2 * window.padding <= window.size
@@ -237,6 +266,8 @@ def _gains_from_folding(images: Tensor, window: SquareWindow) -> bool:
 
 
 def _has_filters_for_winograd(weight: Tensor, window: SquareWindow) -> bool:
+    if processor.has_matrix_unit():  # a quarter of the multiplications would not make up for it
+        return False
     if window.size != 3 or window.stride != 1 or window.padding > winograd.MAX_PADDING:
         return False
     return min(weight.shape[:2]) >= MIN_WINOGRAD_CHANNELS

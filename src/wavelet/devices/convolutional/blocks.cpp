@@ -7,30 +7,14 @@
 // 3. Each thread sums the weight's gradient by itself, so the result does not depend on timing. Windows overlap, so a
 //    thread folds the gradients of whole images.
 //
-// blocks.py is the only caller. Nothing is allocated here.
+// convolution.py is the only caller. Nothing is allocated here.
 
 #include <algorithm>
 #include <utility>
 
+#include "convolution.hpp"
 #include "panels.hpp"
 #include "statistics.hpp"
-#include "team.hpp"
-
-enum Operation : int64_t { kConvolve, kDifferentiate };
-
-// blocks.py repeats this structure field by field.
-struct Call {
-  Team team;
-  float* workspace;
-  Operation operation;
-  const float* input;           // images x height x width x channels
-  const float *weight, *bias;   // out_channels x channels x size x size; the bias may be null
-  float* output;                // or its gradient
-  float *of_input, *of_weight;  // each may be null
-  const float* statistics;      // if the input is that of a BatchNorm before the convolution, as an Origin has them
-  int64_t images, height, width, channels, out_height, out_width, size, stride, padding, out_channels;
-  double lowest, highest;
-};
 
 namespace {
 

@@ -5,28 +5,12 @@
 // 3. Both gradients go through the rows together, and so read the output's gradient from memory once.
 // 4. If the channels fill no whole number of vectors, the last vector overlaps the one before it.
 //
-// depthwise.py is the only caller. Nothing is allocated here.
+// convolution.py is the only caller. Nothing is allocated here.
 
 #include <algorithm>
 
+#include "convolution.hpp"
 #include "statistics.hpp"
-#include "team.hpp"
-
-enum Operation : int64_t { kConvolve, kDifferentiate };
-
-// depthwise.py repeats this structure field by field.
-struct Call {
-  Team team;
-  float* workspace;
-  Operation operation;
-  const float* input;           // images x height x width x channels
-  const float *weight, *bias;   // channels x size x size; the bias may be null
-  float* output;                // or its gradient
-  float *of_input, *of_weight;  // each may be null
-  const float* statistics;      // if the input is that of a BatchNorm before the convolution, as an Origin has them
-  int64_t images, height, width, channels, out_height, out_width, size, stride, padding;
-  double lowest, highest;
-};
 
 namespace {
 

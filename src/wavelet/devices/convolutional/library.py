@@ -17,8 +17,6 @@ _FOLDER = Path(__file__).parent
 _CPU = torch.device("cpu")
 _NO_TENSORS = int, float, type(None)
 """Asking for these is quicker than asking whether a field is a tensor."""
-_FLAGS = ("-fno-trapping-math", "-fno-math-errno")
-"""They change no value, and let GCC vectorize loops with comparisons."""
 
 
 def call_structure(pointers: Sequence[str], integers: Sequence[str], doubles: Sequence[str] = ()) -> type[Any]:
@@ -48,8 +46,7 @@ class ImageLibrary(ABC):
     structure: ClassVar[type[Any]]
 
     def __init__(self) -> None:
-        source, headers = _FOLDER / f"{self.name}.cpp", sorted(_FOLDER.glob("*.hpp"))
-        self._kernel = load_kernel(source, f"wavelet_{self.name}", self.structure, self._try, _FLAGS, headers)
+        self._kernel = load_kernel(_FOLDER / f"{self.name}.cpp", f"wavelet_{self.name}", self.structure, self._try)
 
     @abstractmethod
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:

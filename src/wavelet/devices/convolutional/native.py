@@ -5,9 +5,8 @@ from __future__ import annotations
 import functools
 
 from wavelet._utils.text.warnings import KernelWarning, warn
-from wavelet.devices.compilers import BuildFailed
-from wavelet.devices.convolutional.blocks import NativeBlocks
-from wavelet.devices.convolutional.depthwise import NativeDepthwise
+from wavelet.devices.building import BuildFailed
+from wavelet.devices.convolutional.convolution import NativeBlocks, NativeDepthwise
 from wavelet.devices.convolutional.normalization import NativeNormalization
 from wavelet.devices.convolutional.windows import NativeWindows
 from wavelet.devices.convolutional.winograd import NativeWinograd

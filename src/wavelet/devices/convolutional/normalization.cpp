@@ -13,9 +13,9 @@
 #include <cstring>
 #include <numeric>
 
+#include "../threads.hpp"
+#include "../vectors.hpp"
 #include "statistics.hpp"
-#include "team.hpp"
-#include "vectors.hpp"
 
 enum Operation : int64_t { kMeasure, kNormalize, kClamp, kApplySilu, kDifferentiate };
 
@@ -239,9 +239,9 @@ template <typename Compute>
 void map_to_output(const Call& call, const Compute& compute) {
   for_each_row(call, call.output, [&](auto rows) {
     for_each_channel(rows.channels, [&call, rows, compute](int64_t channel) {  // copies stay in registers
-      UNROLLED for (int row = 0; row < rows.count; row++) {
-        call.output[rows.at(row, channel)] = compute(rows, row, channel);
-      }
+      float results[rows.count];  // with no store between them, the rows' instructions can alternate
+      UNROLLED for (int row = 0; row < rows.count; row++) results[row] = compute(rows, row, channel);
+      UNROLLED for (int row = 0; row < rows.count; row++) call.output[rows.at(row, channel)] = results[row];
     });
   });
 }

@@ -2,7 +2,7 @@
 
 #pragma once
 
-#include "vectors.hpp"
+#include "../vectors.hpp"
 
 constexpr int64_t kPanel = 2 * kLanes;
 // The sums of so many rows take three quarters of the registers.

@@ -2,7 +2,7 @@
 
 #pragma once
 
-#include "vectors.hpp"
+#include "../vectors.hpp"
 
 // Each is a row with a float for each channel.
 enum Statistic { kMean, kVariance, kScale, kShift, kNumStatistics };

@@ -3,7 +3,7 @@
 
 #pragma once
 
-#include "vectors.hpp"
+#include "../vectors.hpp"
 
 // The points are 0, ±kNear, ±kFar and infinity. These round several times better than the usual 1 and 2, and their
 // powers are exact in float32.

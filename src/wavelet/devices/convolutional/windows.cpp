@@ -9,8 +9,8 @@
 
 #include <algorithm>
 
-#include "team.hpp"
-#include "vectors.hpp"
+#include "../threads.hpp"
+#include "../vectors.hpp"
 
 enum Operation : int64_t { kPool, kDifferentiatePool, kUnfold, kFold };
 

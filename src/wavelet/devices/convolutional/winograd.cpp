@@ -16,8 +16,8 @@
 #include <bitset>
 #include <cmath>
 
+#include "../threads.hpp"
 #include "panels.hpp"
-#include "team.hpp"
 #include "transforms.hpp"
 
 enum Operation : int64_t { kConvolve, kConvolveFlipped, kWeightGradient };

@@ -11,11 +11,10 @@
 // native.py is its only caller. It is tuned for AVX-512, but is right wherever GCC or Clang compiles it.
 
 #include <algorithm>
-#include <atomic>
 #include <cstdint>
 
-// The signature of GOMP_parallel. With that of torch's own OpenMP runtime, the work runs on the calling wave's threads.
-using RunOnThreads = void (*)(void (*work)(void*), void* argument, unsigned num_threads, unsigned flags);
+#include "../threads.hpp"
+#include "../vectors.hpp"
 
 // result = left x right + addend. All are contiguous. native.py repeats this structure field by field.
 struct Call {
@@ -24,15 +23,13 @@ struct Call {
   const float* addend;  // null, the result itself, or one row for all
   float* result;        // rows x columns
   float* workspace;     // wavelet_product_workspace() floats for each thread
-  int64_t rows, columns, depth, is_left_transposed, is_right_transposed, num_threads;
-  RunOnThreads run_on_threads;
+  int64_t rows, columns, depth, is_left_transposed, is_right_transposed;
+  Team team;
 };
 
 namespace {
 
-constexpr int kLanes = 16;  // which are also one line of the cache
-// Both may lie at any address of a float.
-typedef float Floats __attribute__((vector_size(4 * kLanes), aligned(4), may_alias));
+// It may lie at any address of a float.
 typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
 
 // A tile of the result has 6 rows of 4 vectors. With its operands, that nearly fills the 32 registers of AVX-512.
@@ -47,8 +44,6 @@ constexpr int64_t kBlockRows = 384;
 constexpr int64_t workspace_size(bool is_left_transposed) {
   return kMaxRun * (kPanelColumns + (is_left_transposed ? kBlockRows : 0));
 }
-
-constexpr int64_t divide_up(int64_t count, int64_t unit) { return (count + unit - 1) / unit; }
 
 // A rectangle of a factor as it lies in memory.
 struct Panel {
@@ -87,9 +82,9 @@ template <int64_t kTargetStride>
 void copy_transposed(Panel panel, float* target) {
   const int64_t rows_in_fours = panel.num_rows / 4 * 4, columns_in_fours = panel.width / 4 * 4;
   // In strips of one line's width, so that each line that is read or written is used up at once.
-  for (int64_t strip = 0; strip < columns_in_fours; strip += kLanes) {
+  for (int64_t strip = 0; strip < columns_in_fours; strip += kCacheLine) {
     for (int64_t row = 0; row < rows_in_fours; row += 4) {
-      for (int64_t column = strip; column < std::min(strip + kLanes, columns_in_fours); column += 4) {
+      for (int64_t column = strip; column < std::min(strip + kCacheLine, columns_in_fours); column += 4) {
         const float* source = panel.data + row * panel.stride + column;
         transpose_four_by_four<kTargetStride>(source, panel.stride, target + column * kTargetStride + row);
       }
@@ -108,9 +103,9 @@ Panel block_at(const Call& call, int64_t first_row, int64_t num_rows, int64_t fi
   if (!call.is_left_transposed) {
     return {call.left + first_row * call.depth + first_term, num_rows, num_terms, call.depth};
   }
-  for (int64_t term = 0; term < num_terms; term += kLanes) {  // the hardware prefetches only a few rows at once
+  for (int64_t term = 0; term < num_terms; term += kCacheLine) {  // the hardware prefetches only a few rows at once
     const float* source = call.left + (first_term + term) * call.rows + first_row;
-    const int64_t count = std::min<int64_t>(kLanes, num_terms - term);
+    const int64_t count = std::min(kCacheLine, num_terms - term);
     copy_transposed<kMaxRun>({source, count, num_rows, call.rows}, workspace + term);
   }
   return {workspace, num_rows, num_terms, kMaxRun};
@@ -122,10 +117,9 @@ class Prefetcher {
   explicit Prefetcher(Panel panel) : panel_(panel) {}
 
   void fetch_line() {
-    constexpr int kForReading = 0, kIntoSecondCache = 2;
     if (row_ == panel_.num_rows) return;
-    __builtin_prefetch(panel_.data + row_ * panel_.stride + column_, kForReading, kIntoSecondCache);
-    column_ += kLanes;
+    prefetch_into_second_cache(panel_.data + row_ * panel_.stride + column_);
+    column_ += kCacheLine;
     if (column_ >= panel_.width) {
       column_ = 0;
       row_++;
@@ -158,22 +152,21 @@ inline void multiply_tile(const Call& call, Tile tile, const float* panel, Prefe
     const int64_t existing = std::min(row, num_rows - 1);  // the last tile repeats its last row
     left[row] = tile.left.data + existing * tile.left.stride;
     result[row] = call.result + (tile.first_row + existing) * call.columns + tile.first_column;
-    for (int64_t column = 0; column < num_columns; column += kLanes) __builtin_prefetch(result[row] + column);
+    for (int64_t column = 0; column < num_columns; column += kCacheLine) __builtin_prefetch(result[row] + column);
   }
 
   Floats sums[kTileRows][kTileVectors] = {};
   for (int64_t term = 0; term < tile.left.width; term++) {
     if (term % 2 == 0) next.fetch_line();  // more often would use up the buffers for pending loads
-    const Floats* right = reinterpret_cast<const Floats*>(panel + term * kPanelColumns);
-#pragma GCC unroll 6
-    for (int row = 0; row < kTileRows; row++) {
-#pragma GCC unroll 4
-      for (int vector = 0; vector < kTileVectors; vector++) sums[row][vector] += left[row][term] * right[vector];
+    const float* right = panel + term * kPanelColumns;
+    UNROLLED for (int row = 0; row < kTileRows; row++) {
+      UNROLLED for (int vector = 0; vector < kTileVectors; vector++) {
+        sums[row][vector] += left[row][term] * load(right + vector * kLanes);
+      }
     }
   }
 
-#pragma GCC unroll 6
-  for (int row = 0; row < kTileRows; row++) {
+  UNROLLED for (int row = 0; row < kTileRows; row++) {
     if (row >= num_rows) break;
     // The last panel may be narrower than a tile, whose row then takes a detour.
     const bool is_narrow = num_columns < kPanelColumns;
@@ -183,22 +176,21 @@ inline void multiply_tile(const Call& call, Tile tile, const float* panel, Prefe
       std::fill(std::copy_n(addend, num_columns, detour), detour + kPanelColumns, 0.f);
       addend = detour;
     }
-    const Floats* before = reinterpret_cast<const Floats*>(addend);
-    Floats* target = reinterpret_cast<Floats*>(is_narrow ? detour : result[row]);
-#pragma GCC unroll 4
-    for (int vector = 0; vector < kTileVectors; vector++) {
-      target[vector] = before ? before[vector] + sums[row][vector] : sums[row][vector];
+    float* target = is_narrow ? detour : result[row];
+    UNROLLED for (int vector = 0; vector < kTileVectors; vector++) {
+      const Floats sum = sums[row][vector];
+      store(target + vector * kLanes, addend ? load(addend + vector * kLanes) + sum : sum);
     }
     if (is_narrow) std::copy_n(detour, num_columns, result[row]);
   }
 }
 
-// Computes one of `num_threads` equal shares of the tiles of some rows, which are numbered panel by panel.
+// Computes one thread's share of the tiles of some rows, which are numbered panel by panel.
 void multiply_share(const Call& call, int64_t share, int64_t first_row, int64_t num_rows) {
   float* workspace = call.workspace + share * workspace_size(call.is_left_transposed);
   const int64_t tiles_per_panel = divide_up(num_rows, kTileRows);
-  const int64_t num_tiles = tiles_per_panel * divide_up(call.columns, kPanelColumns);
-  const int64_t begin = num_tiles * share / call.num_threads, end = num_tiles * (share + 1) / call.num_threads;
+  const Range all_tiles{0, tiles_per_panel * divide_up(call.columns, kPanelColumns)};
+  const auto [begin, end] = all_tiles.part(share, call.team.num_threads);
   const int64_t run = divide_up(call.depth, divide_up(call.depth, kMaxRun));  // all about equally long
   const auto column_of = [&](int64_t tile) { return tile / tiles_per_panel * kPanelColumns; };
   const auto terms_from = [&](int64_t term) { return std::min(run, call.depth - term); };
@@ -226,23 +218,6 @@ void multiply_share(const Call& call, int64_t share, int64_t first_row, int64_t 
   }
 }
 
-struct Queue {
-  const Call& call;
-  std::atomic<int64_t> num_started_shares{0};
-};
-
-// OpenMP may start fewer threads than were asked for, so each takes shares until none is left.
-void work(void* argument) {
-  Queue& queue = *static_cast<Queue*>(argument);
-  const Call& call = queue.call;
-  const int64_t block_rows = call.is_left_transposed ? kBlockRows : call.rows;
-  for (int64_t share; (share = queue.num_started_shares++) < call.num_threads;) {
-    for (int64_t row = 0; row < call.rows; row += block_rows) {
-      multiply_share(call, share, row, std::min(block_rows, call.rows - row));
-    }
-  }
-}
-
 }  // namespace
 
 // The loader compares this with the size of Python's copy of the structure.
@@ -253,10 +228,10 @@ extern "C" int64_t wavelet_product_workspace(const Call* call) { return workspac
 
 // No size of the call may be zero.
 extern "C" void wavelet_product(const Call* call) {
-  Queue queue{*call};
-  if (call->num_threads > 1) {
-    call->run_on_threads(work, &queue, call->num_threads, 0);
-  } else {
-    work(&queue);
-  }
+  const int64_t block_rows = call->is_left_transposed ? kBlockRows : call->rows;
+  for_each(call->team, call->team.num_threads, [&](int64_t share, int64_t) {
+    for (int64_t row = 0; row < call->rows; row += block_rows) {
+      multiply_share(*call, share, row, std::min(block_rows, call->rows - row));
+    }
+  });
 }

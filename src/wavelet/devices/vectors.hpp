@@ -1,4 +1,4 @@
-// Vectors as wide as the processor's registers, whose lanes hold consecutive channels.
+// Vectors as wide as the processor's registers. They need the vector extensions of GCC 8 or of Clang.
 
 #pragma once
 
@@ -19,11 +19,15 @@
 #define UNROLLED _Pragma("GCC unroll 16")
 #endif
 
-#if defined(__AVX512F__)
+#if defined(WAVELET_LANES)  // lets one machine test the widths of the others
+constexpr int kLanes = WAVELET_LANES;
+#elif defined(__AVX512F__)
+#define WITH_AVX512
 constexpr int kLanes = 16;
 #elif defined(__AVX2__)
+#define WITH_AVX2
 constexpr int kLanes = 8;
-#else
+#else  // NEON and SSE
 constexpr int kLanes = 4;
 #endif
 
@@ -38,28 +42,35 @@ __attribute__((always_inline)) inline void prefetch_into_second_cache(const floa
   __builtin_prefetch(address, kForReading, kSecondCache);
 }
 
-inline Floats load(const float* source) {
-  Floats values;
+template <class Vector = Floats, class Element>
+inline Vector load(const Element* source) {
+  Vector values;
   std::memcpy(&values, source, sizeof values);
   return values;
 }
 
+typedef float Unaligned __attribute__((vector_size(4 * kLanes), aligned(4)));
+
 inline void store(float* target, Floats values) {
-  typedef float Unaligned __attribute__((vector_size(4 * kLanes), aligned(4)));
   *reinterpret_cast<Unaligned*>(target) = values;  // unlike memcpy, this is known to change nothing but floats
 }
+
+// For values that were loaded from there, with some lanes changed. Clang would store only those, which is slow on AMD.
+inline void store_all_lanes(float* target, Floats values) { *reinterpret_cast<volatile Unaligned*>(target) = values; }
 
 // The next two touch at most `count` floats, which may be zero or negative. AddressSanitizer does not see masked moves.
 inline Floats load(const float* source, int64_t count) {
   if (__builtin_expect(count >= kLanes, true)) return load(source);
   Floats values{};
   if (count <= 0) return values;
-#if defined(__AVX512F__) && !defined(__SANITIZE_ADDRESS__)
+#if defined(WITH_AVX512) && !defined(__SANITIZE_ADDRESS__)
   values = _mm512_maskz_loadu_ps((1 << count) - 1, source);
-#elif defined(__AVX2__) && !defined(__SANITIZE_ADDRESS__)
+#elif defined(WITH_AVX2) && !defined(__SANITIZE_ADDRESS__)
   values = _mm256_maskload_ps(source, __m256i(Integers{0, 1, 2, 3, 4, 5, 6, 7} < int32_t(count)));
 #else
-  std::memcpy(&values, source, count * sizeof(float));
+  UNROLLED for (int lane = 0; lane < kLanes - 1; lane++) {  // a memcpy of this many would be a call
+    if (lane < count) values[lane] = source[lane];
+  }
 #endif
   return values;
 }
@@ -67,17 +78,19 @@ inline Floats load(const float* source, int64_t count) {
 inline void store(float* target, Floats values, int64_t count) {
   if (__builtin_expect(count >= kLanes, true)) return store(target, values);
   if (count <= 0) return;
-#if defined(__AVX512F__) && !defined(__SANITIZE_ADDRESS__)
+#if defined(WITH_AVX512) && !defined(__SANITIZE_ADDRESS__)
   _mm512_mask_storeu_ps(target, (1 << count) - 1, values);
-#elif defined(__AVX2__) && !defined(__SANITIZE_ADDRESS__)
+#elif defined(WITH_AVX2) && !defined(__SANITIZE_ADDRESS__)
   _mm256_maskstore_ps(target, __m256i(Integers{0, 1, 2, 3, 4, 5, 6, 7} < int32_t(count)), values);
 #else
-  std::memcpy(target, &values, count * sizeof(float));
+  UNROLLED for (int lane = 0; lane < kLanes - 1; lane++) {
+    if (lane < count) target[lane] = values[lane];
+  }
 #endif
 }
 
 inline Integers largest_in_all_lanes(Integers values) {
-#if defined(__AVX512F__)
+#if defined(WITH_AVX512)
   return Integers{} + _mm512_reduce_max_epi32(__m512i(values));
 #else
   int32_t largest = values[0];
@@ -88,19 +101,30 @@ inline Integers largest_in_all_lanes(Integers values) {
 
 // GCC would widen the bytes one by one.
 inline Integers load_bytes(const uint8_t* source) {
-#if defined(__AVX512F__)
+#if defined(WITH_AVX512)
   return Integers(_mm512_cvtepu8_epi32(_mm_loadu_si128(reinterpret_cast<const __m128i*>(source))));
-#elif defined(__AVX2__)
+#elif defined(WITH_AVX2)
   return Integers(_mm256_cvtepu8_epi32(_mm_loadl_epi64(reinterpret_cast<const __m128i*>(source))));
 #else
-  return Integers{source[0], source[1], source[2], source[3]};
+  Integers values;
+  UNROLLED for (int lane = 0; lane < kLanes; lane++) values[lane] = source[lane];
+  return values;
 #endif
 }
 
+// Each value must fit into a byte.
 inline void store_bytes(uint8_t* target, Integers values) {
-  typedef uint8_t Bytes __attribute__((vector_size(kLanes)));
-  const Bytes bytes = __builtin_convertvector(values, Bytes);
-  std::memcpy(target, &bytes, sizeof bytes);
+#if defined(WITH_AVX512)
+  const __m128i bytes = _mm512_cvtepi32_epi8(__m512i(values));
+  std::memcpy(target, &bytes, kLanes);
+#elif defined(WITH_AVX2)
+  const __m256i words = __m256i(values);
+  const __m128i halves = _mm_packs_epi32(_mm256_castsi256_si128(words), _mm256_extracti128_si256(words, 1));
+  const __m128i bytes = _mm_packus_epi16(halves, halves);
+  std::memcpy(target, &bytes, kLanes);
+#else
+  UNROLLED for (int lane = 0; lane < kLanes; lane++) target[lane] = values[lane];
+#endif
 }
 
 namespace shuffling {

@@ -1,9 +1,9 @@
-"""Calling ``blocks.cpp``."""
+"""Calling ``blocks.cpp`` and ``depthwise.cpp``, which take the same arguments."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -17,15 +17,19 @@ from wavelet.devices.convolutional.library import (
     without_gaps,
 )
 from wavelet.devices.convolutional.normalization import Unnormalized
-from wavelet.devices.convolutional.windows import WINDOW_FIELDS, SquareWindow
+from wavelet.devices.convolutional.windows import WIDEST_VECTOR, WINDOW_FIELDS, SquareWindow
 
 _CONVOLVE, _DIFFERENTIATE = range(2)
+_DEPTHWISE_SIZES = 3, 5, 7
+_TRIAL_CHANNELS = 19
+"""They fill the widest vector, and leave a remainder."""
 
 
-class NativeBlocks(ImageLibrary):
-    """Convolves without groups, and with a padding of at most half the window's size."""
+class NativeConvolution(ImageLibrary):
+    """Computes a convolution and its gradients."""
 
-    name = "blocks"
+    trial_filters: ClassVar[tuple[int, int]]
+    """How many the trial has, and the channels of each."""
     structure = call_structure(
         ("input", "weight", "bias", "output", "of_input", "of_weight", "statistics"),
         (*WINDOW_FIELDS, "out_channels"),
@@ -52,8 +56,7 @@ class NativeBlocks(ImageLibrary):
     ) -> tuple[Tensor | None, Tensor | None]:
         """Return those that it ``needs`` of the images and of the weight, given that of the output.
 
-        With an ``origin``, the images are the input of a BatchNorm before the convolution. Only 1 × 1 filters at
-        stride 1 may have one.
+        With an ``origin``, the images are the input of a BatchNorm before the convolution.
         """
         needs_images, needs_weight = needs
         of_input = empty_images(*images.shape) if needs_images else None
@@ -66,9 +69,33 @@ class NativeBlocks(ImageLibrary):
         return of_input, of_weight
 
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:
-        images, weight = trial_values(2, 19, 7, 9).requires_grad_(), trial_values(43, 19, 3, 3).requires_grad_()
-        bias, window = trial_values(43), SquareWindow(3, 2, 1)
-        output = torch.conv2d(images, weight, bias, window.stride, window.padding)
+        images = trial_values(2, _TRIAL_CHANNELS, 7, 9).requires_grad_()
+        weight = trial_values(*self.trial_filters, 3, 3).requires_grad_()
+        bias, window = trial_values(len(weight)), SquareWindow(3, 2, 1)
+        groups = _TRIAL_CHANNELS // weight.size(1)
+        output = torch.conv2d(images, weight, bias, window.stride, window.padding, groups=groups)
         wanted = output, *torch.autograd.grad(output, (images, weight), output)
         gradients = self.gradients(output, images, weight, window, (True, True))
         return zip((self.convolve(images, weight, bias, window), *gradients), wanted, strict=True)
+
+
+class NativeBlocks(NativeConvolution):
+    """Convolves without groups, and with a padding of at most half the window's size.
+
+    Only 1 × 1 filters at stride 1 may have an ``origin``.
+    """
+
+    name = "blocks"
+    trial_filters = 43, _TRIAL_CHANNELS
+
+
+class NativeDepthwise(NativeConvolution):
+    """Convolves with one filter for each channel."""
+
+    name = "depthwise"
+    trial_filters = _TRIAL_CHANNELS, 1
+
+    @staticmethod
+    def takes(channels: int, window: SquareWindow) -> bool:
+        """Whether the kernel can compute such a call."""
+        return channels >= WIDEST_VECTOR and window.size in _DEPTHWISE_SIZES and window.is_native
