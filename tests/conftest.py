@@ -85,9 +85,9 @@ def large_models():
 @pytest.fixture
 def fresh_self_tests():
     """For a test that breaks an interface of torch: the self-tests run again in it, and after it."""
-    self_tests._passes.cache_clear()
+    self_tests._failure.cache_clear()
     yield
-    self_tests._passes.cache_clear()
+    self_tests._failure.cache_clear()
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ def main() -> None:
         import rich  # noqa: F401
         import typer  # noqa: F401
     except ModuleNotFoundError as error:
-        print(f"wavelet: the command line needs {error.name}: pip install 'wavelet-train[cli]'", file=sys.stderr)
+        print(f'wavelet: the command line needs {error.name}: pip install "wavelet-train[cli]"', file=sys.stderr)
         sys.exit(2)
     from wavelet.tools.cli.app import run
 

@@ -14,11 +14,15 @@ from pathlib import Path
 
 from wavelet.checkpoints.ranks import reason
 
-if sys.platform != "win32":
+if sys.platform == "win32":
+    import msvcrt
+else:
     import fcntl
 
 _NAME = re.compile(r"step-(\d{8,})")
 _ASIDE = re.compile(r"\.step-(\d{8,})\.until-(\d{8,})")
+_LOCKED_BYTE = 2**20
+"""On Windows nobody else can read what is locked, so this lies far behind the name of the lock's owner."""
 
 
 class Folder:
@@ -214,17 +218,28 @@ def _sync(path: Path) -> None:
             os.close(descriptor)
 
 
+def _lock_file(descriptor: int) -> None:
+    """Raises `BlockingIOError` if another process has locked it, and another `OSError` if there are no locks."""
+    if sys.platform == "win32":
+        os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
+        try:
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        except PermissionError as error:
+            raise BlockingIOError from error
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
 class Lock:
     """A file lock that lasts as long as this object. The system releases it if the process is killed, on NFS too.
 
-    Windows and some network file systems have no such locks: nobody is kept out there.
+    Some network file systems have no such locks: nobody is kept out there.
     """
 
     def __init__(self, path: Path) -> None:
         self.file = path.open("a+")
         try:
-            if sys.platform != "win32":
-                fcntl.flock(self.file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_file(self.file.fileno())
         except BlockingIOError:
             with self.file:
                 self.file.seek(0)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import sys
 import zlib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -93,6 +95,11 @@ def flush_to_disk(stream: Any) -> None:
     """Return when what was written is on the disk."""
     stream.flush()
     os.fsync(stream.fileno())
+    if sys.platform == "darwin":  # where that leaves the data in the drive's own cache
+        import fcntl
+
+        with suppress(OSError):  # which not every file system can flush
+            fcntl.fcntl(stream.fileno(), fcntl.F_FULLFSYNC)
 
 
 def _checksum(pickled: bytes) -> bytes:

@@ -12,5 +12,5 @@ def needing(integration: str, requirement: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        message = f"{integration} needs a package that is not installed ({error}): pip install '{requirement}'"
+        message = f'{integration} needs a package that is not installed ({error}): pip install "{requirement}"'
         raise ModuleNotFoundError(message, name=error.name) from error

@@ -310,4 +310,4 @@ def _require(package: str) -> Any:
     try:
         return import_module(package)
     except ImportError as error:
-        raise ImportError(f"This job needs {package} ({error}): pip install 'wavelet-train[pretrained]'") from error
+        raise ImportError(f'This job needs {package} ({error}): pip install "wavelet-train[pretrained]"') from error

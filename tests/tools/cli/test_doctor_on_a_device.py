@@ -7,12 +7,16 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
+import pytest
+
 import wavelet
 from tests.emulated_cuda.api import PROPERTIES
 from tests.emulated_cuda.worker import on_cuda
 from wavelet.tools.cli.app import run
+from wavelet.tools.cli.doctor import _kernel_times
 
 JOB = """
+import pytest
 import torch, wavelet
 from tests.support.on_gpu import batch_of, loss, model_of
 
@@ -89,3 +93,19 @@ def test_speed_compares_on_the_cpu_and_measures_the_hosts_time(tmp_path, capsys)
 def test_a_missing_gpu_and_a_job_without_a_device_are_refused(refused):
     assert "needs GPU number 7" in refused("doctor", "--device", "cuda:7")
     assert "add --device" in refused("doctor", "--job", "char-gpt")
+
+
+@pytest.mark.parametrize("loses", [False, True])
+def test_each_kernel_is_timed_and_one_that_loses_has_its_switch_named(monkeypatch, capsys, loses):
+    def take_turns(steps, rounds, _):
+        for step in steps.values():
+            step()
+        return {"ours": [2.0 if loses else 0.5] * rounds, "torchs": [1.0] * rounds}
+
+    monkeypatch.setattr("wavelet.tools.bench.kernel_times.take_turns", take_turns)
+    monkeypatch.setattr("wavelet.devices.products.native.is_faster_than_torch", lambda: True)
+    times, printed = _kernel_times(), capsys.readouterr().out
+    assert {each.option for each in times} == {"fast_attention", "fast_products", "fast_convolutions"}
+    assert {each.speed.median for each in times} == {0.5 if loses else 2.0}
+    assert len(times) == 7
+    assert printed.count("=False.") == (len(times) if loses else 0)

@@ -87,7 +87,7 @@ def test_without_rich_the_command_line_names_the_extra():
     code = "import sys; sys.modules['rich'] = None; from wavelet.__main__ import main; main()"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert done.returncode == 2
-    assert done.stderr == "wavelet: the command line needs rich: pip install 'wavelet-train[cli]'\n"
+    assert done.stderr == 'wavelet: the command line needs rich: pip install "wavelet-train[cli]"\n'
 
 
 def test_import_needs_torch_and_numpy_alone():

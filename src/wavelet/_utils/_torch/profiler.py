@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import ctypes
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
+
+_LOG_LEVELS = {
+    "linux": ("libc10.so", "FLAGS_caffe2_log_level"),
+    "darwin": ("libc10.dylib", "FLAGS_caffe2_log_level"),
+    "win32": ("c10.dll", "?FLAGS_caffe2_log_level@@3HA"),
+}
+"""The library and the variable that say which messages torch's C++ code prints."""
 
 
 def profiler_range(name: str) -> AbstractContextManager[Any]:
@@ -38,9 +46,10 @@ def event_tree(profiler: Any) -> Any:
 def quiet_profiler() -> Iterator[None]:
     """Keep what the profiler says about itself, and about memory from before, off the user's terminal."""
     os.environ.setdefault("KINETO_LOG_LEVEL", "9")  # read when the first profiler starts
+    library, variable = _LOG_LEVELS.get(sys.platform, _LOG_LEVELS["linux"])
     try:
-        level = ctypes.c_int.in_dll(ctypes.CDLL(f"{torch.__path__[0]}/lib/libc10.so"), "FLAGS_caffe2_log_level")
-    except (OSError, ValueError):  # another system, or built with another logger
+        level = ctypes.c_int.in_dll(ctypes.CDLL(f"{torch.__path__[0]}/lib/{library}"), variable)
+    except (OSError, ValueError):  # torch was built with another logger
         yield
         return
     before, level.value = level.value, max(level.value, 2)

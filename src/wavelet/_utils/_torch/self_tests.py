@@ -44,19 +44,26 @@ class Interface(NamedTuple):
 
 def obstacle(interfaces: tuple[Interface, ...]) -> str:
     """Say which of a feature's interfaces does not work in this version of torch; empty if all do."""
-    for interface in interfaces:
-        if not _passes(interface):
-            return f"torch {torch.__version__} does not let Wavelet {interface.purpose}"
-    return ""
+    failed = next(filter(_failure, interfaces), None)
+    return "" if failed is None else f"torch {torch.__version__} does not let Wavelet {failed.purpose}"
+
+
+def failure_of(interfaces: tuple[Interface, ...]) -> str:
+    """Say what went wrong in the test of that interface."""
+    return next(filter(None, map(_failure, interfaces)), "")
 
 
 @cache
-def _passes(interface: Interface) -> bool:
-    outcomes: list[bool] = []
+def _failure(interface: Interface) -> str:
+    failure = "its test has found another behaviour than Wavelet expects"
 
     def run() -> None:
-        with suppress(Exception):
-            outcomes.append(interface.works())
+        nonlocal failure
+        try:
+            if interface.works():
+                failure = ""
+        except Exception as error:
+            failure = f"its test raised {type(error).__name__}: {error}"
 
     # A new thread has none of the caller's modes, hooks, autocast or default device, and shows nothing to them.
     thread = threading.Thread(target=run)
@@ -64,7 +71,7 @@ def _passes(interface: Interface) -> bool:
         warnings.simplefilter("ignore")  # the user's filters may turn them into errors
         thread.start()
         thread.join()
-    return any(outcomes)
+    return failure
 
 
 class _Listener(TorchFunctionMode):
@@ -187,7 +194,7 @@ def _sees_collectives() -> bool:
     if not torch.distributed.is_available():
         return True
     calls: list[None] = []
-    group = torch.distributed.ProcessGroup(torch.distributed.HashStore(), 0, 1)  # type: ignore[attr-defined]
+    group = torch.distributed.ProcessGroup(0, 1)  # type: ignore[call-arg]
     with noticing_collectives(lambda: calls.append(None)), suppress(Exception):
         torch.distributed.all_reduce(_three().detach(), group=group)
     return bool(calls)

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from wavelet._utils.text.terminal import with_ascii_symbols
+
 if TYPE_CHECKING:
     from rich.console import Console
 
@@ -82,16 +84,16 @@ def show(table: Table, console: Console | None = None) -> None:
 
 
 def as_text(table: Table, width: int = 80) -> str:
-    """`table` as plain text. Without rich, which only the command line requires, long cells are not wrapped."""
+    """`table` as text for any encoding. Without rich, which only the commands need, long cells are not wrapped."""
     try:
         from rich.console import Console as RichConsole
     except ImportError:
-        return _aligned(table)
+        return with_ascii_symbols(_aligned(table))
 
     console = RichConsole(file=io.StringIO(), width=width, highlight=False)
     show(table, console)
     text: str = console.file.getvalue()  # type: ignore[attr-defined]
-    return "\n".join(line.rstrip() for line in text.splitlines()) + "\n"
+    return with_ascii_symbols("".join(f"{line.rstrip()}\n" for line in text.splitlines()))
 
 
 def _aligned(table: Table) -> str:

@@ -26,7 +26,7 @@ def read_columnar(path: Path) -> tuple[list[Record], dict[str, list[str]]]:
         import pyarrow
         from pyarrow import ipc, parquet
     except ImportError as error:
-        raise ValueError(f"{kind} needs pyarrow ({error}): pip install 'wavelet-train[pretrained]'") from error
+        raise ValueError(f'{kind} needs pyarrow ({error}): pip install "wavelet-train[pretrained]"') from error
     if path.stat().st_size > decoding.MAX_FILE_BYTES:
         raise decoding.too_large()
     try:

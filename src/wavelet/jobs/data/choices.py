@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Sequence
 from string import ascii_uppercase
 from typing import Any, NamedTuple
 
+from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data.values import Record, as_number, is_blank, spelling, string_at
 
 
@@ -110,5 +110,5 @@ def _only_fitting(
     misfit = min(readings, key=lambda indexes: indexes.count(None)).index(None)
     raise ValueError(
         f"{places[misfit]} has the answer {answers[misfit]!r}, which names none of its choices. Correct it, or give "
-        f"`--drop-rows {shlex.quote(f'{column}={answers[misfit]}')}`"
+        f"`--drop-rows {quoted(f'{column}={answers[misfit]}')}`"
     )

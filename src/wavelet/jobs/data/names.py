@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
 import unicodedata
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
+
+from wavelet._utils.text.terminal import quoted
 
 TEXT_COLUMNS = ("text", "sentence", "content", "question", "review")
 LABEL_COLUMNS = ("label", "labels", "category", "class", "intent", "sentiment")
@@ -91,7 +92,7 @@ class Columns(NamedTuple):
     def flags(self) -> str:
         """Return the command-line options that choose these columns."""
         chosen = {role: as_written(name) for role, name in self._asdict().items() if name}
-        return " ".join(f"{self.option(role)} {shlex.quote(name)}" for role, name in chosen.items())
+        return " ".join(f"{self.option(role)} {quoted(name)}" for role, name in chosen.items())
 
     def templates(self) -> str:
         """Return the options that choose these columns or fields by templates."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from wavelet._utils.text.terminal import quoted
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.names import as_written, column_name
 from wavelet.jobs.data.templates import values_at
@@ -28,7 +28,7 @@ def parse_condition(condition: str) -> tuple[str, str]:
 
 def dropping(path: str, value: str) -> str:
     """Return the option that leaves out the rows with this value."""
-    return f"--drop-rows {shlex.quote(f'{path}={value}')}"
+    return f"--drop-rows {quoted(f'{path}={value}')}"
 
 
 class RowSelection:

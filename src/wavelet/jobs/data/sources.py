@@ -6,11 +6,11 @@ import glob
 import json
 import os
 import re
-import shlex
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+from wavelet._utils.text.terminal import quoted
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.names import HELD_OUT
 from wavelet.jobs.data.values import printable
@@ -142,4 +142,4 @@ def _selecting(files: Sequence[Path], option: str) -> str:
 
 
 def _flags(option: str, paths: Sequence[Path | str]) -> str:
-    return " ".join(f"{option} {shlex.quote(str(path))}" for path in paths)
+    return " ".join(f"{option} {quoted(str(path))}" for path in paths)

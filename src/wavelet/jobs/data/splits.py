@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
+from wavelet._utils.text.terminal import quoted
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.kinds import are_short
 from wavelet.jobs.data.names import HELD_OUT, PLACEHOLDER, TRAINING, as_written, normalize
@@ -29,7 +29,7 @@ def check_splits(rows: RowSelection, columns: Sequence[str], source: str) -> Non
     sample = [values for _, values in spread(rows.records)]
     for column in columns:
         for path in dict.fromkeys(path for values in sample for path in _paths(column, values.get(column))):
-            _check_field(rows, path, f"--ignore-column {shlex.quote(as_written(column))}", source)
+            _check_field(rows, path, f"--ignore-column {quoted(as_written(column))}", source)
 
 
 def are_splits(name: str, values: Iterable[Any]) -> bool:

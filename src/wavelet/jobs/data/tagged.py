@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from wavelet._utils.text.terminal import command_line
 from wavelet.jobs.data import forms
 from wavelet.jobs.data.values import Record, as_number, spread
 
@@ -69,9 +70,10 @@ def has_labels(lines: Sequence[str], pattern: re.Pattern[str]) -> ValueError:
     """The error for lines that `pattern` divides, with the options that read them."""
     text, label = str(pattern.groupindex["text"]), str(pattern.groupindex["label"])
     place, cells = next(record for record in labelled_lines(lines, pattern) if record[1])
+    options = command_line(["--text", f"{{{text}}}", "--label", f"{{{label}}}"])
     return ValueError(
         f"its lines seem to have labels, such as {cells[label]!r} in {place}. "
-        f"To predict them, give `--text '{{{text}}}' --label '{{{label}}}'`. {OR_WHOLE_LINES}"
+        f"To predict them, give `{options}`. {OR_WHOLE_LINES}"
     )
 
 

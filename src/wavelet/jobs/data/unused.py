@@ -6,11 +6,11 @@ ignored on purpose, and only those that are known to matter stop it.
 
 from __future__ import annotations
 
-import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data import forms, kinds, names
 from wavelet.jobs.data.chats import other_fields
 from wavelet.jobs.data.choices import has_choices
@@ -254,4 +254,4 @@ def _ignoring(doubtful: Sequence[str], *, but: str | None = None) -> str:
 
 
 def _quoted(name: str) -> str:
-    return shlex.quote(as_written(name))
+    return quoted(as_written(name))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data import names
 from wavelet.jobs.data.names import PLACEHOLDER, TRAINING, as_written, column_names, normalize
 from wavelet.jobs.data.offers import show_and_offer
@@ -52,7 +52,7 @@ def check_not_wrapped(record: Record, task: str | None, *, has_named_text: bool)
         return
     finding = f"it is one object, with lists of rows in {_listed(lists)}"
     path = _only(list(lists), ("train", "training"))
-    option = f"--rows-in {shlex.quote(path or PLACEHOLDER)}"
+    option = f"--rows-in {quoted(path or PLACEHOLDER)}"
     if path is None:
         raise ValueError(f"{finding}. Give `{option}` with the list to train on")
     rows = _rows_at([record], path)

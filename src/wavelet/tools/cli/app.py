@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import sys
 import traceback
 import warnings
@@ -14,6 +13,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from wavelet._utils.text.terminal import tolerate_any_character
 from wavelet._utils.text.warnings import WaveletWarning
 from wavelet._version import __version__
 from wavelet.jobs import JobFileError
@@ -85,11 +85,12 @@ def run(arguments: Sequence[str] | None = None) -> int:
         143 after SIGTERM or 129 after SIGHUP under ``--save`` or ``--output``.
     """
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="replace")  # a terminal without a character must not lose the result
+        tolerate_any_character(stream)
     try:
         with meet(), _own_warnings_as_sentences():
-            code = recorded(app)(args=arguments, prog_name="wavelet", standalone_mode=False) or 0
+            # On Windows, Click would expand a pattern that the user has put in quotes.
+            settings = {"prog_name": "wavelet", "standalone_mode": False, "windows_expand_args": False}
+            code = recorded(app)(args=arguments, **settings) or 0
     except UsageError as error:
         return _complain(2, _with_hint(error.format_message(), arguments), is_common=True)  # type: ignore[attr-defined]
     except CommandError as refusal:

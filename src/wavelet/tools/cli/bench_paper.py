@@ -71,7 +71,7 @@ def bench_paper(
             _show_failure(task, failure)
             continue
         if "missing" in result:
-            tell(f"{title} is left out: {result['missing']}. Install it with: pip install 'wavelet-train[paper]'")
+            tell(f'{title} is left out: {result["missing"]}. Install it with: pip install "wavelet-train[paper]"')
             continue
         finished.append(result)
         save()
@@ -81,7 +81,7 @@ def bench_paper(
     if failed:
         raise RunFailed("no result for " + ", ".join(f"{task['model']} ({task['experiment']})" for task in failed))
     if not finished:
-        raise CommandError("no model could be built: pip install 'wavelet-train[paper]'")
+        raise CommandError('no model could be built: pip install "wavelet-train[paper]"')
 
 
 def means_of(results: Sequence[Mapping[str, Any]]) -> dict[str, float]:

@@ -16,6 +16,8 @@ import torch.distributed as dist
 
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.processor import lacks_16_bit_units
+from wavelet._utils.native import recipe
+from wavelet._utils.native.compilers import BuildFailed, find_compiler, how_to_get_compiler, kernel_compilers
 from wavelet.devices.allocator import (
     INSTALL_TCMALLOC,
     VARIABLE,
@@ -28,13 +30,6 @@ from wavelet.devices.allocator import (
 )
 from wavelet.devices.attention.native import NativeAttention
 from wavelet.devices.building import obstacle_to_kernels
-from wavelet.devices.compilers import (
-    BuildFailed,
-    find_compiler,
-    how_to_get_compiler,
-    packaged_compilers,
-    system_compilers,
-)
 from wavelet.devices.convolutional.native import ImageKernels
 from wavelet.devices.products.native import NativeProduct, is_faster_than_torch
 from wavelet.tools.report.machine import available_cores, versions
@@ -67,6 +62,7 @@ def diagnose() -> Iterator[Diagnosis]:
     yield _denormals()
     yield _allocator()
     yield _compiler()
+    yield _kernels()
     yield _attention()
     yield _products()
     yield _convolutions()
@@ -98,7 +94,8 @@ def _interfaces() -> Iterator[Diagnosis]:
         feature = "skipping" if interfaces is self_tests.FAST_PATH else name
         if reason := self_tests.obstacle(interfaces):
             remedy = "Update Wavelet, or install a version of torch that its manual lists as tested."
-            yield Diagnosis(name, "missing", f"This stays off, because {reason}.", feature, remedy)
+            sentence = f"This stays off, because {reason}: {self_tests.failure_of(interfaces)}."
+            yield Diagnosis(name, "missing", sentence, feature, remedy)
         else:
             yield Diagnosis(name, "good", meaning, feature)
 
@@ -154,6 +151,16 @@ def _compiler() -> Diagnosis:
     return Diagnosis("compiler", "advice", sentence, "torch.compile on the CPU", remedy)
 
 
+def _kernels() -> Diagnosis:
+    variant = recipe.variant_for(torch.backends.cpu.get_cpu_capability())
+    instructions = "the basic vector instructions" if variant == recipe.BASELINE else variant
+    if (recipe.PACKAGED / variant).exists():
+        return Diagnosis("kernels", "good", f"They came with the package, for {instructions}.")
+    if cause := recipe.why_not_packaged():
+        return Diagnosis("kernels", "advice", f"They are built at their first use, because {cause}.")
+    return Diagnosis("kernels", "good", f"They are built at their first use, for {instructions}.")
+
+
 def _attention() -> Diagnosis:
     diagnosis = functools.partial(Diagnosis, "attention", feature="the compiled attention")
     try:
@@ -189,7 +196,7 @@ def _convolutions() -> Diagnosis:
 def _remedy_for(error: BuildFailed) -> str:
     if obstacle_to_kernels():  # no compiler would help
         return ""
-    if any(compiler.is_installed for compiler in (*system_compilers(), *packaged_compilers())):
+    if any(compiler.is_installed for compiler in kernel_compilers()):
         return f"Find out why a kernel cannot be used: {error}."
     advice = how_to_get_compiler()
     return f"{advice[0].upper()}{advice[1:]}."
@@ -224,7 +231,7 @@ def _pretrained() -> Diagnosis:
     diagnosis = functools.partial(Diagnosis, "transformers", feature="fine-tuning from the command line")
     if missing := [package for package in ("transformers", "peft") if not find_spec(package)]:
         sentence = f"Hugging Face models need {' and '.join(missing)}."
-        return diagnosis("missing", sentence, remedy="Run pip install 'wavelet-train[pretrained]'.")
+        return diagnosis("missing", sentence, remedy='Run pip install "wavelet-train[pretrained]".')
     return diagnosis("good", "Hugging Face models can be fine-tuned, also with LoRA.")
 
 

@@ -32,10 +32,13 @@ from wavelet.tools.report.phase_log import PhaseLog
 if TYPE_CHECKING:
     from wavelet.tools.bench.device_check import WayResult
     from wavelet.tools.bench.host_time import HostTime
+    from wavelet.tools.bench.kernel_times import KernelTime
 
 _WIDTH = 80
 _MARKS = {"good": "✓", "advice": "!", "missing": "✗"}
 _NUM_BATCHES, _NUM_ROUNDS, _SAMPLES_ON_GPU = 4, 5, 512
+_NUM_KERNEL_ROUNDS = 15
+"""Each takes milliseconds."""
 
 
 def doctor(
@@ -43,7 +46,7 @@ def doctor(
         str | None, typer.Option(help="Compare gradients, speed and memory with the plain loop on cpu or cuda.")
     ] = None,
     speed: Annotated[
-        bool, typer.Option("--speed", help="Compare on all cores, or on --device, and measure the host's time too.")
+        bool, typer.Option("--speed", help="Compare on all cores, or on --device. Also time each kernel and the host.")
     ] = False,
     job: Annotated[str | None, typer.Option(help="What to compare on.", show_default="pretrained MiniLM")] = None,
     batch_size: BatchSize = None,
@@ -56,7 +59,7 @@ def doctor(
     if speed:
         device = device or "cpu"
         if missing := [name for name in ("transformers", "peft") if find_spec(name) is None]:
-            raise CommandError(f"--speed needs {missing[0]}: pip install 'wavelet-train[pretrained]'")
+            raise CommandError(f'--speed needs {missing[0]}: pip install "wavelet-train[pretrained]"')
     if device is None and (job or batch_size):
         raise CommandError(
             "--job and --batch-size are for the comparison on a device: add --device cuda or --device cpu"
@@ -73,6 +76,8 @@ def doctor(
         _show_conclusion(**findings["conclusion"])
     else:
         findings["comparison"] = [asdict(each) for each in _compare(device, job, batch_size)]
+    if speed and device == "cpu":
+        findings["kernels"] = [asdict(each) for each in _kernel_times()]
     if speed:
         findings["host_time"] = [asdict(each) for each in _host_times()]
     if target:
@@ -115,6 +120,27 @@ def _compare(device: str, name: str | None, batch_size: int | None) -> list[WayR
         )
         print(f"| {' | '.join(cells)} |")
     return outcomes
+
+
+def _kernel_times() -> list[KernelTime]:
+    """Print Markdown too, and the switch for each kernel that loses."""
+    from wavelet.tools.bench.kernel_times import time_kernels
+
+    print("Timing the kernels.", file=sys.stderr)
+    times = time_kernels(_NUM_KERNEL_ROUNDS)
+    if not times:
+        print("\nNo compiled kernel runs here. To see why, run wavelet doctor.")
+        return times
+    print("\n| Kernel | Torch, ms | Wavelet, ms | Speed (range) |\n|---|--:|--:|--:|")
+    for each in times:
+        speed = "{:.2f} ({:.2f}–{:.2f})".format(*each.speed)
+        print(f"| {each.kernel} | {each.torchs_milliseconds.median:.1f} | {each.milliseconds.median:.1f} | {speed} |")
+    losers = [each for each in times if each.loses]
+    for each in losers:
+        print(f"\nThe {each.kernel} is slower than torch's here. If your model has many, try {each.option}=False.")
+    if not losers:
+        print("\nNo kernel is clearly slower than torch's here.")
+    return times
 
 
 def _host_times() -> list[HostTime]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from wavelet._utils.text.tables import significant
+from wavelet._utils.text.terminal import command_line
 from wavelet.engine.asynchronous.recompute import blocks_of
 from wavelet.engine.measure import first_samples, profile
 from wavelet.jobs import Job
@@ -89,7 +89,7 @@ def _frontier(job: Job, found: Profile, batch: Any, plan: Plan) -> list[Point]:
 def _about(job: Job, seed: int) -> dict[str, str]:
     on, of = machine(), versions()
     return {
-        "command": shlex.join(["wavelet", *sys.argv[1:]]),
+        "command": command_line(["wavelet", *sys.argv[1:]]),
         "job": f"{job.name}, batches of {job.samples_per_batch}, seed {seed}",
         "machine": f"{on['cpu']}, {on['cores']} cores, {num_threads()} intra-op threads",
         "versions": f"wavelet {of['wavelet']}, torch {of['torch']}, Python {of['python']}",

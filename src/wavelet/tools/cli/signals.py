@@ -7,10 +7,11 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from types import FrameType
 from typing import Any
 
+from wavelet.tools.cli.console import noticing_closed_console
 from wavelet.tools.cli.ranks import default_store, is_first, num_ranks
 
 POLL_SECONDS = 0.5
@@ -19,7 +20,8 @@ PATIENCE = 20.0
 ECHO_SECONDS = 0.2
 """A second SIGINT this soon is the same Ctrl-C, which a wrapper such as ``timeout`` or ``uv run`` has passed on."""
 
-_HANGUP: int | None = getattr(signal, "SIGHUP", None)  # Windows has none
+_HANGUP: int = getattr(signal, "SIGHUP", None) or signal.SIGBREAK  # type: ignore[attr-defined]
+"""A closed terminal. Windows has the same number for that and for Ctrl-Break."""
 _ACKNOWLEDGEMENT = b"\nwavelet: saving before it stops; press Ctrl-C again to stop at once\n"
 
 
@@ -61,20 +63,23 @@ class StopSignal:
         self._begun = 0
         self._is_said = False
         self._left = threading.Event()
+        self._console = ExitStack()
 
     def watch(self) -> None:
         """Install the handlers."""
         if threading.current_thread() is threading.main_thread():
             self._before[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._ask)
-            for number in filter(None, (signal.SIGINT, _HANGUP)):
+            for number in (signal.SIGINT, _HANGUP):
                 if signal.getsignal(number) != signal.SIG_IGN:  # as it is in a shell's background job, or under nohup
                     self._before[number] = signal.signal(number, self._ask)
+            self._console.enter_context(noticing_closed_console(self._ask_without_console))
         if num_ranks() > 1:
             threading.Thread(target=self._say, name="stop", daemon=True).start()
 
     def leave(self) -> None:
         """Restore the previous handlers. Leaving twice is allowed."""
         self._left.set()
+        self._console.close()
         while self._before:
             number, handler = self._before.popitem()
             if handler is not None:  # Python cannot restore one that it has not installed
@@ -150,15 +155,11 @@ class StopSignal:
         if number == signal.SIGINT:
             self._count_interrupt()
         elif number == _HANGUP:
-            self._leave_closed_terminal()
+            _discard_output([descriptor for descriptor in self._terminals if not os.isatty(descriptor)])
 
-    def _leave_closed_terminal(self) -> None:
-        """Discard further output to it, since any print in the rest of the batch would raise."""
-        for descriptor in self._terminals:
-            if not os.isatty(descriptor):
-                discarding = os.open(os.devnull, os.O_WRONLY)
-                os.dup2(discarding, descriptor)
-                os.close(discarding)
+    def _ask_without_console(self) -> None:
+        _discard_output(self._terminals)
+        self._ask(_HANGUP, None)
 
     def _count_interrupt(self) -> None:
         """Acknowledge the first Ctrl-C, and let the second one through."""
@@ -181,6 +182,14 @@ class StopSignal:
                     self._is_said = True
                 store.set(f"begun by {os.environ['RANK']}", str(self._begun))
                 return
+
+
+def _discard_output(closed_terminals: list[int]) -> None:
+    """Any print to one of these descriptors in the rest of the batch would raise."""
+    for descriptor in closed_terminals:
+        discarding = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(discarding, descriptor)
+        os.close(discarding)
 
 
 def _pass_over(number: int, frame: FrameType | None) -> None:

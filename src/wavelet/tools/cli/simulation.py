@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import shlex
 import sys
+import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -15,6 +15,7 @@ from wavelet import exchange
 from wavelet._utils.text.files import read_text
 from wavelet._utils.text.quantities import bits_per_second
 from wavelet._utils.text.tables import show
+from wavelet._utils.text.terminal import command_line
 from wavelet.exchange.parsing import complete_choice_of
 from wavelet.planning.simulation.cluster import MOST_RANKS, Cluster
 from wavelet.planning.simulation.cluster_file import ClusterFile
@@ -89,7 +90,7 @@ def run_simulation(
     title, sentences = _title(model.name, cluster), [*verdict(outcomes), _legend(model)]
     if page:
         about = {
-            "command": shlex.join(["wavelet", *sys.argv[1:]]),
+            "command": command_line(["wavelet", *sys.argv[1:]]),
             "cluster": str(path),
             "versions": f"wavelet {versions()['wavelet']}",
         }
@@ -205,16 +206,17 @@ def strategy_of(text: str) -> SimulatedStrategy:
         ValueError: there is none, it exchanges no weights, or it cannot be simulated.
     """
     import torch.distributed as dist
-    from torch.distributed import HashStore  # type: ignore[attr-defined]
 
-    dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)  # without which there is none
-    try:
-        chosen = complete_choice_of(text)()
-        if not isinstance(chosen, exchange.Strategy):
-            raise ValueError(f"{text} exchanges gradients, as DDP and Wavelet do in this table")
-        return of_exchange(chosen, text)
-    finally:
-        dist.destroy_process_group()
+    with tempfile.TemporaryDirectory() as folder:  # torch has no store in memory on Windows
+        store = dist.FileStore(str(Path(folder, "store")), 1)  # type: ignore[attr-defined]
+        dist.init_process_group("gloo", store=store, rank=0, world_size=1)  # without which there is no strategy
+        try:
+            chosen = complete_choice_of(text)()
+            if not isinstance(chosen, exchange.Strategy):
+                raise ValueError(f"{text} exchanges gradients, as DDP and Wavelet do in this table")
+            return of_exchange(chosen, text)
+        finally:
+            dist.destroy_process_group()
 
 
 def _about(described: ClusterFile, model: SimulatedModel) -> dict[str, Any]:

@@ -9,6 +9,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 
 def available_cores() -> int:
     """The cores that this process may run on."""
@@ -42,7 +44,7 @@ def machine() -> dict[str, Any]:
     return {
         "cpu": _first_value("/proc/cpuinfo", "model name") or platform.processor() or platform.machine(),
         "cores": available_cores(),
-        "memory_bytes": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") if hasattr(os, "sysconf") else None,
+        "memory_bytes": psutil.virtual_memory().total,
         "system": platform.platform(),
     }
 
@@ -72,8 +74,6 @@ def peak_resident_bytes() -> int:
     if high_water is not None:
         return int(high_water.split()[0]) * 1024
     if sys.platform == "win32":
-        import psutil
-
         return int(psutil.Process().memory_info().peak_wset)
     import resource
 

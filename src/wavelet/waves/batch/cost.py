@@ -23,6 +23,7 @@ import numpy
 import torch
 from numpy.typing import NDArray
 
+from wavelet._utils._torch import processor
 from wavelet.devices import tensors_in
 from wavelet.waves.batch.operator_counts import OperatorCounts
 from wavelet.waves.memory.profile import shapes_in
@@ -44,6 +45,8 @@ PER_BYTE = 800
 MAX_MICROBATCHES = 16
 """More would save little further memory or padding, while each adds its overhead."""
 
+_THREADS_LIKE_MATRIX_UNIT = 8
+"""Apple's multiplies as fast as 16 of those cores with any number of threads, but speeds up no other operator."""
 _MIN_BATCH = 4000
 """The least work of a forward, in `MIN_WORK`. Switching from all threads to two waves costs about 10 ms a batch."""
 _REWRITING = (PER_REWRITTEN - PER_OPERATOR) / MIN_WORK
@@ -168,7 +171,10 @@ def work_of(counts: OperatorCounts) -> int:
 
 def wave_threads(*, is_on_gpu: bool) -> int:
     """Return the threads of one of two waves, which all sizes here are multiplied by. They do not concern a GPU."""
-    return 1 if is_on_gpu else max(1, torch.get_num_threads() // 2)
+    if is_on_gpu:
+        return 1
+    fewest = _THREADS_LIKE_MATRIX_UNIT if processor.has_matrix_unit() else 2
+    return max(fewest, torch.get_num_threads()) // 2
 
 
 def is_large(work: float, threads: int) -> bool:

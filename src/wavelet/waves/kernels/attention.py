@@ -43,6 +43,8 @@ _MIN_PORTABLE_WORK = 3
 _MAX_SHARE_IF_SLOWER = 0.35
 """The share of the scores up to which leaving out the others pays, where torch's kernel is about twice as fast for each
 score. It is that beside plain torch, and may be on a processor with products in 16 bits."""
+_MAX_SHARE_BESIDE_MATRIX_UNIT = 0.15
+"""The same where torch multiplies on Apple's matrix unit, which is up to five times as fast as four cores."""
 _MAX_SHARE_WITH_MASK = 0.6
 """The same where the kernel must read a mask or a bias, which takes it up to 1.6 times torch's time for each score."""
 _LARGE_HEAD, _MANY_KEY_NUMBERS = 128, 2**19
@@ -267,6 +269,8 @@ def _is_faster(call: Arguments, ranges: Ranges, mean_size: float | None = None) 
     if call.dropout_p or has_learned_bias:  # torch has no kernel for these, and keeps all scores
         return True
     share = (mean_size or ranges.mean_size()) / call.key.size(2)
+    if processor.has_matrix_unit():
+        return share <= _MAX_SHARE_BESIDE_MATRIX_UNIT
     may_have_fast_halves = call.dtype != torch.float32 and torch.backends.cpu.get_cpu_capability() != "AVX2"
     if native_attention() is None or may_have_fast_halves or _suits_blocks_of_mkl(call):
         return share <= _MAX_SHARE_IF_SLOWER

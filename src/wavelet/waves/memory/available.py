@@ -16,29 +16,23 @@ _CGROUP_FILES = {
 
 
 def resident_bytes() -> int:
-    """Return the resident memory of this process, or 0 where the system does not tell."""
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return 0
+    """Return the resident memory of this process."""
+    import psutil
+
+    return int(psutil.Process().memory_info().rss)
 
 
 def available_bytes(device: torch.device, root: Path = Path("/")) -> int:
-    """Return the free memory of a GPU, or this rank's share of what the RAM and all enclosing cgroups have left.
+    """Return the free memory of a GPU, or this rank's share of what the RAM and all enclosing cgroups have left."""
+    import psutil
 
-    Raises:
-        ValueError: the system does not tell.
-    """
     if device.type == "cuda":
         return (
             torch.cuda.mem_get_info(device)[0]
             + torch.cuda.memory_reserved(device)
             - torch.cuda.memory_allocated(device)
         )
-    try:
-        free = [1024 * _table(root / "proc/meminfo")["MemAvailable:"]]
-    except (OSError, KeyError):
-        raise ValueError("budget='auto' needs Linux or a CUDA device: give the bytes, such as budget='4GiB'.") from None
+    free = [int(psutil.virtual_memory().available)]
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
             _, controller, path = line.split(":", 2)

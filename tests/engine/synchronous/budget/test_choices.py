@@ -5,6 +5,7 @@ import gc
 import logging
 import random
 import re
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -237,10 +238,10 @@ def test_a_failed_allocation_loses_nothing(where, microbatch):
 
 
 @pytest.mark.parametrize(("limit", "wanted"), [("max", 8_192_000), ("5000000", 2_500_000)])
-def test_available_memory_respects_an_enclosing_cgroup(tmp_path, limit, wanted):
+def test_available_memory_respects_an_enclosing_cgroup(monkeypatch, tmp_path, limit, wanted):
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=8_192_000))
     group = "sys/fs/cgroup/job/memory."
     files = {
-        "proc/meminfo": "MemAvailable: 8000 kB",
         "proc/self/cgroup": "0::/job/task",
         f"{group}max": limit,
         f"{group}current": "3000000",

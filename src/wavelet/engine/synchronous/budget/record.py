@@ -43,11 +43,11 @@ class PlanRecord:
         self.plan = given_plan
 
     def measure_baseline(self, resting: Resting) -> None:
-        """Before the first batch, measure the resident memory beside the model's tensors; 0 where it is not known."""
+        """Before the first batch, measure the resident memory beside the model's tensors, on a CPU."""
         if self._baseline is not None:
             return
         self._baseline = 0
-        if self._model.device.type != "cpu" or not resident_bytes():
+        if self._model.device.type != "cpu":
             return
         for parameter in self._model.parameters:  # weights in a mapped file are resident only once they have been read
             for part in parts_of(parameter):

@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import psutil
+
 from wavelet.devices.allocator import VARIABLE, environment, standard_allocator
 from wavelet.tools.bench.launch import Event, RunFailed, Workers
 from wavelet.tools.bench.paired.row import matmul_rate, run_row
@@ -119,7 +121,7 @@ def _measure_group(
 
 
 def _available_bytes() -> float:
-    """Memory that a new process can use, within a container's limit; 0 where the system does not say."""
+    """Memory that a new process can use, within a container's limit."""
 
     def number(path: str, key: str, default: float) -> float:
         with contextlib.suppress(OSError):
@@ -128,4 +130,4 @@ def _available_bytes() -> float:
         return default
 
     container = number("/sys/fs/cgroup/memory.max", "", math.inf) - number("/sys/fs/cgroup/memory.stat", "anon", 0)
-    return min(container, 1024 * number("/proc/meminfo", "MemAvailable:", 0))
+    return min(container, int(psutil.virtual_memory().available))
