@@ -76,6 +76,26 @@ sanitizers: .venv/ready  ## the C++ kernels' tests under AddressSanitizer and UB
 sanitizers-sample: .venv/ready  ## those that CI runs: each kernel on many shapes, with this processor's instructions
 	$(SANITIZED_PYTEST) -p tests.devices.sanitized --tier=both $(KERNEL_TESTS)
 
+PLATFORMS ?= linux-x86_64 linux-arm64 windows-x86_64 macos-arm64
+
+.PHONY: wheels
+wheels: | $(BIN)/pip  ## a wheel with the compiled kernels for each platform, in dist/
+	rm -rf build  # from which setuptools would take files that no longer exist
+	for name in $(PLATFORMS); do $(BIN)/pip wheel --quiet --no-deps --wheel-dir dist -C platform=$$name . || exit; done
+
+PLATFORM_TESTS ?= @tests/platforms/selection.txt
+MINUTES ?= 45
+
+.PHONY: test-windows test-arm test-installations
+test-windows: .venv/ready  ## a part of the tests with the wheel for Windows, under Wine
+test-arm: .venv/ready  ## the same for Arm Linux, under QEMU
+test-windows test-arm: test-%:
+	bash tests/platforms/$*.sh .venv/$*
+	timeout --foreground $(MINUTES)m .venv/$*/bin/python -m pytest $(PLATFORM_TESTS) </dev/null
+
+test-installations: .venv/ready  ## a wheel, a source distribution and a git URL, with and without a compiler
+	$(BIN)/python -m tests.platforms.installations
+
 TORCH_VERSIONS ?= 2.8.0 2.16.0
 VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/_utils
 

@@ -118,5 +118,5 @@ def test_a_missing_framework_names_what_to_install(name, missing, requirement, m
     monkeypatch.setitem(sys.modules, missing, None)
     with pytest.raises(ModuleNotFoundError) as error:
         importlib.import_module(f"wavelet.integrations.{name}")
-    assert str(error.value).endswith(f"pip install '{requirement}'")
+    assert str(error.value).endswith(f'pip install "{requirement}"')
     assert error.value.name == missing

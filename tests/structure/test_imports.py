@@ -42,6 +42,7 @@ ACROSS_PACKAGES = {
     "compat",
     "docs",
     "mutants",
+    "platforms",
     "programs",
     "programs/images",
     "structure",

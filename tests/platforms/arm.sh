@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Makes FOLDER/bin/python, which runs CPython and torch for Arm Linux under QEMU, with Wavelet's wheel and without a
+# compiler. It needs Debian 12 on x86-64.
+source tests/platforms/common.sh
+root=$environment/root
+torch=torch==2.10.0  # the later ones in the package index come with gigabytes of CUDA
+
+require qemu-aarch64-static qemu-user-static
+if [ ! -e "$root/usr/bin/python3.11" ]; then
+  # With its state in this folder, apt downloads the packages for Arm and changes nothing in the system.
+  state=$environment/apt
+  mkdir -p "$state/lists/partial" "$state/archives/partial"
+  touch "$state/status"
+  for_arm=(-qq -o APT::Architecture=arm64 -o APT::Architectures=arm64)
+  for_arm+=(-o "Dir::State=$state" -o "Dir::State::status=$state/status" -o "Dir::Cache=$state")
+  apt-get "${for_arm[@]}" update
+  apt-get "${for_arm[@]}" install --download-only --no-install-recommends python3.11 libstdc++6
+  for package in "$state"/archives/*.deb; do dpkg-deb --extract "$package" "$root"; done
+fi
+
+install_libraries aarch64-manylinux_2_28 "$root/usr/lib/python3/dist-packages" "$torch"
+install_wavelet linux-arm64 "$root/usr/lib/python3/dist-packages"
+
+cat >"$environment/bin/python" <<'END'
+#!/bin/bash
+PATH=/usr/bin:/bin  # a child process of the emulated Python has none
+environment=$(realpath "$(dirname "$0")/..")
+export G_SLICE=always-malloc  # or QEMU 7.2 can hang in a fork
+export PYTEST_ADDOPTS="--deselect tests/platforms/test_command.py::test_a_pretrained_model"  # far too slow here
+# With -0 this file is sys.executable, so that child processes are emulated too. The empty path hides the compilers.
+exec qemu-aarch64-static -cpu neoverse-n1 -L "$environment/root" -0 "$environment/bin/python" \
+  -E "PYTHONHOME=$environment/root/usr" -E PATH=/nowhere "$environment/root/usr/bin/python3.11" "$@"
+END
+chmod +x "$environment/bin/python"
