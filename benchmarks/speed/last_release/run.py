@@ -161,7 +161,7 @@ def share_harness(earlier: Path) -> None:
         path = match[0]
         while not path.startswith(shared) and not has_module(earlier, path):
             moved = max((new for new in old_paths if f"{path}.".startswith(f"{new}.")), key=len, default=None)
-            if moved is None:
+            if moved is None or has_module(earlier, moved):  # the module is newer than any move
                 add_new_module(path, earlier)
                 break
             path = old_paths[moved] + path.removeprefix(moved)
