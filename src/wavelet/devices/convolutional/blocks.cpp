@@ -32,7 +32,7 @@ struct Prefetcher {
   const float *next, *end;
 
   const float* take(int64_t num_lines) {
-    return std::exchange(next, next + std::min(num_lines * kCacheLine, end - next));
+    return std::exchange(next, next + std::min<int64_t>(num_lines * kCacheLine, end - next));
   }
 };
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from wavelet.devices.convolutional.library import (
     ImageLibrary,
@@ -88,5 +89,13 @@ class NativeWindows(ImageLibrary):
         self._run(operation, **tensors, **window.fields(shape))
 
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:
-        images, window = trial_values(2, 19, 7, 9), SquareWindow(3, 2, 1)
-        yield self.pool(images, window)[0], torch.max_pool2d(images, *window)
+        images, window = trial_values(2, 19, 7, 9).requires_grad_(), SquareWindow(3, 2, 1)
+        pooled, winners = self.pool(images, window)
+        wanted = torch.max_pool2d(images, *window)
+        yield pooled, wanted
+        yield self.pool_gradient(pooled, winners, images.shape, window), torch.autograd.grad(wanted, images, pooled)[0]
+
+        unfolded = self.unfold(images, window)
+        wanted = F.unfold(images, window.size, padding=window.padding, stride=window.stride).view(unfolded.shape)
+        yield unfolded, wanted
+        yield self.fold(unfolded, images.shape, window), torch.autograd.grad(wanted, images, unfolded)[0]
