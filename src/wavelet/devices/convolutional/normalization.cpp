@@ -127,8 +127,8 @@ void for_each_row(const Call& call, const float* output, const Work& work) {
 // No channel depends on another, even where the output is the input.
 template <typename Work>
 __attribute__((flatten)) inline void for_each_channel(int64_t channels, const Work& work) {
-#if defined(__clang__)
-#pragma clang loop vectorize(assume_safety) interleave(disable)
+#if defined(__clang__)  // which would otherwise take half as many lanes for the sake of the sums in doubles
+#pragma clang loop vectorize(assume_safety) vectorize_width(kLanes) interleave(disable)
 #else
 #pragma GCC ivdep
 #endif
@@ -239,9 +239,9 @@ template <typename Compute>
 void map_to_output(const Call& call, const Compute& compute) {
   for_each_row(call, call.output, [&](auto rows) {
     for_each_channel(rows.channels, [&call, rows, compute](int64_t channel) {  // copies stay in registers
-      float results[rows.count];  // with no store between them, the rows' instructions can alternate
-      UNROLLED for (int row = 0; row < rows.count; row++) results[row] = compute(rows, row, channel);
-      UNROLLED for (int row = 0; row < rows.count; row++) call.output[rows.at(row, channel)] = results[row];
+      UNROLLED for (int row = 0; row < rows.count; row++) {
+        call.output[rows.at(row, channel)] = compute(rows, row, channel);
+      }
     });
   });
 }

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from wavelet.devices.allocator import MemoryReuse
 from wavelet.devices.attention.function import RangedAttention, Settings
 from wavelet.devices.attention.native import native_attention
 from wavelet.devices.attention.problem import Dropout, Ranges
@@ -62,7 +63,12 @@ def time_kernels(rounds: int) -> list[KernelTime]:
     pairs = [*_attention(), *_product()]
     if kernels := image_kernels():
         pairs += *_convolutions(kernels), _normalization(kernels), _pooling(kernels)
-    return [_time(pair, rounds) for pair in pairs]
+    reuse = MemoryReuse()  # as in an engine, where no result takes new pages from the system
+    reuse.start()
+    try:
+        return [_time(pair, rounds) for pair in pairs]
+    finally:
+        reuse.stop()
 
 
 def _time(pair: _Pair, rounds: int) -> KernelTime:
