@@ -73,8 +73,8 @@ SECTIONS = {
         "--without-compiling --json benchmarks/speed/images/small.json"
     ),
     "images-light": (
-        "benchmarks/speed/images/run.py --cases mobilenet-v3 efficientnet yolo --without-compiling --rounds 8 "
-        "--json benchmarks/speed/images/light.json"
+        "benchmarks/speed/images/run.py --cases mobilenet-v3 efficientnet yolo mobilenet --without-compiling "
+        "--rounds 8 --json benchmarks/speed/images/light.json"
     ),
     "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
