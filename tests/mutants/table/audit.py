@@ -125,8 +125,8 @@ MUTANTS = [
     Mutant(
         "audit-budget",
         "engine/synchronous/audit/comparison.py",
-        "if choice.room is not None and fewest < rows.size:",
-        "if False:",
+        "if choice.room is not None:\n            try:",
+        "if False:\n            try:",
         f"{LIMITS}::test_under_a_budget_it_takes_the_samples_that_fit",
     ),
     Mutant(

@@ -81,6 +81,8 @@ EXEMPTIONS = [
     Exemption(SHARDED, "Split.whole(self._context.batch, self._unsplit)", REPORTS),
     Exemption("engine/synchronous/budget/plain_loop.py", "Split.whole(context.batch, FITS)", BOUNDS_MEMORY),
     Exemption(PLANNER, "raise Refused(*(FITS", REPORTS),
+    Exemption("engine/synchronous/audit/comparison.py", "_require_room_for_kernels(self._baseline", BOUNDS_MEMORY),
+    Exemption("engine/synchronous/audit/comparison.py", "_require_room_for_kernels(baseline, choice)", BOUNDS_MEMORY),
     Exemption("engine/synchronous/budget/gating.py", "raise Refused(Code.NEW_PATH", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(Code.MORE_MEMORY", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(*TWO_DO_NOT_FIT)", BOUNDS_MEMORY),

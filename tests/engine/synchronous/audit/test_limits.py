@@ -240,13 +240,12 @@ def test_dropout_adds_nothing_to_what_the_plain_loop_spills():
 
 @pytest.mark.parametrize("num_fitting", [1, 0], ids=["one sample", "none"])
 def test_an_audit_without_room_for_two_microbatches_has_the_split_checked_again(num_fitting):
-    """The loss begins to mix samples in a batch that is audited anyway, for its width."""
+    """The loss begins to mix samples in a batch that is audited for its width, and it calls nothing new."""
 
     def loss(model, batch):
         features = model(batch).mean(1)
-        if batch.size(1) > 4:
-            features = features / features.detach().abs().max()
-        return features.square().mean()
+        largest = features.detach().abs().max()
+        return (features / (largest if batch.size(1) > 4 else torch.ones(()))).square().mean()
 
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 8))

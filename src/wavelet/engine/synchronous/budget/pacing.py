@@ -19,7 +19,7 @@ from wavelet.engine.synchronous.budget.gating import GatedBatch, Gating
 from wavelet.engine.synchronous.budget.inside import WholeBatchPlan
 from wavelet.engine.synchronous.budget.recompute import recomputable
 from wavelet.engine.synchronous.budget.record import PlanRecord
-from wavelet.engine.synchronous.budget.room import Memory, Room
+from wavelet.engine.synchronous.budget.room import BatchMemory, Room
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.features.interface import RecomputedBlocks
@@ -67,7 +67,9 @@ class Pacing:
         self._waves = waves
         self._has_given_plan = record.plan is not None
 
-    def choice(self, fit: Fit, verdict: Verdict | None, profile: Profile, memory: Memory, retry: Retry) -> BatchChoice:
+    def choice(
+        self, fit: Fit, verdict: Verdict | None, profile: Profile, memory: BatchMemory, retry: Retry
+    ) -> BatchChoice:
         """Choose the schedule of microbatches that fit, and the gates at which their forwards wait."""
         bounds = fit.fitting.bounds(fit.split, fit.recomputed)
         # With two waves each pair of microbatches has its own gates, so that small ones need not wait as the largest.
@@ -117,7 +119,7 @@ class Pacing:
             split = split.with_note(_ONE_WAVE.text)
         return split, schedules.serial(len(split.microbatches), torch.get_num_threads())
 
-    def _interlock(self, profile: Profile, schedule: Schedule, memory: Memory, *, is_timed: bool) -> Interlock:
+    def _interlock(self, profile: Profile, schedule: Schedule, memory: BatchMemory, *, is_timed: bool) -> Interlock:
         """Return the gates that the largest microbatch needs, and note the plan."""
         allowed = self._room.allowed(profile, memory)
         chain = chain_of(profile, self._waves)

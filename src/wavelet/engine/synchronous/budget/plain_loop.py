@@ -18,7 +18,7 @@ from wavelet.engine.synchronous.budget.fitting import Fitting
 from wavelet.engine.synchronous.budget.gating import GatedBatch, Gating
 from wavelet.engine.synchronous.budget.meter import Meter
 from wavelet.engine.synchronous.budget.record import PlanRecord
-from wavelet.engine.synchronous.budget.room import Memory
+from wavelet.engine.synchronous.budget.room import BatchMemory
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.context import BatchContext
@@ -109,7 +109,7 @@ class AmpleBatches:
         self._waves = waves
 
     def choose(
-        self, context: BatchContext, retry: Retry, plain: PlainBatch, memory: Memory, limit: CheckLimit
+        self, context: BatchContext, retry: Retry, plain: PlainBatch, memory: BatchMemory, limit: CheckLimit
     ) -> BatchChoice:
         """Plan a batch whose checks stay within ``limit``. Its forwards wait nowhere, but must take a measured path."""
         choice = self.chooser.choose(context, retry, limit)

@@ -11,7 +11,7 @@ from wavelet.devices.batches import parts_of
 from wavelet.engine.synchronous.budget.describing import profile_of
 from wavelet.engine.synchronous.budget.fitting import Fitting
 from wavelet.engine.synchronous.budget.resting import Resting
-from wavelet.engine.synchronous.budget.room import Memory, Room
+from wavelet.engine.synchronous.budget.room import BatchMemory, Room
 from wavelet.engine.synchronous.model import Model
 from wavelet.waves.memory.available import resident_bytes
 from wavelet.waves.memory.costs import one_wave_bytes, predict
@@ -54,7 +54,7 @@ class PlanRecord:
                 _read_pages(part)
         self._baseline = max(0, resident_bytes() - resting.parameters - resting.buffers) + _ALLOWANCE
 
-    def profile_of(self, split: Split, fitting: Fitting, recomputed: int, memory: Memory) -> Profile:
+    def profile_of(self, split: Split, fitting: Fitting, recomputed: int, memory: BatchMemory) -> Profile:
         """Return the profile of the largest of these microbatches."""
         return profile_of(
             split,
@@ -68,7 +68,7 @@ class PlanRecord:
         )
 
     def note(
-        self, profile: Profile, interlock: Interlock, memory: Memory, most_held: int, count: int, *, is_timed: bool
+        self, profile: Profile, interlock: Interlock, memory: BatchMemory, most_held: int, count: int, *, is_timed: bool
     ) -> None:
         """Keep what a batch of ``count`` microbatches may hold."""
         self._room.note_batch(most_held, count)

@@ -26,7 +26,7 @@ _SAVED_BUDGET_EXCESS = 1.1
 """How much more than an automatic budget the saved one may be. Free memory varies a little between runs."""
 
 
-class Memory(NamedTuple):
+class BatchMemory(NamedTuple):
     """The bytes that one batch has to plan with.
 
     Args:
@@ -59,7 +59,7 @@ class Room:
         self.last_bytes = 0
         self.min_count = 1
 
-    def for_batch(self, context: BatchContext, resting: Resting) -> Memory:
+    def for_batch(self, context: BatchContext, resting: Resting) -> BatchMemory:
         """Return the bytes that it has to plan with."""
         # The batch is held twice: as it was given, and as microbatches.
         on_device = (tensor for tensor in tensors_in(context.batch) if tensor.device == self._model.device)
@@ -71,9 +71,9 @@ class Room:
             allowed = self._budget.bytes - resting.total - batch_bytes - SMALL_BYTES
         else:
             allowed = math.inf
-        return Memory(resting, batch_bytes, allowed, room=self.capped(allowed))
+        return BatchMemory(resting, batch_bytes, allowed, room=self.capped(allowed))
 
-    def allowed(self, profile: Profile, memory: Memory) -> float:
+    def allowed(self, profile: Profile, memory: BatchMemory) -> float:
         """Return the bytes for activations. Those of a ratio are known only once the microbatches are."""
         if self._budget is None:
             return memory.allowed

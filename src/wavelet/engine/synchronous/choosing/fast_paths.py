@@ -11,7 +11,7 @@ from typing import NamedTuple
 from wavelet._utils._torch import self_tests
 from wavelet.devices import Cpu, Device
 from wavelet.engine.common.options import Options
-from wavelet.engine.synchronous.choosing.parts import IDLE, OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts
+from wavelet.engine.synchronous.choosing.parts import OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts, why_idle
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.loss import half_dtype, is_autocast, precision_of_checks
 from wavelet.engine.synchronous.model import Model
@@ -187,8 +187,10 @@ class FastPaths:
         verdict = self.verdicts[context.kind]
         alone = parts_without_skipping()
         refusals = dict.fromkeys(OF_SKIPPING, unskipped)
-        if refusal := self._against_kernels_alone(context, verdict):
+        if refusal := self._against_kernels_alone(context):
             refusals |= dict.fromkeys(alone, refusal)
+        elif verdict.expects_idle(context.elements, context.number):
+            refusals |= {part: Refusal(Code.NOT_FASTER, why_idle(part)) for part in alone}
         elif unskipped.code is Code.TOO_SMALL:
             gaining = self.parts.gains_in_small_forward(self._work_of(context))
             if gaining:  # the dropout goes by the size of each call, and costs only the interception
@@ -329,7 +331,7 @@ class FastPaths:
             half=half_dtype(self._model, self._options),
         )
 
-    def _against_kernels_alone(self, context: BatchContext, verdict: SkipVerdict) -> Refusal | None:
+    def _against_kernels_alone(self, context: BatchContext) -> Refusal | None:
         """Return why a forward that skips nothing is not intercepted at all, if it is not."""
         if not self._is_cpu:
             return ONLY_ON_CPU
@@ -337,9 +339,7 @@ class FastPaths:
             return TOO_SMALL
         if not allows_function_mode(self._model.all_modules()):  # and no check would show the difference
             return _TORCHS_ENCODER
-        if refusal := self._against_fast_path(context):
-            return refusal
-        return IDLE if verdict.expects_idle(context.elements, context.number) else None
+        return self._against_fast_path(context)
 
     def _work_of(self, context: BatchContext) -> float:
         """Return that of a batch's forward, which is infinite unless a check has counted it."""

@@ -17,25 +17,26 @@ from torch import nn
 
 from wavelet._utils.text.warnings import OptionWarning, warn
 from wavelet.engine.synchronous.choosing.choice import MAX_KINDS, BatchChoice
-from wavelet.engine.synchronous.choosing.parts import IDLE, OF_SKIPPING, ONLY_ON_CPU, TOO_SMALL, Parts, option_of
+from wavelet.engine.synchronous.choosing.parts import (
+    NOTHING_TO_DO,
+    OF_SKIPPING,
+    ONLY_ON_CPU,
+    TOO_SMALL,
+    Parts,
+    option_of,
+    why_idle,
+)
 from wavelet.engine.synchronous.choosing.remedies import remedy_for
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.waves.kernels.channels_last import MIN_CHANNELS
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, TOKENS
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import NOT_FASTER
 from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.schedules import Optimization, Schedule
 
 _CONVOLUTIONS = nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
-_NOTHING_TO_DO = {
-    PREFIXES: "the samples have too few first tokens in common",
-    CHUNKS: "the loss has no cross-entropy over a large head",
-    PACKED_ATTENTION: "no attention has had padded tokens in a form that it can keep packed",
-    DROPOUT: "no dropout with a rate above zero has had a large input",
-}
-"""For the parts that are no kernels, and that are listed for any model with tokens. The others are if they run."""
 _PASSING = Code.TOO_LITTLE_TO_SKIP, Code.NOT_AUDITED, Code.LOSS_CHANGED, Code.LAZY_PARAMETERS
 """The next batch may not have such a cause, so an option that was asked for is not warned about."""
 
@@ -134,14 +135,14 @@ class Listing:
             suitable = {**self._parts.refusals(has_16_bits=context.model.has_16_bit_weights), **suitable}
         has_tokens = context.model.has_tokens or choice.skips or choice.split.is_trimmed
 
-        def cause(part: Feature, nothing_to_do: str) -> Refusal | None:
+        def cause(part: Feature) -> Refusal | None:
             if part in used:
                 return None
             if refusal := suitable.get(part) or retry.refusals.get(part):
-                return Refusal(Code.NOT_FASTER, nothing_to_do) if refusal.text == IDLE.text else refusal
+                return refusal
             if part in allowed:
                 runs_elsewhere = not self._parts.is_cpu and part not in OF_SKIPPING
-                return ONLY_ON_CPU if runs_elsewhere else Refusal(Code.TOO_LITTLE_TO_SKIP, nothing_to_do)
+                return ONLY_ON_CPU if runs_elsewhere else Refusal(Code.TOO_LITTLE_TO_SKIP, why_idle(part))
             if context.model.is_sharded and choice.room is not None:
                 return _SHARDED_IN_BUDGET
             whole = choice.split.refusal or _FORCED
@@ -149,11 +150,11 @@ class Listing:
 
         for part in (*OF_SKIPPING, DROPOUT):
             suits = has_tokens if part is not DROPOUT else has_tokens or bool(context.model.tree.of_kind(nn.Dropout))
-            if part in used or (suits and part in suitable and (part is TOKENS or part in _NOTHING_TO_DO)):
-                yield part, cause(part, _NOTHING_TO_DO.get(part, ""))
+            if part in used or (suits and part in suitable and (part is TOKENS or part in NOTHING_TO_DO)):
+                yield part, cause(part)
         for kernel in KERNELS:
             if kernel.feature in suitable:
-                yield kernel.feature, cause(kernel.feature, kernel.nothing_to_do)
+                yield kernel.feature, cause(kernel.feature)
             elif kernel.changes_layout and context.model.tree.of_kind(_CONVOLUTIONS):
                 yield kernel.feature, _NO_WIDE_LAYERS
 

@@ -20,8 +20,14 @@ OF_SKIPPING = TOKENS, SELECTION, CHUNKS, PREFIXES, FUSED_HEADS, QUANTIZED, PACKE
 """The parts that run only in a batch that skips."""
 
 ONLY_ON_CPU = Refusal(Code.SLOWER_ON_GPU, "it runs only on a CPU")
-IDLE = Refusal(Code.TOO_SMALL, "a recent batch of this size had no call that would gain from it")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the forward is too small to pay for its host time")
+NOTHING_TO_DO = {
+    PREFIXES: "the samples have too few first tokens in common",
+    CHUNKS: "the loss has no cross-entropy over a large head",
+    PACKED_ATTENTION: "no attention has had padded tokens in a form that it can keep packed",
+    DROPOUT: "no dropout with a rate above zero has had a large input",
+}
+"""For the parts that are no kernels, and that are listed for any model with tokens. The others are if they run."""
 
 _OPTIONS = {TOKENS: "skip", CHUNKS: "chunk_loss", DROPOUT: "fast_dropout", PACKED_ATTENTION: FastAttention.option}
 _READING_VALUES = PREFIXES, FUSED_HEADS, PACKED_ATTENTION
@@ -36,6 +42,11 @@ _OF_TOKENS = Refusal(Code.NOT_FASTER, "the convolutions read padded features, wh
 def option_of(part: Feature) -> str | None:
     """Return the engine's argument that switches a part, if it has one."""
     return next((kernel.option for kernel in KERNELS if kernel.feature is part), _OPTIONS.get(part))
+
+
+def why_idle(part: Feature) -> str:
+    """Say why a part that was allowed has found nothing to do."""
+    return next((kernel.nothing_to_do for kernel in KERNELS if kernel.feature is part), NOTHING_TO_DO.get(part, ""))
 
 
 @dataclass
