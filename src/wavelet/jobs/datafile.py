@@ -1,87 +1,31 @@
-"""Reads the examples of data files: texts or pairs with labels, plain texts, or prompts and chats with answers."""
+"""Reads the examples of data files: texts, pairs or images with labels, plain texts, or prompts and chats."""
 
 from __future__ import annotations
 
 import gc
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
+from wavelet.jobs.data import image_folders, image_tables, missing, unused
 from wavelet.jobs.data import labels as label_checks
-from wavelet.jobs.data import missing, unused
-from wavelet.jobs.data.chats import Chat, has_answer, holds_chats
+from wavelet.jobs.data.chats import has_answer, holds_chats
 from wavelet.jobs.data.columns import choose_columns
 from wavelet.jobs.data.conversations import find_companions, read_conversations
+from wavelet.jobs.data.examples import DataRequest, check_form
+from wavelet.jobs.data.examples import Examples as Examples  # noqa: PLC0414  (released under this module)
+from wavelet.jobs.data.image_examples import as_images, read_image_folders
 from wavelet.jobs.data.names import CHAT_COLUMNS, SCORE_COLUMNS, Columns, TemplateName, as_written, normalize
 from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.records import FileContents, read_class_folders, read_files
 from wavelet.jobs.data.rows import RowSelection
-from wavelet.jobs.data.sources import find_files
+from wavelet.jobs.data.sources import find_files, warn_of_unread_images
 from wavelet.jobs.data.splits import check_splits
 from wavelet.jobs.data.tables import Wanted
 from wavelet.jobs.data.templates import Template, UnknownField
 from wavelet.jobs.data.values import Record, columns_of, filled, is_messages, parsed_cell, printable, strings_in
 from wavelet.jobs.data.wrapped import RowsIn, check_not_wrapped
-
-_NO_COLUMNS = Columns()
-
-
-@dataclass(frozen=True)
-class Examples:
-    """What a file holds to train on. It unpacks as ``texts, labels``.
-
-    Args:
-        texts: the texts, the first of each pair, or the message before each chat's first answer.
-        labels: the class of each text, for classification.
-        pairs: the second text of each pair.
-        scores: the number to predict for each text, for regression.
-        chats: conversations, or prompts with their answers. They are trained on in place of `texts`.
-        columns: the columns that were read.
-        companions: the columns or message fields that gave the system prompt, earlier turns, choices or reasoning.
-        ignored: the other columns and message fields.
-        class_names: the names that the files give to the class numbers, in the order of those.
-        left_out: the number of rows that are not among the examples, by the reason in words.
-        files: the files that were read.
-        notes: sentences that say how plain text was divided into examples.
-    """
-
-    texts: list[str]
-    labels: list[str] | None
-    _: KW_ONLY
-    pairs: list[str] | None = None
-    scores: list[float] | None = None
-    chats: list[Chat] | None = None
-    columns: Columns = _NO_COLUMNS
-    companions: Mapping[str, str] = field(default_factory=dict)
-    ignored: tuple[str, ...] = ()
-    class_names: tuple[str, ...] = ()
-    left_out: Mapping[str, int] = field(default_factory=dict)
-    files: tuple[Path, ...] = ()
-    notes: tuple[str, ...] = ()
-
-    def __iter__(self) -> Iterator[list[str] | None]:
-        return iter((self.texts, self.labels))
-
-    @property
-    def classes(self) -> list[str]:
-        """The classes that occur, in the order of their numbers if they have any, and otherwise alphabetically."""
-        found = set(self.labels or ())
-        if self.class_names:
-            return [name for name in self.class_names if name in found]
-        return sorted(found, key=lambda label: (len(label) if label.isdecimal() else 0, label))
-
-    @property
-    def task(self) -> str:
-        """The value of ``--task`` that these examples are for."""
-        return "classification" if self.labels else "regression" if self.scores else "lm"
-
-    @property
-    def form(self) -> str:
-        """The task in words."""
-        if self.task == "lm":
-            return "language modelling with the loss on " + ("the answers" if self.chats else "all tokens")
-        return f"{self.task} of {'text pairs' if self.pairs else 'texts'}"
 
 
 @contextmanager
@@ -94,24 +38,6 @@ def _without_collections() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Request:
-    """The arguments of `read_examples`, with normalized names. `source` is what messages call the data."""
-
-    source: str
-    task: str | None
-    asked: Columns
-    templates: Sequence[Template]
-    system: str | None
-    reasoning: str | None
-    ignored: Sequence[str]
-    conditions: Sequence[str]
-    rows_in: RowsIn | None
-    classes: Collection[str] | None
-    like: Examples | None
-    held_out: Sequence[Path]
 
 
 @_without_collections()
@@ -128,6 +54,7 @@ def read_examples(
     ignore_columns: Sequence[str] = (),
     drop_rows: Sequence[str] = (),
     rows_in: str | None = None,
+    paragraphs: bool = False,
     held_out: Sequence[Path] = (),
     classes: Collection[str] | None = None,
     like: Examples | None = None,
@@ -142,6 +69,7 @@ def read_examples(
         ignore_columns: columns and message fields to treat as if they were not there.
         drop_rows: conditions of the form ``COLUMN=VALUE``. A row that meets one is left out.
         rows_in: the key of the list of rows inside a JSON object, or several keys joined by dots.
+        paragraphs: whether blank lines divide plain text into examples.
         held_out: the validation data, which is not read as part of a folder or a pattern.
         classes: the labels that are allowed; None allows any.
         like: the training examples, whose task and classes these must have.
@@ -156,7 +84,7 @@ def read_examples(
     asked = Columns(*(normalize(name) if name else None for name in named))
     by_template = {role: template.column() for role, template in (templates or {}).items()}
     system = by_template.pop("system", None)
-    request = _Request(
+    request = DataRequest(
         source=", ".join(map(str, sources)),
         task=task,
         asked=asked._replace(**by_template),
@@ -166,14 +94,21 @@ def read_examples(
         ignored=[normalize(name) for name in ignore_columns],
         conditions=drop_rows,
         rows_in=RowsIn(rows_in, is_validation=like is not None) if rows_in else None,
+        paragraphs=paragraphs,
         classes=classes,
         like=like,
         held_out=held_out,
     )
     try:
-        validation_files = find_files(held_out, option="--validation")
+        if all(map(image_folders.is_image_folder, sources)):
+            return read_image_folders(sources, request)
+        tables = [path for path in held_out if not image_folders.is_image_folder(path)]
+        validation_files = find_files(tables, option="--validation")
         files = find_files(sources, option="--validation" if like else "--data", without=validation_files)
-        return _read(files, request, are_listed=files == sources)
+        examples = _read(files, request, are_listed=files == sources)
+        if not examples.are_images:
+            warn_of_unread_images(sources)
+        return examples
     except OSError as error:
         raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
@@ -186,22 +121,26 @@ def read_examples(
     )
 
 
-def _read(files: Sequence[Path], request: _Request, *, are_listed: bool) -> Examples:
+def _read(files: Sequence[Path], request: DataRequest, *, are_listed: bool) -> Examples:
     """The folders of files that `are_listed` one by one mean nothing."""
     named = Columns(*(None if isinstance(name, TemplateName) else name for name in request.asked))
     of_templates = [names for template in request.templates for names in template.needed_columns()]
-    wanted = Wanted(named, of_templates, whole_lines=request.task == "lm", rows_in=request.rows_in)
+    wanted = Wanted(
+        named, of_templates, whole_lines=request.task == "lm", rows_in=request.rows_in, paragraphs=request.paragraphs
+    )
     try:
         by_class = None if are_listed else read_class_folders(files, wanted, request.task)
         contents = by_class or read_files(files, wanted)
         with _offering_rows_in(contents, request):
-            return replace(_examples(contents, request), files=tuple(files), notes=tuple(sorted(contents.notes)))
+            examples = _examples(contents, request)
+        check_form(examples, request.like)
     except ValueError as error:
         raise ValueError(f"{request.source}: {error}.") from error
+    return replace(examples, files=tuple(files), notes=(*sorted(contents.notes), *examples.notes))
 
 
 @contextmanager
-def _offering_rows_in(contents: FileContents, request: _Request) -> Iterator[None]:
+def _offering_rows_in(contents: FileContents, request: DataRequest) -> Iterator[None]:
     """If each file is one object that cannot be read as an example, the true cause may be that it wraps the rows."""
     try:
         yield
@@ -211,7 +150,7 @@ def _offering_rows_in(contents: FileContents, request: _Request) -> Iterator[Non
         raise
 
 
-def _examples(contents: FileContents, request: _Request) -> Examples:
+def _examples(contents: FileContents, request: DataRequest) -> Examples:
     if not contents.records:
         raise ValueError("it has no examples")
     rows = RowSelection(contents.records, request.source)
@@ -223,6 +162,9 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
     in_templates = _fill_templates(rows.records, contents, request) & set(all_columns)
     taken = {*request.ignored, *in_templates} - {*request.asked.names(), request.system}
     present = [*(name for name in all_columns if name not in taken), *(each.name for each in request.templates)]
+    image_column = None if request.asked.text else image_tables.image_column(rows.records, present)
+    if image_column:
+        request = replace(request, asked=request.asked._replace(text=image_column))
     columns = _choose(rows.records, present, request)
     has_chats = not columns.label and holds_chats(filled(rows.records, columns.text or ""))
     _unpack_cells(rows.records, columns, has_chats=has_chats)
@@ -240,10 +182,9 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
         examples = _conversations(rows, present, columns, contents, request)
     else:
         examples = _texts(rows.records, columns, contents, request)
-    if request.like and examples.form != request.like.form:
-        raise ValueError(
-            f"it is for {examples.form}, and the training data for {request.like.form}: give the same columns"
-        )
+    if image_column:
+        paths = image_tables.image_paths(rows.records, image_column, contents.columns_by_file)
+        examples = as_images(examples, paths, request)
 
     used = {*columns.names(), *examples.companions.values(), *in_templates}
     undecided = [name for name in present if name not in used | rows.filtered]
@@ -257,7 +198,7 @@ def _examples(contents: FileContents, request: _Request) -> Examples:
     return replace(examples, columns=columns, ignored=tuple(dict.fromkeys(ignored)), left_out=dict(rows.left_out))
 
 
-def _with_fields_as_templates(request: _Request, columns: Collection[str]) -> _Request:
+def _with_fields_as_templates(request: DataRequest, columns: Collection[str]) -> DataRequest:
     """An option for a column may name the field of an object, as in ``--text-column translation.en``."""
     for role, name in request.asked._asdict().items():
         if name and not isinstance(name, TemplateName) and name not in columns and name.partition(".")[0] in columns:
@@ -267,7 +208,7 @@ def _with_fields_as_templates(request: _Request, columns: Collection[str]) -> _R
     return request
 
 
-def _fill_templates(records: Sequence[Record], contents: FileContents, request: _Request) -> set[str]:
+def _fill_templates(records: Sequence[Record], contents: FileContents, request: DataRequest) -> set[str]:
     """Add a column for each template, and return the names that the columns which they read could have."""
     for template in request.templates:
         try:
@@ -289,7 +230,7 @@ def _unpack_cells(records: Sequence[Record], columns: Columns, *, has_chats: boo
             values[target] = value[0]
 
 
-def _choose(records: Sequence[Record], present: Sequence[str], request: _Request) -> Columns:
+def _choose(records: Sequence[Record], present: Sequence[str], request: DataRequest) -> Columns:
     asked, like = request.asked, request.like
     if request.system and request.system not in present:
         raise ValueError(f"no column is named {request.system}: correct --system")
@@ -316,7 +257,7 @@ def _leave_out_incomplete(rows: RowSelection, columns: Columns, contents: FileCo
 
 
 def _conversations(
-    rows: RowSelection, present: Sequence[str], columns: Columns, contents: FileContents, request: _Request
+    rows: RowSelection, present: Sequence[str], columns: Columns, contents: FileContents, request: DataRequest
 ) -> Examples:
     companions = find_companions(rows.records, present, columns, request.reasoning)
     companions = companions._replace(system=request.system or companions.system)
@@ -349,7 +290,7 @@ def _remove_field(records: Sequence[Record], columns: Sequence[str], name: str) 
     return bool(messages)
 
 
-def _texts(records: Sequence[Record], columns: Columns, contents: FileContents, request: _Request) -> Examples:
+def _texts(records: Sequence[Record], columns: Columns, contents: FileContents, request: DataRequest) -> Examples:
     assert columns.text is not None
     texts = strings_in(records, columns.text)
     if columns.label is None:

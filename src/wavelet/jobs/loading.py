@@ -15,8 +15,10 @@ from types import ModuleType
 from typing import Any, cast
 
 from wavelet._utils.phases import Phase, in_phase
+from wavelet._utils.text.warnings import TrainingWarning, warn
 from wavelet.jobs.catalogue import JOBS, is_named_job, names
 from wavelet.jobs.errors import JobFileError
+from wavelet.jobs.images import image_job
 from wavelet.jobs.job import Job, set_seeds
 from wavelet.jobs.pretrained import text_job
 from wavelet.jobs.settings import FineTuning, TrainingData
@@ -70,9 +72,10 @@ def load(
         if spec in names() or spec.endswith(".py") or ".py:" in spec:
             raise ValueError(f"{spec} has its own data and settings: --data and its options need a Hugging Face model.")
         if fine_tuning.data is None:
-            raise ValueError(f"The model {spec} needs texts to train on: give --data FILE.")
+            raise ValueError(f"The model {spec} needs texts or images to train on: give --data FILE.")
         data = data or fine_tuning.read_data()
-        return _on(device, text_job(spec, data, fine_tuning, seed=seed, batch_size=batch_size))
+        make_job = image_job if data.examples.are_images else text_job
+        return _on(device, make_job(spec, data, fine_tuning, seed=seed, batch_size=batch_size))
     return _on(device, _from_code(spec, seed, batch_size))
 
 
@@ -89,6 +92,12 @@ def _from_code(spec: str, seed: int, batch_size: int | None) -> Job:
         job = function(**arguments)
     if not isinstance(job, Job):
         raise ValueError(f"{what} returned an object of type {type(job).__name__}: let it return a wavelet.Job.")
+    if not any(module.training for module in job.model.modules()):
+        warn(
+            f"the model of {what} is in evaluation mode, as from_pretrained returns it, so it trains without dropout "
+            "and with fixed BatchNorm statistics. Unless you mean that, call model.train() in the job.",
+            TrainingWarning,
+        )
     return replace(job, seed=seed, name=job.name or path.stem)
 
 

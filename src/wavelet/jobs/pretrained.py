@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 import json
 import math
-import random
-import warnings
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -25,20 +21,20 @@ from wavelet.jobs.batches import num_ranks, own_rank
 from wavelet.jobs.data.kinds import are_classes
 from wavelet.jobs.data.values import printable, spread
 from wavelet.jobs.datafile import Examples
+from wavelet.jobs.hub import ModelUnavailable as ModelUnavailable  # noqa: PLC0414  # released under this path too
+from wavelet.jobs.hub import from_pretrained, quiet_transformers, require
 from wavelet.jobs.job import Evaluation, Job, evaluate, set_seeds
+from wavelet.jobs.lora import with_lora as with_lora  # noqa: PLC0414  # likewise
 from wavelet.jobs.settings import FineTuning as FineTuning  # noqa: PLC0414  # released under this path too
-from wavelet.jobs.settings import TrainingData, num_held_out
+from wavelet.jobs.settings import TrainingData, held_out_from
 from wavelet.jobs.summary import part_lines
 from wavelet.jobs.tokens import IGNORED, Sample, collate, describe, tokenize
 
 _MAX_LENGTH = 512
-_LORA_DROPOUT = 0.05
+_RGB = 3
+_WEIGHT_DECAY = 0.01
 CLASSES_FILE = "classes.json"
 """Lists a classifier's classes beside an adapter, which has no configuration of the model."""
-
-
-class ModelUnavailable(ValueError):
-    """The model is neither a folder nor cached, and cannot be downloaded."""
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -46,6 +42,8 @@ class PretrainedJob(Job):
     """A job whose model can be saved in the format of transformers. Image models have no `tokenizer`.
 
     Keyword Args:
+        image_processor: what prepares an image for the model.
+        token_limit: the most tokens that the model takes, which a saved tokenizer gets in place of this run's.
         summary: lines that say what was read, for the user to check before training.
         tokenized: lines that say what the tokenizer has made of it.
         has_answers: whether the loss covers only answers.
@@ -54,11 +52,21 @@ class PretrainedJob(Job):
     """
 
     tokenizer: Any = None
+    image_processor: Any = None
+    token_limit: int | None = None
     summary: Sequence[str] = ()
     tokenized: Sequence[str] = ()
     has_answers: bool = False
     has_pairs: bool = False
     frozen_at_random: Sequence[str] = ()
+
+    @property
+    def classes(self) -> list[str]:
+        """Those of a classifier of texts or images, in the order of their numbers."""
+        model: Any = self.model
+        if self.metric is None or model.config.problem_type != "single_label_classification":
+            return []
+        return [name for _, name in sorted(model.config.id2label.items())]
 
     def evaluate(self) -> Evaluation:
         """Return the validation loss and accuracy. With answers, the loss is the mean over all their tokens."""
@@ -69,22 +77,31 @@ class PretrainedJob(Job):
     def save_pretrained(self, folder: Path) -> None:
         """Write the model and its tokenizer. LoRA adapters are merged, so that loading needs no PEFT."""
         model: Any = self.model
-        with _quiet_transformers():
+        with quiet_transformers():
             if hasattr(model, "merge_and_unload"):
                 model = copy.deepcopy(model).merge_and_unload()
             model.save_pretrained(folder)
-            if self.tokenizer is not None:
-                self.tokenizer.save_pretrained(folder)
+            self._save_processor(folder)
 
     def save_adapter(self, folder: Path) -> None:
         """Write the LoRA adapters, a new head and the tokenizer, without the pretrained weights."""
         model: Any = self.model
-        with _quiet_transformers():
+        with quiet_transformers():
             model.save_pretrained(folder, save_embedding_layers=False)  # to decide that, PEFT would ask the hub
-            self.tokenizer.save_pretrained(folder)
+            self._save_processor(folder)
         if model.config.problem_type:
             classes = [name for _, name in sorted(model.config.id2label.items())]
             (folder / CLASSES_FILE).write_text(json.dumps(classes, indent=1) + "\n", encoding="utf-8")
+
+    def _save_processor(self, folder: Path) -> None:
+        if self.image_processor is not None:
+            self.image_processor.save_pretrained(folder)
+        if self.tokenizer is not None:
+            tokenizer = copy.deepcopy(self.tokenizer)
+            tokenizer.model_max_length = self.token_limit or tokenizer.model_max_length
+            if tokenizer.is_fast:  # it remembers the length of its last call
+                tokenizer.backend_tokenizer.no_truncation()
+            tokenizer.save_pretrained(folder)
 
 
 def text_job(
@@ -106,20 +123,23 @@ def text_job(
     has_head = examples.task != "lm"
     with in_phase(Phase.TOKENIZING):
         config = configuration(source, examples, settings)
-        tokenizer = _tokenizer(source, config, settings.max_length)
+        tokenizer, token_limit = _tokenizer(source, config, settings.max_length)
         samples = tokenize(examples, tokenizer, config.label2id)
         validation = tokenize(data.validation, tokenizer, config.label2id) if data.validation else []
     tokenized = _about_tokens(samples, tokenizer, is_length_chosen=settings.max_length is not None)
     if not data.validation:
-        random.Random(0).shuffle(samples)  # every seed holds out the same examples
-        count = num_held_out(len(samples))
-        validation, samples = samples[:count], samples[count:]
+        validation, samples = held_out_from(samples)
     validation.sort(key=lambda sample: len(sample.tokens))
 
     kind = "AutoModelForSequenceClassification" if has_head else "AutoModelForCausalLM"
     model, new = _load_model(kind, source, seed, config=config, ignore_mismatched_sizes=has_head)
     if settings.lora:
-        model = with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM", dropout=settings.lora_dropout)
+        adapters: Any = {
+            "dropout": settings.lora_dropout,
+            "alpha": settings.lora_alpha,
+            "targets": settings.lora_target,
+        }
+        model = with_lora(model, settings.lora, "SEQ_CLS" if has_head else "CAUSAL_LM", **adapters)
     size = min(batch_size or (32 if has_head else 8), len(samples))
     loader: Any = functools.partial(
         DataLoader, batch_size=size, collate_fn=functools.partial(collate, pad=tokenizer.pad_token_id)
@@ -131,11 +151,12 @@ def text_job(
         classification_loss if has_head else _next_token_loss,
         loader(dataset, sampler=DistributedSampler(dataset, num_ranks(), own_rank(), seed=seed)),
         validation=loader(validation) if validation else None,
-        metric=_accuracy if examples.labels else None,
+        metric=accuracy if examples.labels else None,
         clip_grad_norm=1.0,
         seed=seed,
         name=Path(source).name or source,
         tokenizer=tokenizer,
+        token_limit=token_limit,
         summary=data.summary(),
         tokenized=tokenized,
         has_answers=bool(examples.chats),
@@ -172,7 +193,7 @@ def load_model(kind: str, source: str, seed: int, **options: Any) -> nn.Module:
 def _load_model(kind: str, source: str, seed: int, **options: Any) -> tuple[nn.Module, Collection[str]]:
     """Also return the names of the parameters that `source` has no values for."""
     set_seeds(seed)
-    model, report = _from_pretrained(kind, source, dtype=torch.float32, output_loading_info=True, **options)
+    model, report = from_pretrained(kind, source, dtype=torch.float32, output_loading_info=True, **options)
     for parameter in model.parameters():
         # Weights that stay mapped from their file would count as resident memory only once they are touched.
         parameter.data = parameter.data.clone()
@@ -181,13 +202,15 @@ def _load_model(kind: str, source: str, seed: int, **options: Any) -> tuple[nn.M
 
 def load_tokenizer(source: str, max_length: int | None) -> Any:
     """Load a model's tokenizer, which pads on the right and truncates at `max_length` or the model's limit."""
-    return _tokenizer(source, _from_pretrained("AutoConfig", source), max_length)
+    return _tokenizer(source, from_pretrained("AutoConfig", source), max_length)[0]
 
 
-def adamw(model: nn.Module, settings: FineTuning) -> torch.optim.Optimizer:
+def adamw(model: nn.Module, settings: FineTuning, *, default_rate: float = 5e-5) -> torch.optim.Optimizer:
     """AdamW over the trainable parameters, with the choice of kernel left to torch."""
-    rate = settings.learning_rate or (2e-4 if settings.lora else 5e-5)
-    return torch.optim.AdamW([parameter for parameter in model.parameters() if parameter.requires_grad], lr=rate)
+    rate = settings.learning_rate or (2e-4 if settings.lora else default_rate)
+    decay = _WEIGHT_DECAY if settings.weight_decay is None else settings.weight_decay
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    return torch.optim.AdamW(trained, lr=rate, weight_decay=decay)
 
 
 def classification_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
@@ -199,7 +222,8 @@ def _next_token_loss(model: nn.Module, batch: dict[str, Tensor]) -> Any:
     return model(**batch, use_cache=False).loss
 
 
-def _accuracy(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:
+def accuracy(model: nn.Module, batch: dict[str, Tensor]) -> Tensor:
+    """The share of a batch that a classifier gets right."""
     return torch.eq(model(**batch).logits.argmax(-1), batch["labels"]).float().mean()
 
 
@@ -214,9 +238,15 @@ def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
         ValueError: it cannot be loaded, or does not suit the task or the settings.
         ImportError: transformers is not installed.
     """
-    if settings.lora_dropout is not None and not settings.lora:
-        raise ValueError("--lora-dropout is for LoRA adapters: give their rank too, as in --lora 8.")
-    config = _from_pretrained("AutoConfig", source)
+    for name in ("dropout", "alpha", "target"):
+        if getattr(settings, f"lora_{name}") is not None and not settings.lora:
+            raise ValueError(f"--lora-{name} is for LoRA adapters: give their rank too, as in --lora 8.")
+    if Path(source, "adapter_config.json").is_file() and not Path(source, "config.json").exists():
+        raise ValueError(
+            f"{source} holds only LoRA adapters, from which no run can start. Go on from a model that was saved "
+            "without --adapter-only, or give the first run --save FOLDER and resume it with more --epochs."
+        )
+    config = from_pretrained("AutoConfig", source)
     _check_task(source, config, examples)
     if examples.task == "regression":
         config.id2label, config.label2id, config.problem_type = {0: "score"}, {"score": 0}, "regression"
@@ -231,7 +261,17 @@ def configuration(source: str, examples: Examples, settings: FineTuning) -> Any:
 
 
 def _check_task(source: str, config: Any, examples: Examples) -> None:
-    transformers = _require("transformers")
+    transformers = require("transformers")
+    classifies_images = type(config) in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
+    if examples.are_images:
+        if not classifies_images or getattr(config, "num_channels", _RGB) != _RGB:
+            raise ValueError(f"{source} does not classify images in colour: give a model such as microsoft/resnet-50.")
+        return
+    if classifies_images and type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
+        raise ValueError(
+            f"{source} classifies images, and the data is for {examples.form}: give a folder of images for each "
+            "class, or a table of their file names and labels without --text."
+        )
     if examples.task != "lm":
         if type(config) not in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
             raise ValueError(f"{source} has no head for the {examples.form}: give a model such as BERT.")
@@ -250,9 +290,9 @@ def _num_positions(config: Any) -> float:
     return positions if positions > 0 else math.inf
 
 
-def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
-    """Load the tokenizer, and make it agree with `config` on padding and length."""
-    tokenizer = _from_pretrained("AutoTokenizer", source, padding_side="right")
+def _tokenizer(source: str, config: Any, max_length: int | None) -> tuple[Any, int]:
+    """Load the tokenizer, and make it agree with `config` on padding and length. Also return the model's limit."""
+    tokenizer = from_pretrained("AutoTokenizer", source, padding_side="right")
     if len(tokenizer) <= len(tokenizer.all_special_tokens):
         raise ValueError(f"{source} has no tokenizer: save one there with tokenizer.save_pretrained.")
     if tokenizer.pad_token is None:
@@ -265,49 +305,4 @@ def _tokenizer(source: str, config: Any, max_length: int | None) -> Any:
     if max_length and max_length > limit:
         raise ValueError(f"--max-length {max_length} is more than {source} takes: give at most {limit}.")
     tokenizer.model_max_length = max_length or min(limit, _MAX_LENGTH)
-    return tokenizer
-
-
-def with_lora(model: Any, rank: int, task: str, *, dropout: float | None = None) -> Any:
-    """Add LoRA adapters for one of PEFT's task types."""
-    peft = _require("peft")
-    targets = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, "all-linear")
-    if Path(model.name_or_path).is_dir():  # an adapter that is saved alone must find its model from any folder
-        model.name_or_path = str(Path(model.name_or_path).resolve())
-    dropout = _LORA_DROPOUT if dropout is None else dropout
-    config = peft.LoraConfig(r=rank, task_type=task, target_modules=targets, lora_dropout=dropout)
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects this setting itself for GPT-2
-        return peft.get_peft_model(model, config).train()
-
-
-def _from_pretrained(kind: str, source: str, **options: Any) -> Any:
-    with _quiet_transformers() as transformers:
-        try:
-            return getattr(transformers, kind).from_pretrained(source, trust_remote_code=False, **options)
-        except (OSError, ValueError) as error:
-            cause = str(error).strip().partition("\n")[0]
-            raise ModelUnavailable(f"The model {source} cannot be loaded: {cause}") from error
-
-
-@contextlib.contextmanager
-def _quiet_transformers() -> Iterator[Any]:
-    """Hide the progress bars of transformers, and its report that a new head is untrained."""
-    transformers = _require("transformers")
-    logging = transformers.logging
-    verbosity, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
-    try:
-        yield transformers
-    finally:
-        logging.set_verbosity(verbosity)
-        if bars:
-            logging.enable_progress_bar()
-
-
-def _require(package: str) -> Any:
-    try:
-        return import_module(package)
-    except ImportError as error:
-        raise ImportError(f'This job needs {package} ({error}): pip install "wavelet-train[pretrained]"') from error
+    return tokenizer, int(limit)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from wavelet._utils.phases import Phase, in_phase
 from wavelet.jobs.data.rows import parse_condition
@@ -16,11 +18,20 @@ from wavelet.jobs.datafile import Examples, read_examples
 from wavelet.jobs.summary import summarize
 
 _MAX_HELD_OUT = 1000
+_Sample = TypeVar("_Sample")
 
 
 def num_held_out(num_examples: int) -> int:
     """How many of the examples serve for validation if no other data does."""
     return min(num_examples // 10, _MAX_HELD_OUT)
+
+
+def held_out_from(samples: Sequence[_Sample]) -> tuple[list[_Sample], list[_Sample]]:
+    """Return those for validation, which are the same for every seed, and the others."""
+    shuffled = list(samples)
+    random.Random(0).shuffle(shuffled)
+    count = num_held_out(len(shuffled))
+    return shuffled[:count], shuffled[count:]
 
 
 @dataclass(frozen=True)
@@ -41,7 +52,13 @@ class TrainingData:
         """Return a text that changes with what is trained on, but not with the names of files or columns."""
         examples = self.examples
         digest = hashlib.sha256(ascii((examples.classes, self.validation is None)).encode())
-        for part in (examples.texts, examples.pairs, examples.labels, examples.scores, examples.chats):
+        for part in (
+            examples.checksums or examples.texts,
+            examples.pairs,
+            examples.labels,
+            examples.scores,
+            examples.chats,
+        ):
             for item in part or ():
                 digest.update(json.dumps(item).encode())
         return digest.hexdigest()
@@ -56,7 +73,7 @@ class FineTuning:
         validation: data like `data`; by default a tenth of `data`, at most 1000 examples, is held out.
         task: ``"classification"``, ``"regression"`` or ``"lm"``; by default the columns decide.
         lora: the rank of LoRA adapters; by default all weights train.
-        learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA.
+        learning_rate: of AdamW; by default 5e-5, or 2e-4 with LoRA and for images.
         max_length: tokens at which texts are truncated; by default the model's limit, at most 512.
         pair_column: the second text of a pair, or a text that is appended to the prompt.
         answer_column: the text to generate, which is all that the loss covers.
@@ -72,6 +89,10 @@ class FineTuning:
         answer: a template for the text to generate.
         system: a template for the system prompt, which needs no field.
         rows_in: the key of the list of rows inside a JSON object, or several keys joined by dots.
+        paragraphs: whether blank lines divide plain text into examples.
+        lora_alpha: scales the adapters' result by itself over the rank; by default 8.
+        lora_target: the names of the modules that get adapters, or ``["all-linear"]``; by default PEFT's for the model.
+        weight_decay: of AdamW; by default 0.01.
     """
 
     data: str | None = None
@@ -97,6 +118,10 @@ class FineTuning:
     answer: str | None = None
     system: str | None = None
     rows_in: str | None = None
+    paragraphs: bool | None = None
+    lora_alpha: float | None = None
+    lora_target: Sequence[str] | None = None
+    weight_decay: float | None = None
 
     def __post_init__(self) -> None:
         if self.task not in (None, "classification", "regression", "lm"):
@@ -107,7 +132,11 @@ class FineTuning:
             raise ValueError(f"--learning-rate {self.learning_rate} is not possible: give a finite number above 0.")
         if self.lora_dropout is not None and not 0 <= self.lora_dropout < 1:
             raise ValueError(f"--lora-dropout {self.lora_dropout} is not possible: give at least 0 and less than 1.")
-        for name in ("ignore_column", "drop_rows", "more_data", "more_validation"):
+        if self.lora_alpha is not None and not 0 < self.lora_alpha < math.inf:
+            raise ValueError(f"--lora-alpha {self.lora_alpha} is not possible: give a finite number above 0.")
+        if self.weight_decay is not None and not 0 <= self.weight_decay < math.inf:
+            raise ValueError(f"--weight-decay {self.weight_decay} is not possible: give a finite number from 0.")
+        for name in ("ignore_column", "drop_rows", "more_data", "more_validation", "lora_target"):
             if isinstance(value := getattr(self, name), str):
                 raise ValueError(f"{name} takes a list: give [{value!r}].")
         for condition in self.drop_rows or ():
@@ -127,7 +156,12 @@ class FineTuning:
         """
         if len(classes := examples.classes) == 1:
             raise ValueError(f"Every example has the label {classes[0]!r}: classification needs at least two classes.")
-        return TrainingData(examples, self.read(self.validation, like=examples) if self.validation else None)
+        for name in ("lora", "max_length") if examples.are_images else ():
+            if option := self._given(name):
+                raise ValueError(f"{option} is for texts, and the data are images: leave it out.")
+        return TrainingData(
+            examples, self.read(self.validation, like=examples) if self.validation else examples.held_out
+        )
 
     def read(self, path: str | Path, like: Examples | None = None) -> Examples:
         """Read the training data at `path` and in `more_data`; with `like`, validation data for its task instead."""
@@ -144,6 +178,7 @@ class FineTuning:
             ignore_columns=self.ignore_column or (),
             drop_rows=self.drop_rows or (),
             rows_in=self.rows_in,
+            paragraphs=bool(self.paragraphs),
             held_out=_paths(self.validation, self.more_validation) if self.validation and not like else (),
             like=like,
         )

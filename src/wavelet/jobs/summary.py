@@ -38,7 +38,7 @@ def _first_example(examples: Examples) -> Iterator[ExamplePart]:
     if examples.chats:
         yield from examples.chats[0]
         return
-    yield "text", examples.texts[0], examples.task == "lm"
+    yield "image" if examples.are_images else "text", examples.texts[0], examples.task == "lm"
     if examples.pairs:
         yield "second text", examples.pairs[0], False
     if examples.labels:
@@ -59,7 +59,10 @@ def _reading(examples: Examples) -> Iterator[str]:
         yield f"Files: {_first_of([str(file) for file in examples.files], _NUM_FILES_SHOWN)}"
     yield from examples.notes
     columns = examples.columns
-    used = [f"{name} ({columns.option(role)})" for role, name in columns._asdict().items() if name]
+    roles = {role: columns.option(role) for role in columns._fields} | (
+        {"text": "images"} if examples.are_images else {}
+    )
+    used = [f"{name} ({roles[role]})" for role, name in columns._asdict().items() if name]
     used += [as_written(name) + ("" if name == role else f" ({role})") for role, name in examples.companions.items()]
     if used:
         yield f"Columns used: {', '.join(used)}"

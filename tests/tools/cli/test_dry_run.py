@@ -17,7 +17,12 @@ CLASSIFY = "--text {question} --label {answer}"
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.csv").write_text("question,answer\n" + "Is it an oak?,true\nIs it a cod?,false\n" * 2)
-    for name, config in {"encoder": hf.BertConfig, "decoder": hf.GPT2Config, "images": hf.ViTConfig}.items():
+    for name, config in {
+        "encoder": hf.BertConfig,
+        "decoder": hf.GPT2Config,
+        "images": hf.ViTConfig,
+        "speech": hf.WhisperConfig,
+    }.items():
         config().save_pretrained(name)
     tokenizer_of(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "oak"]).save_pretrained("encoder")
     Path("empty").mkdir()
@@ -37,8 +42,9 @@ def test_a_model_that_suits_the_task(arguments, capsys):
     ("arguments", "message"),
     [
         ("encoder", "not a causal language model: give `--text '{question}' --label '{answer}'`"),
-        ("images", "not a causal language model"),
-        (f"images {CLASSIFY}", "has no head for the classification of texts"),
+        ("images", "classifies images, and the data is for language modelling"),
+        (f"images {CLASSIFY}", "classifies images, and the data is for classification of texts"),
+        (f"speech {CLASSIFY}", "has no head for the classification of texts"),
         ("empty", "cannot be loaded"),
         (f"encoder {CLASSIFY} --max-length 600", "give at most 512"),
         ("decoder --waves many", "--waves many makes no sense"),

@@ -153,7 +153,7 @@ def test_lora_dropout():
 
 
 def run_printed_lines(capsys, **names):
-    exec("\n".join(capsys.readouterr().out.splitlines()[-2:]), names)
+    exec(capsys.readouterr().out.rpartition("To load the result in Python:")[2], names)
     return names.get("model")
 
 
@@ -162,6 +162,7 @@ def test_the_printed_lines_load_an_adapter_that_gives_the_reported_loss(argument
     result = train(f"{arguments} {DATA} --batch-size 12 --epochs 5 --lr 0.02 --lora 2 --adapter-only --output out")
     assert not Path("out/model.safetensors").exists()
     model = run_printed_lines(capsys)
+    assert ("generated_text" if "lm" in arguments else "'label'") in capsys.readouterr().out
     texts, labels = zip(*ROWS, strict=True)
     end = "[SEP]" if "lm" in arguments else ""
     batch = hf.AutoTokenizer.from_pretrained("out")([text + end for text in texts], padding=True, return_tensors="pt")

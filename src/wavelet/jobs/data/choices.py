@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from string import ascii_uppercase
 from typing import Any, NamedTuple
@@ -70,7 +71,17 @@ def _parse(value: Any) -> _Choices | None:
         return None
     if not all(isinstance(text, str | int | float) for text in texts):
         return None
-    return _Choices([str(key) for key in keys], [str(text).strip() for text in texts])
+    return _without_own_keys(_Choices([str(key) for key in keys], [str(text).strip() for text in texts]))
+
+
+def _without_own_keys(choices: _Choices) -> _Choices:
+    """Remove the letters with which all texts begin, as in ``A)6``, ``(B) 7`` or ``C. 8``."""
+    prefixes = [
+        re.match(rf"\(?{re.escape(key)}(\)|[.:]\s)\s*(?=\S)", text, re.IGNORECASE)
+        for key, text in zip(*choices, strict=True)
+    ]
+    texts = [prefix.string[prefix.end() :] for prefix in prefixes if prefix]
+    return choices._replace(texts=texts) if len(texts) == len(prefixes) > 1 else choices
 
 
 def _readings(offered: Sequence[_Choices], answers: Sequence[str], counts_from_zero: bool) -> list[list[int | None]]:

@@ -35,7 +35,13 @@ def choose_columns(records: Sequence[Record], present: Sequence[str], asked: Col
         raise ValueError(f"one column has two roles in {chosen.flags()}: give each option its own column")
     if chosen.pair and not (chosen.label or chosen.answer):
         raise ValueError("a pair of texts needs something to predict: give --label or --answer")
-    forms.check_lists(records, chosen)
+    try:
+        forms.check_lists(records, chosen)
+    except forms.SeveralLabels as error:
+        others = [name for name in present if name not in chosen and not is_identifying(name, filled(sample, name))]
+        if asked.label or not others:
+            raise
+        raise ValueError(f"{error}. Another field may be the one to learn. {show_and_offer(records, task)}") from None
     if isinstance(next(iter(filled(records, chosen.text or "")), None), dict):
         raise ValueError(f"{chosen.text or ''} holds an object. {show_and_offer(records, None)}")
     return chosen

@@ -16,22 +16,23 @@ MAX_FILE_BYTES = 2**30
 _ARRAY = re.compile(rb"[\s\0\xef\xbb\xbf\xfe\xff]*\[")  # after a byte order mark, in any encoding
 
 
-def read_text(path: Path, *, is_json: bool) -> str:
-    """Return the text with ``\\n`` as its line ending. A JSON array may be on one line of any length.
+def read_text(path: Path, *, is_json: bool, wraps_rows: bool = False) -> str:
+    """Return the text with ``\\n`` as its line ending. A JSON array, or an object that wraps rows, may be one line.
 
     Raises:
         ValueError: the file exceeds a limit, or is not text.
     """
     try:
-        raw = _read_bytes(path, is_json)
+        raw = _read_bytes(path, is_json, wraps_rows)
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
         raise ValueError(f"it is not a complete gzip file ({error}): download or compress it again") from error
     return _decode(raw, path).replace("\r\n", "\n").replace("\r", "\n")
 
 
-def too_long(place: str) -> ValueError:
+def too_long(place: str, *, may_wrap_rows: bool = False) -> ValueError:
     """The error for an example beyond `MAX_LINE_BYTES`."""
-    return ValueError(f"{place} is longer than the limit of {MAX_LINE_BYTES >> 20} MiB: split it into several examples")
+    remedy = "split it into several examples" + (", or name its list of rows with --rows-in" if may_wrap_rows else "")
+    return ValueError(f"{place} is longer than the limit of {MAX_LINE_BYTES >> 20} MiB: {remedy}")
 
 
 def too_large(place: str | None = None) -> ValueError:
@@ -42,7 +43,7 @@ def too_large(place: str | None = None) -> ValueError:
     )
 
 
-def _read_bytes(path: Path, is_json: bool) -> bytearray:
+def _read_bytes(path: Path, is_json: bool, wraps_rows: bool) -> bytearray:
     if path.stat().st_size > MAX_FILE_BYTES:
         raise too_large()
     raw, line_start = bytearray(), 0
@@ -51,8 +52,9 @@ def _read_bytes(path: Path, is_json: bool) -> bytearray:
             start = len(raw)
             raw += chunk
             ends = [index for end in (b"\n", b"\r") if (index := raw.find(end, start)) >= 0]
-            if min(ends, default=len(raw)) - line_start > MAX_LINE_BYTES and not (is_json and _ARRAY.match(raw)):
-                raise too_long(_line_at(raw, line_start))
+            is_long = min(ends, default=len(raw)) - line_start > MAX_LINE_BYTES
+            if is_long and not (wraps_rows or (is_json and _ARRAY.match(raw))):
+                raise too_long(_line_at(raw, line_start), may_wrap_rows=is_json and line_start == 0)
             if len(raw) > MAX_FILE_BYTES:
                 raise too_large(_line_at(raw, MAX_FILE_BYTES))
             if ends:

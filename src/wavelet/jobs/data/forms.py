@@ -23,6 +23,10 @@ TOKENIZED = _needs_job_file("Training on token ids", "my_job")
 TOOL_CALLS = _needs_job_file("Training on tool calls", "tool_calls")
 
 
+class SeveralLabels(ValueError):
+    """The column of labels holds lists."""
+
+
 def check_preferences(records: Sequence[Record], present: Sequence[str], asked: Columns) -> None:
     """Raise a ValueError for pairs of a chosen and a rejected answer, unless the user has said what to train on."""
     if asked.text or asked.answer or not {"chosen", "rejected"} <= set(present):
@@ -72,7 +76,7 @@ def _labels_for_words(tags: str, words: str) -> ValueError:
 
 
 def _several_labels(column: str) -> ValueError:
-    return ValueError(f"{column} holds a list of labels. {MULTI_LABEL}")
+    return SeveralLabels(f"{column} holds a list of labels. {MULTI_LABEL}")
 
 
 def hint_at_several_labels(records: Sequence[Record], present: Sequence[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import unicodedata
 from collections import Counter
@@ -14,6 +15,8 @@ from wavelet.jobs.data.names import ANSWER_COLUMNS, SCORE_COLUMNS, Columns
 from wavelet.jobs.data.rows import dropping
 from wavelet.jobs.data.templates import paths_in
 from wavelet.jobs.data.values import Record, as_number, printable, strings_in
+
+_TOTAL = re.compile(r"((grand )?totals?|sum|average|mean):?", re.IGNORECASE)
 
 
 def read_scores(records: Sequence[Record], column: str, source: str) -> list[float]:
@@ -28,6 +31,8 @@ def read_scores(records: Sequence[Record], column: str, source: str) -> list[flo
         place = _place_of(label, records, labels)
         _warn(f"{source}: {place} has {label!r}, which is read as {as_number(label)} and not as two classes.")
     missing.check_scores(records, column, source)
+    if _ends_with_total(records, scores):
+        _warn(f"{source}: {records[-1][0]} seems to be a row of totals, and is read as an example. Remove it if it is.")
     return scores
 
 
@@ -87,6 +92,13 @@ def check_spellings(
     if classes is None and (rare := [label for label, count in counts.items() if count == 1]):
         more = f" ({len(rare)} labels occur once)" if len(rare) > 1 else ""
         _warn(f"{source}: only {_place_of(rare[0], records, labels)} has the label {rare[0]!r}{more}.")
+
+
+def _ends_with_total(records: Sequence[Record], scores: Sequence[float]) -> bool:
+    *others, last = scores
+    is_sum = sum(score != 0 for score in others) > 2 and last > max(others) and math.isclose(last, sum(others))
+    cells = records[-1][1].values()
+    return is_sum or any(isinstance(cell, str) and _TOTAL.fullmatch(cell.strip()) for cell in cells)
 
 
 def _score(place: str, label: str, column: str) -> float:

@@ -1,16 +1,20 @@
-"""Divides plain text into examples: at its end-of-text markers, or else into lines."""
+"""Divides plain text into examples: at its end-of-text markers, into paragraphs, or else into lines."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 from wavelet.jobs.data import decoding
 from wavelet.jobs.data.values import Record
 
 BY_LINES = "Each line is one example. For longer ones, put a line <|endoftext|> between them."
+BY_PARAGRAPHS = "Each paragraph is one example."
 BY_MARKERS = "Each text between end-of-text markers is one example."
 
+_BY_LINES_OF_PARAGRAPHS = "Each line is one example. To train on the texts between blank lines, give `--paragraphs`."
+_BLANK_LINES = re.compile(r"(?<=\n)\s*\n")
 _END_TOKEN = r"<\|end_?of_?text\|>"
 _MARKER = re.compile(rf"^ *(?:</s>|<eo[sd]>|\[eos\]) *$|^ *{_END_TOKEN}|{_END_TOKEN} *$", re.IGNORECASE | re.MULTILINE)
 """Inside a line, a text may only be speaking of the marker."""
@@ -29,14 +33,30 @@ def marked_texts(text: str, column: str) -> Iterator[Record]:
     Raises:
         ValueError: one exceeds the limit of an example.
     """
-    line = 1
-    for part in _MARKER.split(text):
-        place = f"the text from line {line}"
+    return _texts_between(_MARKER, text, column)
+
+
+def paragraphs(text: str, column: str) -> Iterator[Record]:
+    """Return the texts between blank lines, with the same limit."""
+    return _texts_between(_BLANK_LINES, text, column)
+
+
+def note_on_lines(lines: Sequence[str]) -> str:
+    """Say that each line is an example, and offer paragraphs if several of them have more than one line."""
+    runs = (len(list(run)) for is_blank, run in groupby(lines, str.isspace) if not is_blank)
+    return _BY_LINES_OF_PARAGRAPHS if sum(length > 1 for length in runs) > 1 else BY_LINES
+
+
+def _texts_between(divider: re.Pattern[str], text: str, column: str) -> Iterator[Record]:
+    line, start = 1, 0
+    for end, next_start in [*(match.span() for match in divider.finditer(text)), (len(text), len(text))]:
+        part, place = text[start:end], f"the text from line {line}"
         if len(part) > decoding.MAX_LINE_BYTES:
             raise decoding.too_long(place)
         if part.strip():
             yield place, {column: "\n".join(map(str.rstrip, part.split("\n")))}
-        line += part.count("\n")
+        line += text.count("\n", start, next_start)
+        start = next_start
 
 
 def single_lines(lines: Sequence[str], column: str) -> Iterator[Record]:

@@ -15,12 +15,14 @@ from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import decoding, forms, prose
 from wavelet.jobs.data.arrow import read_columnar
 from wavelet.jobs.data.names import PROMPT_COLUMNS, TEXT_COLUMNS, Columns, as_written, column_names
-from wavelet.jobs.data.sources import SUFFIXES, suffix_of
+from wavelet.jobs.data.sources import SUFFIXES, is_table, suffix_of
 from wavelet.jobs.data.tables import Wanted, table_records
 from wavelet.jobs.data.values import Record, columns_of, is_messages, printable, spread
 from wavelet.jobs.data.wrapped import unwrap
 
 _SPACE = re.compile(r"\s*")
+_INDENTED = re.compile(r"\{ *\n")
+"""An object that is meant to have several lines. Elsewhere the parser stops in the line after one that is cut off."""
 _FASTTEXT_PREFIX = "__label__"
 _FASTTEXT_LABEL = re.compile(rf"(?<!\S){_FASTTEXT_PREFIX}(\S+)")
 _NUM_CLASSES_SHOWN = 3
@@ -58,6 +60,7 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
             records, class_names = _read_file(file, wanted, contents.notes)
             if records and wanted.rows_in:
                 records = unwrap(records, wanted.rows_in)
+                _check_lengths(records)
         except ValueError as error:
             raise ValueError(f"{name}: {error}" if name else str(error)) from error
         if name:
@@ -74,16 +77,21 @@ def read_files(files: Sequence[Path], wanted: Wanted) -> FileContents:
 
 def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record], dict[str, list[str]]]:
     suffix = suffix_of(path)
+    if wanted.paragraphs and is_table(path):
+        raise ValueError("--paragraphs divides plain text, and this is a table: leave it out")
     if path.suffix.lower() in (".parquet", ".arrow"):
         return read_columnar(path)
     if suffix not in SUFFIXES or suffix in (".parquet", ".arrow"):
         raise ValueError("its format is not known: save it as .csv, .tsv, .jsonl, .json, .parquet or .txt")
-    text = decoding.read_text(path, is_json="json" in suffix)
+    text = decoding.read_text(path, is_json="json" in suffix, wraps_rows=bool(wanted.rows_in))
     if not text or text.isspace():
         return [], {}
+    if wanted.paragraphs:
+        notes.add(prose.BY_PARAGRAPHS)
+        return list(prose.paragraphs(text, wanted.columns.text or "text")), {}
     lines = [] if "json" in suffix else list(io.StringIO(text))
     if "json" in suffix or (suffix == ".txt" and _is_json(text, lines)):
-        records = list(_json_records(text))
+        records = list(_json_records(text, wraps_rows=bool(wanted.rows_in)))
         return records if wanted.rows_in else _rows_of_frame(records), {}
     if suffix == ".txt" and _is_fasttext(lines):
         return list(_fasttext_records(lines)), {}
@@ -92,8 +100,14 @@ def _read_file(path: Path, wanted: Wanted, notes: set[str]) -> tuple[list[Record
     if rows is None:
         column = wanted.columns.text or "text"
         rows = prose.marked_texts(text, column) if is_marked else prose.single_lines(lines, column)
-        notes.add(prose.BY_MARKERS if is_marked else prose.BY_LINES)
+        notes.add(prose.BY_MARKERS if is_marked else prose.note_on_lines(lines))
     return list(rows), {}
+
+
+def _check_lengths(rows: Sequence[Record]) -> None:
+    for place, values in rows:
+        if any(isinstance(value, str) and len(value) > decoding.MAX_LINE_BYTES for value in values.values()):
+            raise decoding.too_long(place)
 
 
 def _is_json(text: str, lines: Sequence[str]) -> bool:
@@ -163,7 +177,7 @@ def _fasttext_records(lines: Sequence[str]) -> Iterator[Record]:
             yield f"line {number}", {"text": _FASTTEXT_LABEL.sub("", line), "label": labels[0] if labels else None}
 
 
-def _json_records(text: str) -> Iterator[Record]:
+def _json_records(text: str, *, wraps_rows: bool) -> Iterator[Record]:
     """The objects of an array, or objects that follow one another as in JSON Lines."""
 
     def skip(index: int) -> int:
@@ -181,9 +195,11 @@ def _json_records(text: str) -> Iterator[Record]:
         try:
             value, end = decoder.raw_decode(text, index)
         except (ValueError, RecursionError) as error:
+            if isinstance(error, json.JSONDecodeError) and _INDENTED.match(text, index):
+                place, remedy = f"line {error.lineno}", "correct it, or the line before it"
             raise ValueError(f"{place} is not JSON ({getattr(error, 'msg', error)}): {remedy}") from error
-        if end - index > decoding.MAX_LINE_BYTES:
-            raise decoding.too_long(place)
+        if end - index > decoding.MAX_LINE_BYTES and not wraps_rows:
+            raise decoding.too_long(place, may_wrap_rows=number == 1 and not is_array)
         if not isinstance(value, dict):
             raise ValueError(f"{place} is not a JSON object: {remedy}")
         yield _record(place, value)
@@ -207,8 +223,8 @@ def read_class_folders(files: Sequence[Path], wanted: Wanted, task: str | None) 
     labels = {file: file.absolute().parent.name for file in files if file.absolute().parent != root}
     classes = list(dict.fromkeys(labels.values()))
     has_layout = len(classes) > 1 and len(labels) > len(files) / 2 and all(suffix_of(file) == ".txt" for file in files)
-    is_table = any(group[0] not in ("text", "label") for group in wanted.groups())
-    if not has_layout or is_table or task not in (None, "classification") or not _is_prose(next(iter(labels))):
+    names_columns = any(group[0] not in ("text", "label") for group in wanted.groups())
+    if not has_layout or names_columns or task not in (None, "classification") or not _is_prose(next(iter(labels))):
         return None
     if task is None and not wanted.columns.label:
         raise ValueError(

@@ -12,18 +12,37 @@ from typing import Any
 
 from wavelet._utils.text.terminal import quoted
 from wavelet._utils.text.warnings import DataWarning, warn
-from wavelet.jobs.data.names import HELD_OUT
+from wavelet.jobs.data.image_files import is_image
+from wavelet.jobs.data.names import HELD_OUT, TRAINING
 from wavelet.jobs.data.values import printable
 
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json", ".parquet", ".arrow", ".txt", ".md")
 
-_NOT_DATA = re.compile(r"[._].*|(readme|licen[cs]e)(\.\w+)?|dataset_(infos?|dict)\.json", re.IGNORECASE)
-"""Hidden files, markers such as Spark's ``_SUCCESS``, and descriptions of the data."""
+_NOT_DATA = re.compile(
+    r"[._].*|(readme|licen[cs]e)(\.\w+)?|dataset_(infos?|dict)\.json|thumbs\.db|desktop\.ini", re.IGNORECASE
+)
+"""Hidden files, markers such as Spark's ``_SUCCESS``, descriptions of the data, and what Windows leaves in a folder."""
+_PROSE = (".txt", ".md")
 
 
 def suffix_of(path: Path) -> str:
     """Return the suffix that gives a file's format, behind any ``.gz``."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+def is_table(path: Path) -> bool:
+    """Whether a file has one of the formats that have columns."""
+    return suffix_of(path) in SUFFIXES and suffix_of(path) not in _PROSE
+
+
+def entries_of(folder: Path) -> list[Path]:
+    """Return its files and folders that could be data, in the order of their names."""
+    return [path for path in sorted(folder.iterdir()) if _could_be_data(path)]
+
+
+def files_below(folder: Path) -> list[Path]:
+    """Return those files of it and of all folders in it."""
+    return [file for path in entries_of(folder) for file in (files_below(path) if path.is_dir() else [path])]
 
 
 def find_files(sources: Sequence[Path], *, option: str = "--data", without: Collection[Path] = ()) -> list[Path]:
@@ -46,11 +65,22 @@ def find_files(sources: Sequence[Path], *, option: str = "--data", without: Coll
     return files
 
 
+def warn_of_unread_images(sources: Sequence[Path]) -> None:
+    """Name the images in these folders, which have given texts."""
+    for folder in filter(Path.is_dir, sources):
+        files = files_below(folder)
+        if images := list(filter(is_image, files)):
+            count = f"{len(images)} of {len(files)} files"
+            warn(printable(f"{folder}: left out {count}, which are images, first {images[0].name}."), DataWarning)
+
+
 def _in_source(source: Path, option: str, held_out: Collection[Path]) -> list[Path]:
     if source.is_dir():
         return _in_folder(source, option, held_out)
     if not source.exists() and re.search(r"[*?[]", str(source)):
-        return _of_known_formats(source, _matching(source, option, held_out))
+        files = _of_known_formats(source, _matching(source, option, held_out))
+        _warn_of_mixed_splits(source, files)
+        return files
     return [source]
 
 
@@ -70,7 +100,8 @@ def _in_folder(folder: Path, option: str, held_out: Collection[Path]) -> list[Pa
     if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
         return [folder / shard["filename"] for shard in shards]
 
-    files = _of_known_formats(folder, [file for file in _walk(folder) if file.resolve() not in held_out])
+    found = [file for file in files_below(folder) if not is_image(file)]  # which a table may list
+    files = _of_known_formats(folder, [file for file in found if file.resolve() not in held_out])
     _check_one_split(folder, files, option)
     _check_one_format(folder, files, option)
     return files
@@ -85,12 +116,9 @@ def _of_known_formats(source: Path, files: Sequence[Path]) -> list[Path]:
     return known
 
 
-def _walk(folder: Path) -> list[Path]:
-    files = []
-    for path in sorted(folder.iterdir()):
-        if not _NOT_DATA.fullmatch(path.name):
-            files += _walk(path) if path.is_dir() else [path]
-    return files
+def _could_be_data(path: Path) -> bool:
+    """Cameras name their photos as in _DSC0001.JPG. A Mac's files beside them begin with a dot."""
+    return not _NOT_DATA.fullmatch(path.name) or (path.name.startswith("_") and is_image(path))
 
 
 def _listed(file: Path, key: str) -> list[Any]:
@@ -114,12 +142,27 @@ def _check_one_split(folder: Path, files: Sequence[Path], option: str) -> None:
     for file in files:
         (held_out if HELD_OUT.search(str(file.relative_to(folder)).lower()) else training).append(file)
     if training and held_out:
-        remedy = _selecting(held_out if option == "--validation" else training, option)
+        named = [file for file in training if TRAINING.search(str(file.relative_to(folder)).lower())]
+        remedy = _selecting(held_out if option == "--validation" else named or training, option)
+        if option == "--data" and len(held_out) == 1:
+            remedy += f" {_selecting(held_out, '--validation')}"
         raise ValueError(
             f"{folder}: it has both training data and files such as {held_out[0].relative_to(folder)}, which seem to "
             f"be for evaluation. In place of the folder, give `{remedy}` for one kind, or "
             f"`{_flags(option, [Path(glob.escape(str(folder)), '**', '*')])}` for all files."
         )
+
+
+def _warn_of_mixed_splits(pattern: Path, files: Sequence[Path]) -> None:
+    """The pattern ``**/*`` is how a refusal of the folder says to take all files."""
+    if len(files) < 2 or pattern.parts[-2:] == ("**", "*"):
+        return
+    folder = os.path.commonpath([file.absolute().parent for file in files])
+    names = [str(file.absolute().relative_to(folder)) for file in files]
+    held_out = [name for name in names if HELD_OUT.search(name.lower())]
+    if 0 < len(held_out) < len(names):
+        message = f"{pattern}: it matches both training data and {held_out[0]}, which seems to be for evaluation."
+        warn(printable(message), DataWarning)
 
 
 def _check_one_format(folder: Path, files: Sequence[Path], option: str) -> None:

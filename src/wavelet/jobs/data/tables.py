@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data import names, tagged
+from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.names import Columns, column_name, column_names, normalize
 from wavelet.jobs.data.offers import show_and_offer
 from wavelet.jobs.data.values import Record, as_number, printable, spread
@@ -28,12 +29,14 @@ class Wanted(NamedTuple):
         of_templates: for each field of a template, the names that its column could have.
         whole_lines: whether a text file is prose even if its lines look like a table's.
         rows_in: where the rows are inside a JSON object.
+        paragraphs: whether blank lines divide a text file into examples.
     """
 
     columns: Columns
     of_templates: Sequence[Sequence[str]]
     whole_lines: bool
     rows_in: RowsIn | None = None
+    paragraphs: bool = False
 
     def groups(self) -> list[Sequence[str]]:
         """A header must have a name from each of these."""
@@ -109,14 +112,17 @@ def _is_regular(rows: Sequence[Sequence[str]]) -> bool:
 
 
 def _begins_with_header(rows: Sequence[Sequence[str]]) -> bool:
-    """Whether the first row has no number, although a column has nothing else below it."""
+    """Whether the first row has no number or image file, although a column has nothing else below it."""
     first, *body = rows
-    if len(body) < 2 or any(as_number(cell) is not None for cell in first):  # one number may be a class like any other
+    if len(body) < 2 or any(map(_is_no_name, first)):  # one number may be a class like any other
         return False
     return any(
-        name and all(index < len(row) and as_number(row[index]) is not None for row in body)
-        for index, name in enumerate(first)
+        name and all(index < len(row) and _is_no_name(row[index]) for row in body) for index, name in enumerate(first)
     )
+
+
+def _is_no_name(cell: str) -> bool:
+    return as_number(cell) is not None or is_image(cell)
 
 
 def _headers(asked: Columns, *, alone: bool) -> Iterator[Sequence[Sequence[str]]]:

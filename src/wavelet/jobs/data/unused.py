@@ -14,6 +14,7 @@ from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data import forms, kinds, names
 from wavelet.jobs.data.chats import other_fields
 from wavelet.jobs.data.choices import has_choices
+from wavelet.jobs.data.image_files import are_image_names
 from wavelet.jobs.data.names import BOOKKEEPING, PLACEHOLDER, Columns, are_identifiers, as_written
 from wavelet.jobs.data.offers import only
 from wavelet.jobs.data.values import Record, as_number, filled, is_blank, is_messages, spelling, spread, text_in
@@ -86,7 +87,8 @@ def _is_known_to_matter(name: str, values: Sequence[Any], generates: bool) -> bo
         return generates or any(map(has_choices, values))
     if not generates:
         return _is_decision(name, values)
-    return name in ("chosen", "tools", "functions") or _rejecting_value(name, values) is not None
+    is_other_input = name in ("chosen", "tools", "functions") or are_image_names(values)
+    return is_other_input or _rejecting_value(name, values) is not None
 
 
 def _is_decision(name: str, values: Sequence[Any]) -> bool:

@@ -25,7 +25,8 @@ _OPTIONS = {
     "data": Annotated[
         list[str] | None,
         _option(
-            metavar="PATH", help="A CSV, TSV, JSON, Parquet or text file, a folder, or a pattern. May be repeated."
+            metavar="PATH",
+            help="A CSV, TSV, JSON, Parquet or text file, a folder of those or of images, or a pattern. Repeatable.",
         ),
     ],
     "validation": Annotated[
@@ -34,8 +35,9 @@ _OPTIONS = {
     "rows_in": Annotated[
         str | None, _option(metavar="KEY", help="The list of rows inside a JSON object, such as train or data.items.")
     ],
-    "prompt": _template("The prompt, with columns in braces: '{context} {question}'."),
-    "answer": _template("The text to generate, such as '{answers.text[0]}'."),
+    "paragraphs": Annotated[bool | None, _option("--paragraphs", help="Divide plain text at blank lines.")],
+    "prompt": _template('The prompt, with columns in braces: "{context} {question}".'),
+    "answer": _template('The text to generate, such as "{answers.text[0]}".'),
     "system": _template("The system prompt."),
     "text": _template("The text to classify, to score, or to learn whole."),
     "pair": _template("A second text beside the first."),
@@ -60,9 +62,17 @@ _OPTIONS = {
     ],
     "lora": Annotated[int | None, _option(min=1, max=4096, metavar="RANK", help="Train LoRA adapters of this rank.")],
     "lora_dropout": Annotated[float | None, _option(help="Dropout before the LoRA adapters.", show_default="0.05")],
+    "lora_alpha": Annotated[float | None, _option(help="The adapters are scaled by alpha / rank.", show_default="8")],
+    "lora_target": Annotated[
+        list[str] | None,
+        _option(metavar="NAME", help="A layer to adapt, such as q_proj, or all-linear. May be repeated."),
+    ],
+    "weight_decay": Annotated[float | None, _option(help="Weight decay of AdamW.", show_default="0.01")],
     "learning_rate": Annotated[
         float | None,
-        _option("--learning-rate", "--lr", help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA"),
+        _option(
+            "--learning-rate", "--lr", help="Learning rate of AdamW.", show_default="5e-5; 2e-4 with LoRA or images"
+        ),
     ],
     "max_length": Annotated[int | None, _option(min=4, help="Truncate texts to this many tokens.", show_default="512")],
 }
@@ -127,4 +137,5 @@ def check_model(job: str, data: TrainingData) -> None:
     except ImportError as error:
         tell(f"The model was not checked. {error}")
     else:
-        tell(f"The configuration of {job} suits this task. Its tokenizer and weights were not loaded.")
+        processor = "image processor" if data.examples.are_images else "tokenizer"
+        tell(f"The configuration of {job} suits this task. Its {processor} and weights were not loaded.")

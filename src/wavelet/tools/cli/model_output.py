@@ -36,15 +36,15 @@ class ModelOutput:
             _check_folder(path, force)
             _check_same_kind(path, adapter_only)
 
-    def loading_lines(self, job: Job) -> tuple[str, str]:
-        """Return two lines of Python that load what `write` has written."""
+    def loading_lines(self, job: Job) -> tuple[str, ...]:
+        """Return lines of Python that load what `write` has written."""
         path = _quoted(self.path)
         if self._file is not None:
             return "import torch", f"model.load_state_dict(torch.load({path}))"
         pretrained = cast("PretrainedJob", job)
         if self._adapter_only:
             return _loading_adapter(pretrained, self.path)
-        if pretrained.tokenizer is None:
+        if pretrained.tokenizer is None and pretrained.image_processor is None:
             kind = type(job.model).__name__
             return f"from transformers import {kind}", f"model = {kind}.from_pretrained({path})"
         task, example = _pipeline_for(pretrained)
@@ -66,7 +66,8 @@ class ModelOutput:
             path = _unused(self.path.parent, f"{self.path.stem}-step-{step}", self.path.suffix)
             _write_file(job, OutputFile(path))
             return path
-        if self.path.name in ("", "..") or not os.access(self.path.parent, os.W_OK):
+        is_parent_closed = self.path.parent.exists() and not os.access(self.path.parent, os.W_OK)
+        if self.path.name in ("", "..") or is_parent_closed:
             path = _unused(self.path, f"step-{step}")
         else:
             path = _unused(self.path.parent, f"{self.path.name}-step-{step}")
@@ -90,7 +91,8 @@ def _check_folder(path: Path, force: bool) -> None:
     try:
         if path.exists() and any(path.iterdir()) and not force:
             raise CommandError(f"{path} is not empty; add --force to overwrite the model in it")
-        tempfile.TemporaryFile(dir=path if path.exists() else path.parent).close()
+        nearest = next(each for each in (path, *path.absolute().parents) if each.exists())
+        tempfile.TemporaryFile(dir=nearest).close()
     except OSError as error:
         raise CommandError(f"--output {path} must be a folder that can be written ({error.strerror})") from error
 
@@ -119,7 +121,7 @@ def _write_file(job: Job, file: OutputFile) -> None:
 def _write_folder(job: Job, folder: Path, adapter_only: bool) -> None:
     """Save what ``from_pretrained`` loads. Files in `folder` are replaced only once all new ones are complete."""
     pretrained = cast("PretrainedJob", job)
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".saving-") as staging:
         save = pretrained.save_adapter if adapter_only else pretrained.save_pretrained
         save(Path(staging))
@@ -134,8 +136,11 @@ def _quoted(path: Path) -> str:
 def _pipeline_for(job: PretrainedJob) -> tuple[str, str]:
     """The task of transformers' pipeline, and an input of the form that the model was trained on."""
     model: Any = job.model
+    if job.image_processor is not None:
+        return "image-classification", '"photo.jpg"'
     if model.config.problem_type:
-        return "text-classification", '{"text": "A text", "text_pair": "Another"}' if job.has_pairs else '"A text"'
+        example = '{"text": "A text", "text_pair": "Another"}' if job.has_pairs else '"A text"'
+        return "text-classification", f"{example}, truncation=True"
     if not job.has_answers:
         return "text-generation", '"A text"'
     if job.tokenizer.chat_template:
@@ -143,13 +148,17 @@ def _pipeline_for(job: PretrainedJob) -> tuple[str, str]:
     return "text-generation", r'"A prompt\n"'
 
 
-def _loading_adapter(job: PretrainedJob, folder: Path) -> tuple[str, str]:
+def _loading_adapter(job: PretrainedJob, folder: Path) -> tuple[str, ...]:
     from wavelet.jobs.pretrained import CLASSES_FILE
 
     model: Any = job.model
     arguments = f'{_quoted(folder)}, dtype="float32"'
+    task, example = _pipeline_for(job)
+    using = f'print(transformers.pipeline("{task}", model=model, tokenizer={_quoted(folder)})({example}))'
     if not model.config.problem_type:
-        return "import peft", f"model = peft.AutoPeftModelForCausalLM.from_pretrained({arguments})"
+        loading = f"model = peft.AutoPeftModelForCausalLM.from_pretrained({arguments})"
+        return "import peft, transformers", f"{loading}.merge_and_unload()", using
     arguments += f", id2label=dict(enumerate(json.load(open({_quoted(folder / CLASSES_FILE)}))))"
     arguments += f", pad_token_id={model.config.pad_token_id}, ignore_mismatched_sizes=True"
-    return "import json, peft", f"model = peft.AutoPeftModelForSequenceClassification.from_pretrained({arguments})"
+    loading = f"model = peft.AutoPeftModelForSequenceClassification.from_pretrained({arguments})"
+    return "import json, peft, transformers", f"{loading}.merge_and_unload()", using

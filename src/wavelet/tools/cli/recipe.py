@@ -107,11 +107,14 @@ class Recipe:
 
 
 def resume_learning_rate(job: Job, settings: FineTuning | None) -> None:
-    """Let ``--learning-rate`` replace the rate that a checkpoint has brought, and say which one holds."""
+    """Let ``--learning-rate`` and ``--weight-decay`` replace those of a checkpoint, and say which rate holds."""
     from wavelet.jobs.learning_rate import full_rate, set_full_rate
 
     if settings is None:
         return
+    if settings.weight_decay is not None:
+        for group in job.optimizer.param_groups:
+            group["weight_decay"] = settings.weight_decay
     saved = full_rate(job)
     if settings.learning_rate is None or settings.learning_rate == saved:
         tell(f"The learning rate stays {saved:g}, as in the checkpoint.")

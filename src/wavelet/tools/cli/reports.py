@@ -49,12 +49,23 @@ def page_of_profile(job: Job, seed: int, found: Profile, batch: Any) -> str:
     return render_page(page)
 
 
-def page_of_run(job: Job, seed: int, plan: Plan, spans: Sequence[TimelineSpan], batch: Any, run: RunSummary) -> str:
-    """The page of a run; one wave and other plans are measured on copies, or predicted from a profile made for it."""
+def page_of_run(
+    job: Job,
+    seed: int,
+    plan: Plan,
+    spans: Sequence[TimelineSpan],
+    batch: Any,
+    run: RunSummary,
+    *,
+    compares: bool = True,
+) -> str:
+    """The page of a run. If it ``compares``, other plans are measured on copies, or predicted from a new profile."""
     found, sentences = plan.profile, [f"Schedule: {run.schedule}."]
     if plan.update == "synchronous" and run.schedule.waves == 1 and is_serial(spans):  # though the plan allows more
         plan = replace(plan, waves=1, interlock=Interlock(((),) * plan.profile.num_blocks))
         spans = [span._replace(wave=0) for span in spans]
+    if not compares:
+        return render_page(Page(job.name, plan, spans, True, (), _about(job, seed), sentences, run))
     if plan.update != "synchronous":
         with measuring("one wave alone"):
             found = profile_job(job, batch)

@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 from types import FrameType
 from typing import Any
 
+from wavelet._utils.text.warnings import CheckpointWarning, warn
 from wavelet.tools.cli.console import noticing_closed_console
 from wavelet.tools.cli.ranks import default_store, is_first, num_ranks
 
@@ -23,6 +24,10 @@ ECHO_SECONDS = 0.2
 _HANGUP: int = getattr(signal, "SIGHUP", None) or signal.SIGBREAK  # type: ignore[attr-defined]
 """A closed terminal. Windows has the same number for that and for Ctrl-Break."""
 _ACKNOWLEDGEMENT = b"\nwavelet: saving before it stops; press Ctrl-C again to stop at once\n"
+_MORE_TIME = (
+    "torchrun kills a rank 30 s after Ctrl-C or SIGTERM, even if it has not saved yet. With slow steps, start it with "
+    "a longer --shutdown-timeout, such as 300."
+)
 
 
 class Terminated(Exception):
@@ -64,6 +69,8 @@ class StopSignal:
         self._is_said = False
         self._left = threading.Event()
         self._console = ExitStack()
+        self._is_under_torchrun = "TORCHELASTIC_RUN_ID" in os.environ
+        self._last_step_at: float | None = None  # while a slow step is still to be warned of
 
     def watch(self) -> None:
         """Install the handlers."""
@@ -73,6 +80,8 @@ class StopSignal:
                 if signal.getsignal(number) != signal.SIG_IGN:  # as it is in a shell's background job, or under nohup
                     self._before[number] = signal.signal(number, self._ask)
             self._console.enter_context(noticing_closed_console(self._ask_without_console))
+        if self._is_under_torchrun and is_first():
+            self._last_step_at = time.monotonic()
         if num_ranks() > 1:
             threading.Thread(target=self._say, name="stop", daemon=True).start()
 
@@ -120,6 +129,7 @@ class StopSignal:
             RuntimeError: a rank does not say where it is.
             Exception: what ``check`` raises, if a rank is gone.
         """
+        self._warn_of_slow_step()
         if num_ranks() == 1:
             return self.asked
         with self._lock:
@@ -134,6 +144,14 @@ class StopSignal:
                 raise RuntimeError(f"rank {missing[0].split()[-1]} does not answer, {PATIENCE:g} s after a signal.")
             time.sleep(0.01)
         return num_batches >= max(int(store.get(name)) for name in names)
+
+    def _warn_of_slow_step(self) -> None:
+        if self._last_step_at is None:
+            return
+        seconds = time.monotonic() - self._last_step_at
+        self._last_step_at = None if seconds > PATIENCE else time.monotonic()
+        if seconds > PATIENCE:
+            warn(f"a step has taken {seconds:.0f} s, and {_MORE_TIME}", CheckpointWarning)
 
     def _cut_short(self) -> None:
         self._has_cut_short = True
@@ -167,7 +185,8 @@ class StopSignal:
             self._interrupted_at = time.monotonic()
             if is_first():
                 with suppress(OSError):
-                    os.write(2, _ACKNOWLEDGEMENT)  # the signal may have come in the middle of a print
+                    advice = f"wavelet: {_MORE_TIME}\n" if self._is_under_torchrun else ""
+                    os.write(2, _ACKNOWLEDGEMENT + advice.encode())  # the signal may have come in the middle of a print
         elif time.monotonic() - self._interrupted_at >= ECHO_SECONDS:
             raise KeyboardInterrupt
 

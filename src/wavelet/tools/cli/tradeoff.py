@@ -29,11 +29,13 @@ class Tried(NamedTuple):
     plan: Plan
     schedule: Schedule
     samples_per_second: float
+    is_default: bool = False
 
     def point(self) -> Point:
         """Return its point on the report's plot."""
+        name = self.name if self.name == PLAIN else f"budget {self.name}"
         return Point(
-            self.name if self.name == PLAIN else f"budget {self.name}",
+            "default" if self.is_default else name,
             "plain loop" if self.name == PLAIN else "plan",
             self.plan.peak_step_bytes,
             self.samples_per_second,
@@ -86,7 +88,7 @@ def measure_tradeoff(job: Job, batch: Any) -> list[Tried]:
                 found.append(try_budget(job, batch, PLAIN, waves=1, microbatches=1, budget="1x"))
         with measuring("the default's speed and memory"):
             free = try_budget(job, batch, "2x", budget="2x") if found else try_budget(job, batch, "1x", budget="1x")
-        found.append(free)
+        found.append(free._replace(is_default=free.name == "2x"))  # within which no wave waits
         for divisor in (2, 4):
             budget = free.plan.resting_bytes + free.plan.peak_step_bytes // divisor
             with measuring(f"the speed within {mebibytes(budget)} MiB"):

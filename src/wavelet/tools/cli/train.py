@@ -126,7 +126,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     device: Device = None,
     compile: Annotated[bool, typer.Option("--compile", help="Compile the model.", rich_help_panel=_ENGINE)] = False,
     exchange: Annotated[
-        str | None, typer.Option(help="How ranks synchronize, such as 'LocalSGD(period=8)'.", rich_help_panel=_ENGINE)
+        str | None, typer.Option(help='How ranks synchronize, such as "LocalSGD(period=8)".', rich_help_panel=_ENGINE)
     ] = None,
     # Deprecated: these are arguments of --exchange now.
     period: Annotated[int | None, typer.Option(hidden=True)] = None,
@@ -139,6 +139,9 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
         bool, typer.Option("--plain", help="Use the plain PyTorch loop, for comparison.", rich_help_panel=_ENGINE)
     ] = False,
     report: Report = None,
+    brief_report: Annotated[
+        bool, typer.Option("--brief-report", help="Leave the comparisons, which take minutes, out of the report.")
+    ] = False,
     trace: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a Perfetto trace here.")] = None,
     model: Annotated[
         Path | None,
@@ -156,7 +159,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     json: Json = None,
     force: Force = False,
 ) -> None:
-    """Fine-tune a Hugging Face model on a data file, or train a job of your own.
+    """Fine-tune a Hugging Face model on texts or images, or train a job of your own.
 
     For example: `wavelet train distilbert/distilbert-base-uncased --data reviews.csv --output tuned`
 
@@ -164,6 +167,8 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     """
     keeps_weights = model is not None or save is not None
     _check_adapter_only(adapter_only, model)
+    if brief_report and report is None:
+        raise CommandError("--brief-report says what --report holds: give --report FILE too")
     if not is_first():  # rank 0 writes the files
         json = report = trace = model = None
     target = json_file(json, force)
@@ -279,7 +284,7 @@ def train(  # noqa: PLR0912, PLR0915  # the steps of a run, in their order
     finally:  # the result does not wait for these measurements, and a closed pipe does not lose them
         if page or traced:
             assert isinstance(loop, WavesLoop)  # --plain knows neither
-            train_results.draw(loaded, loop.engine, outcome, page, traced)
+            train_results.draw(loaded, loop.engine, outcome, page, traced, compares=not brief_report)
     if is_pretrained(job) and not (steps or epochs):
         needs_force = any((output, target, page, traced, save))  # another run would overwrite their files
         num_steps, accuracy = training.num_steps(loaded, steps, epochs), outcome.fields["validation_accuracy"]

@@ -10,6 +10,7 @@ from wavelet._utils.text.tables import Table, mebibytes, show, significant
 from wavelet.engine import Wavelet
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, WavesLoop
+from wavelet.jobs.pretrained import PretrainedJob
 from wavelet.tools.cli.options import CommandError, about, first_batches
 from wavelet.tools.cli.ranks import num_ranks
 from wavelet.tools.cli.training import NUM_FINAL_LOSSES, TrainingResult, replay
@@ -20,6 +21,8 @@ from wavelet.tools.report.progress import tell
 _FEW_UPDATES = 50
 """A rule of thumb. After about this many, MiniLM has less than half of the accuracy of an epoch on Banking77."""
 _HIGH_ACCURACY = 0.95  # which leaves more epochs little to gain
+_TOO_SHORT = "the run recorded too little for a report or a trace: give more --steps, such as 10 for each --accumulate"
+_BRIEFLY = "--brief-report leaves that out."
 _STEPS_OF_A_REPORT = (100, 400)
 """Its cost on MiniLM, in steady steps. The copies train about 60 batches, and each copy is checked and audited."""
 
@@ -41,20 +44,28 @@ def decided(loop: Loop, outcome: TrainingResult) -> dict[str, Any]:
 
 
 def draw(
-    job: Job, engine: Wavelet, outcome: TrainingResult, page: OutputFile | None, traced: OutputFile | None
+    job: Job,
+    engine: Wavelet,
+    outcome: TrainingResult,
+    page: OutputFile | None,
+    traced: OutputFile | None,
+    *,
+    compares: bool,
 ) -> None:
-    """Write the report and the trace."""
+    """Write the report and the trace. A report that ``compares`` also measures other ways to train the job."""
     from wavelet.tools.cli.reports import page_of_run
     from wavelet.tools.report.page import RunSummary
     from wavelet.tools.report.trace import trace_events
 
     plan, spans, fields, schedule = engine.plan, outcome.spans, outcome.fields, outcome.schedule
     (batch,) = first_batches(job, 1)
-    if page and fields["steps"]:
+    if plan is not None and not spans:
+        raise CommandError(_TOO_SHORT)
+    if page and compares and fields["steps"]:
         seconds_per_batch = job.samples_per_batch * num_ranks() / fields["steady_samples_per_second"]
         least, most = (math.ceil(steps * seconds_per_batch) for steps in _STEPS_OF_A_REPORT)
         duration = f"roughly {least:,} to {most:,} s" if least > 1 else "some seconds"
-        tell(f"For the report, copies of the model are measured now, which takes {duration}.")
+        tell(f"For the report, copies of the model are measured now, which takes {duration}. {_BRIEFLY}")
     if plan is None and schedule:
         try:
             plan, spans = replay(job, batch, schedule, engine.update, engine.accumulate)
@@ -64,7 +75,7 @@ def draw(
         if schedule.overlap == "exchange":
             tell("Unlike the run, that copy had the paper's schedule, and no fast path.")
     if plan is None or schedule is None or not spans:
-        raise CommandError("the run recorded too little for a report or a trace: give more --steps")
+        raise CommandError(_TOO_SHORT)
     if traced:
         traced.write_text(json_format.dumps(trace_events(spans, plan.profile, plan.waves)) + "\n")
     if page:
@@ -75,8 +86,11 @@ def draw(
             schedule,
             is_replayed=engine.plan is None,
             losses=_losses(fields),
+            accuracy=fields["validation_accuracy"],
+            macro_f1=fields["validation_macro_f1"],
+            classes=job.classes if isinstance(job, PretrainedJob) else (),
         )
-        page.write_text(page_of_run(job, job.seed, plan, spans, batch, ran))
+        page.write_text(page_of_run(job, job.seed, plan, spans, batch, ran, compares=compares))
         tell(f"The report is written to {page.path}.")
 
 
@@ -113,6 +127,8 @@ def show_result(job: Job, loop: Loop, options: dict[str, Any], outcome: Training
     table.row("validation loss", significant(fields["validation_loss"]))
     if fields["validation_accuracy"] is not None:
         table.row("validation accuracy", significant(fields["validation_accuracy"]))
+    if fields["validation_macro_f1"] is not None:
+        table.row("validation macro F1", significant(fields["validation_macro_f1"]))
     table.row("peak resident MiB", mebibytes(fields["peak_resident_bytes"]))
     table.section()
     table.row("seconds of start-up, before step 1", significant(fields["startup_seconds"], 3))

@@ -17,6 +17,7 @@ from wavelet._utils.text.warnings import WaveletWarning, warn
 from wavelet.exchange import Alone
 from wavelet.jobs import Job
 from wavelet.jobs.loops import Loop, WavesLoop, drive, warmup_batches
+from wavelet.jobs.metrics import validation_metrics
 from wavelet.jobs.position import LoaderPosition
 from wavelet.tools.cli.ranks import all_began_alike, is_first, noted, num_ranks
 from wavelet.tools.cli.saving import Saver
@@ -78,7 +79,7 @@ class _EpochValidation:
     All ranks validate, since the others would wait for rank 0 anyway, and might take it for lost.
 
     Attributes:
-        results: the ``step``, ``loss`` and ``accuracy`` of each validation so far.
+        results: the ``step`` and the `Metrics` of each validation so far.
     """
 
     def __init__(self, job: Job, loop: Loop, stop: StopSignal, phases: PhaseLog) -> None:
@@ -99,15 +100,16 @@ class _EpochValidation:
         job = replace(self._job, validation=_UntilStopped(self._job.validation, self._stop))
         try:
             with in_phase(Phase.VALIDATING):
-                loss, accuracy = job.evaluate()
+                metrics = validation_metrics(job)
         except _Cancelled:
             return
         except Exception as error:  # it must not cost the steps so far
             warn(f"the validation {moment} has failed, and the run goes on: {error!r}", WaveletWarning)
             return
-        self.results.append({"step": step, "loss": loss, "accuracy": accuracy})
-        also = "" if accuracy is None else f", accuracy {significant(accuracy)}"
-        self._phases.tell(f"Validation {moment}: loss {significant(loss)}{also}")
+        self.results.append({"step": step, **metrics._asdict()})
+        named = zip(("loss", "accuracy", "macro F1"), metrics, strict=True)
+        shown = ", ".join(f"{name} {significant(value)}" for name, value in named if value is not None)
+        self._phases.tell(f"Validation {moment}: {shown}")
 
 
 def run(
@@ -183,6 +185,7 @@ def run(
         "training_loss": sum(final) / len(final) if final else None,
         "validation_loss": None,
         "validation_accuracy": None,
+        "validation_macro_f1": None,
         "validations": validation.results,
         "peak_resident_bytes": peak,
         "losses": losses,
@@ -235,12 +238,12 @@ def validate(job: Job, trained: TrainingResult, stop: StopSignal) -> TrainingRes
         return replace(trained, failure=Terminated(stop.number, cancelled))
     try:
         with in_phase(Phase.VALIDATING), Bar("validating", None):
-            validation = job.evaluate()
+            metrics = validation_metrics(job)
     except KeyboardInterrupt:
         return replace(trained, failure=Terminated(signal.SIGINT, cancelled))
     except Exception as error:
         return replace(trained, failure=error)
-    results = {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
+    results = {f"validation_{name}": value for name, value in metrics._asdict().items()}
     return replace(trained, fields=trained.fields | results)
 
 

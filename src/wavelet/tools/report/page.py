@@ -29,6 +29,7 @@ class RunSummary(NamedTuple):
     Args:
         samples_per_second: the steady speed, as the terminal shows it.
         is_replayed: whether the page's plan and timeline are those of a copy that ran afterwards.
+        accuracy, macro_f1, classes: of a classifier.
     """
 
     samples_per_second: float
@@ -37,6 +38,9 @@ class RunSummary(NamedTuple):
     schedule: Schedule
     is_replayed: bool
     losses: Losses | None = None
+    accuracy: float | None = None
+    macro_f1: float | None = None
+    classes: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -91,6 +95,7 @@ def render_page(page: Page) -> str:
         wave_names=[wave_name(wave) for wave in range(page.plan.waves)],
         figures=_figures(page),
         blocks=block_table(page.plan.profile),
+        has_waits=any(map(any, page.plan.interlock.entries)),
         schedule=schedule_table(page.plan),
         units=UNITS,
         mebibytes=lambda count: f"{count / 2**20:,.1f} MiB",
@@ -133,11 +138,16 @@ def _numbers(page: Page) -> list[Number]:
     if run is None:
         return _numbers_of_plan(page)
     predicted = "" if run.is_replayed else f", {significant(page.plan.samples_per_second)} predicted"
-    losses = {"training loss, last batches": run.training_loss, "validation loss": run.validation_loss}
+    results = {
+        "training loss, last batches": run.training_loss,
+        "validation loss": run.validation_loss,
+        "validation accuracy": run.accuracy,
+        "validation macro F1": run.macro_f1,
+    }
     waves = run.schedule.waves
     return [
         Number(significant(run.samples_per_second), "samples/s", f"steady{predicted}"),
-        *(Number(significant(loss), "", name) for name, loss in losses.items() if loss is not None),
+        *(Number(significant(value), "", name) for name, value in results.items() if value is not None),
         Number(str(waves), "wave" + "s" * (waves > 1), str(run.schedule).partition(":")[0]),
         *(() if run.is_replayed else _numbers_of_plan(page)[1:]),
     ]

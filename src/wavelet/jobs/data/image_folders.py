@@ -1,0 +1,98 @@
+"""Finds images and their classes in a folder for each class, with or without folders for the splits.
+
+photos/cat/1.jpg          photos/train/cat/1.jpg
+photos/dog/2.jpg          photos/val/cat/2.jpg
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from wavelet._utils.text.warnings import DataWarning, warn
+from wavelet.jobs.data.image_files import is_image
+from wavelet.jobs.data.names import HELD_OUT, TRAINING
+from wavelet.jobs.data.sources import entries_of, files_below, is_table
+from wavelet.jobs.data.values import Record, printable
+
+_LAYOUT = "put the images of each class into a folder of that name, or list them with their labels in a table"
+
+
+class Splits(NamedTuple):
+    """The folders that hold the classes' folders, and the names of the other splits; None if there are no splits."""
+
+    training: Path
+    validation: Path | None = None
+    others: tuple[str, ...] | None = None
+
+    def notes(self, *, is_validated: bool) -> list[str]:
+        """Say which folders are used, given whether `validation` is."""
+        if self.others is None:
+            return []
+        notes = [f"Training images: {self.training}"]
+        if is_validated and self.validation is not None:
+            notes.append(f"Validation images: {self.validation}")
+        return [*notes, f"Folders left out: {', '.join(self.others)}"] if self.others else notes
+
+
+def is_image_folder(source: Path) -> bool:
+    """Whether most files below a folder are images, and none is a table, which would say what to train on."""
+    if not source.is_dir():
+        return False
+    files = files_below(source)
+    return sum(map(is_image, files)) > len(files) / 2 and not any(map(is_table, files))
+
+
+def splits_of(folder: Path) -> Splits:
+    """Return the folder itself as the one for training, unless it has folders for the splits."""
+    folder = _unwrapped(folder)
+    parts = {part: _unwrapped(part) for part in _folders_with_images(folder)}
+    labelled = {part.name: inner for part, inner in parts.items() if _folders_with_images(inner)}
+    training = [name for name in labelled if TRAINING.search(name.lower())]
+    held_out = [name for name in labelled if HELD_OUT.search(name.lower())]
+    # A class of vehicles may be named train too, but then it has no other split beside it.
+    has_other_split = any(HELD_OUT.search(part.name.lower()) for part in parts)
+    if len(training) != 1 or not has_other_split:
+        return Splits(folder)
+    validation = min(held_out, key=lambda name: "test" in name.lower(), default=None)
+    others = tuple(part.name for part in parts if part.name not in (training[0], validation))
+    return Splits(labelled[training[0]], None if validation is None else labelled[validation], others)
+
+
+def read_classes(folder: Path) -> list[Record]:
+    """Return a record with an ``image`` and a ``label`` for each image in the folders of the classes.
+
+    Raises:
+        ValueError: the images do not lie in such folders.
+    """
+    classes = _folders_with_images(folder)
+    if not classes:
+        raise ValueError(f"the images in {folder} have no classes: {_LAYOUT}")
+    _check_not_grouped(classes)
+    labels = {file: each.name for each in classes for file in files_below(each) if is_image(file)}
+    if others := [file for file in files_below(folder) if file not in labels]:
+        count, first = f"{len(others):,} of {len(others) + len(labels):,} files", others[0].relative_to(folder)
+        message = f"{folder}: left out {count}, which are not images of a known format in a class, first {first}."
+        warn(printable(message), DataWarning)
+    return [(str(file), {"image": str(file), "label": label}) for file, label in labels.items()]
+
+
+def _folders_with_images(folder: Path) -> list[Path]:
+    return [path for path in entries_of(folder) if path.is_dir() and any(map(is_image, files_below(path)))]
+
+
+def _unwrapped(folder: Path) -> Path:
+    """An unpacked archive often adds a folder around everything."""
+    inner = _folders_with_images(folder)
+    is_wrapper = len(inner) == 1 and _folders_with_images(inner[0]) and not any(map(is_image, entries_of(folder)))
+    return _unwrapped(inner[0]) if is_wrapper else folder
+
+
+def _check_not_grouped(classes: list[Path]) -> None:
+    """Folders that all have the same folders inside, as 2019/cat and 2020/cat do, may only group the classes."""
+    first, *others = ({inner.name for inner in _folders_with_images(each)} for each in classes)
+    if len(first) > 1 and others and all(names == first for names in others):
+        raise ValueError(
+            f"it is not clear whether the classes are folders such as {classes[0].name} or those inside them, such as "
+            f"{min(first)}. For the inner ones, give --data for each outer folder. Otherwise move the images up"
+        )

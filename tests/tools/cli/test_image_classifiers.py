@@ -1,0 +1,93 @@
+"""`wavelet train` on a folder of scikit-learn's digits, checked against the plain loop and transformers' pipeline."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+import transformers as hf
+from PIL import Image
+from safetensors.torch import load_file
+from sklearn.datasets import load_digits
+from sklearn.metrics import accuracy_score, f1_score
+
+from wavelet.jobs import FineTuning, images, load
+from wavelet.tools.cli.app import run
+
+NAMES = "zero", "one", "two"
+
+
+@pytest.fixture(autouse=True)
+def _digits_and_a_model(tmp_path, monkeypatch, large_models):
+    monkeypatch.chdir(tmp_path)
+    digits = load_digits(n_class=len(NAMES))
+    for number, (pixels, label) in enumerate(zip(digits.images[:90], digits.target, strict=False)):
+        path = Path("digits", "train" if number < 64 else "val", NAMES[label], f"{number}.png")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray((pixels * 15).astype("uint8")).save(path)
+    torch.manual_seed(0)
+    config = hf.ResNetConfig(embedding_size=32, hidden_sizes=[32], depths=[1], layer_type="basic", num_labels=7)
+    hf.ResNetForImageClassification(config).save_pretrained("resnet")
+    processor = {"image_processor_type": "ConvNextImageProcessor", "size": {"shortest_edge": 32}, "crop_pct": 1.0}
+    Path("resnet/preprocessor_config.json").write_text(json.dumps(processor))
+
+
+def train(options):
+    assert run(f"train resnet --data digits --json run.json --force {options}".split()) == 0
+    return json.loads(Path("run.json").read_text())
+
+
+def test_the_pipeline_has_the_printed_results_and_the_names_of_the_classes(capsys):
+    result = train("--epochs 6 --lr 0.01 --output runs/first/model --report page.html --brief-report")
+    assert "faster kernels" in result["schedule"]
+    assert 'pipeline("image-classification", model="runs/first/model")' in capsys.readouterr().out
+    files = sorted(Path("digits/val").glob("*/*"))
+    answers = hf.pipeline("image-classification", model="runs/first/model")(list(map(str, files)))
+    labels, predicted = [file.parent.name for file in files], [ranked[0]["label"] for ranked in answers]
+    assert result["validation_accuracy"] == pytest.approx(accuracy_score(labels, predicted))
+    assert result["validation_macro_f1"] == pytest.approx(f1_score(labels, predicted, average="macro"))
+    assert result["validation_accuracy"] > 0.8
+
+    page = Path("page.html").read_text("utf-8")
+    assert all(part in page for part in ("validation accuracy", "<p>one, two, zero</p>", 'id="losses"'))
+    assert not any(part in page for part in ('id="frontier"', 'id="usage"'))
+
+
+def test_the_report_of_one_wave_has_no_table_of_waits():
+    train("--steps 3 --waves 1 --report page.html --brief-report")
+    assert "Where forwards wait" not in Path("page.html").read_text("utf-8")
+
+
+def test_the_losses_are_the_plain_loops_and_a_resumed_run_has_the_same_weights():
+    whole = train("--steps 6 --output whole")
+    assert whole["losses"] == pytest.approx(train("--steps 6 --plain")["losses"], rel=1e-3)
+    train("--steps 3 --save run")
+    train("--steps 6 --save run --resume auto --output resumed")
+    weights = (load_file(f"{folder}/model.safetensors") for folder in ("resumed", "whole"))
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+def test_only_the_images_of_a_batch_are_read(monkeypatch):
+    opened, open_image = [], images.open_image
+    monkeypatch.setattr(images, "open_image", lambda path: opened.append(path) or open_image(path))
+    job = load("resnet", batch_size=4, fine_tuning=FineTuning("digits"))
+    assert next(iter(job.loader))["pixel_values"].shape == (4, 3, 32, 32)
+    assert len(opened) == 4
+
+
+def test_a_model_for_the_other_kind_of_data_is_refused(capsys):
+    hf.BertConfig().save_pretrained("bert")
+    Path("texts.csv").write_text("text,label\nIt broke.,bad\nIt is late.,bad\nIt works.,good\nIt is fine.,good\n")
+    for arguments, message in (
+        ("bert --data digits", "does not classify images"),
+        ("resnet --data texts.csv", "a folder"),
+    ):
+        assert run(f"train {arguments} --dry-run".split()) == 2
+        assert message in capsys.readouterr().err
+
+
+def test_a_processor_that_leaves_the_sizes_is_refused(capsys):
+    processor = {"image_processor_type": "ConvNextImageProcessor", "do_resize": False}
+    Path("resnet/preprocessor_config.json").write_text(json.dumps(processor))
+    assert run(["train", "resnet", "--data", "digits"]) == 2
+    assert "leaves images in different sizes" in capsys.readouterr().err
