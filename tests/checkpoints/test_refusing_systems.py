@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 import pytest
 import torch
@@ -125,3 +126,15 @@ def test_ctrl_c_at_the_moment_when_writing_begins(tmp_path, monkeypatch):
             patch.setattr(storage, "write", interrupted)
             checkpoints.save(1, number=1)
     assert steps_in(tmp_path) == names(1)
+
+
+def test_an_old_checkpoint_that_cannot_be_removed_stops_no_later_save(tmp_path, monkeypatch):
+    with wavelet.Checkpoints(tmp_path, keep=1) as checkpoints:
+        with monkeypatch.context() as held:
+            held.setattr("shutil.rmtree", mock.Mock(side_effect=PermissionError))
+            for step in range(1, 5):
+                checkpoints.save(step, number=step)
+            checkpoints.wait()
+        assert folders.Folder(tmp_path).steps() == [4]
+        checkpoints.save(5, number=5)
+    assert [path.name for path in tmp_path.iterdir() if path.is_dir()] == ["step-00000005"]

@@ -57,6 +57,11 @@ def test_windows_gets_double_quotes(monkeypatch, word, typed):
     assert Columns(text="a b").templates() == '--text "{a b}"'
 
 
+def test_quotes_that_the_shell_has_kept_are_named(monkeypatch):
+    monkeypatch.setattr(sys, "platform", "win32")
+    assert "use double quotes" in app._with_hint("Got unexpected extra argument", ["--data", "'my", "data.csv'"])
+
+
 def test_a_pattern_is_not_expanded_for_the_command(monkeypatch):
     """Click does that on Windows unless it is told otherwise."""
     monkeypatch.setattr(app, "app", command := mock.Mock(return_value=0))

@@ -21,6 +21,7 @@ else:
 
 _NAME = re.compile(r"step-(\d{8,})")
 _ASIDE = re.compile(r"\.step-(\d{8,})\.until-(\d{8,})")
+_DISCARDED = ".discarded"
 _LOCKED_BYTE = 2**20
 """On Windows nobody else can read what is locked, so this lies far behind the name of the lock's owner."""
 
@@ -100,7 +101,10 @@ class Folder:
         self.claim()
         self._settle()
         for left in self.path.glob(".step-*.partial"):
-            _remove(left)
+            _discard(left)
+        for left in self.path.glob(f"{_DISCARDED}*"):
+            with contextlib.suppress(OSError):
+                _remove(left)
 
     def publish(self, step: int, keep: int) -> None:
         """Rename the written checkpoint into place, replace later ones, and keep only the last ``keep``.
@@ -171,7 +175,7 @@ class Folder:
             if there.get(step) == path:
                 path.rename(self._named(step))
             else:
-                _remove(path)
+                _discard(path)
 
     def _is_later(self, step: int) -> bool:
         return self._before is None or step > self._before
@@ -199,6 +203,18 @@ def flaw(path: Path) -> str | None:
     except Exception as error:
         return f"its .metadata cannot be read ({reason(error)})"
     return None
+
+
+def _discard(path: Path) -> None:
+    """Windows removes no file that is read-only or that a virus scanner has open. It then gets out of the way.
+
+    Under its own name, what is left of it would count as a checkpoint again once its successor is pruned.
+    """
+    try:
+        _remove(path)
+    except OSError:
+        names = (path.with_name(f"{_DISCARDED}-{number}") for number in itertools.count())
+        path.rename(next(name for name in names if not os.path.lexists(name)))
 
 
 def _remove(path: Path) -> None:

@@ -136,6 +136,9 @@ def _from_the_command_on(trace: TracebackType | None) -> TracebackType | None:
 def _with_hint(usage_error: str, arguments: Sequence[str] | None) -> str:
     """Explain the extra arguments that a shell makes of ``--data *.jsonl``, and ``--model`` in place of JOB."""
     typed = sys.argv if arguments is None else arguments
+    has_stray_quote = any(word.startswith("'") or '"' in word for word in typed)
+    if "extra argument" in usage_error and has_stray_quote and sys.platform == "win32":
+        return f"{usage_error}. On Windows, use double quotes, and put no backslash before the closing one"
     if "extra argument" in usage_error and "--data" in typed:
         return f"{usage_error}. For several data files, put a pattern in quotes, or repeat --data"
     if "Missing argument" in usage_error and "--model" in typed:
