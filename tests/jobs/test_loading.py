@@ -196,3 +196,9 @@ def job():
     job = load(str(path), device="cuda")
     assert job.optimizer.param_groups[0]["params"] == list(job.model.parameters())
     assert all(state["exp_avg"].dtype == torch.float64 for state in job.optimizer.state.values())
+
+
+def test_a_model_in_evaluation_mode_gets_a_warning(write):
+    path = write(SMALL + "def job():\n    made = small()\n    made.model.eval()\n    return made")
+    with pytest.warns(wavelet.TrainingWarning, match=r"is in evaluation mode.*call model\.train\(\)"):
+        load(path)

@@ -4,10 +4,12 @@ import os
 import signal
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from tests.exchange.ranks import run
+from wavelet import CheckpointWarning
 from wavelet.tools.cli.ranks import default_store
 from wavelet.tools.cli.signals import StopSignal
 
@@ -55,3 +57,16 @@ def test_a_loaders_worker_that_ends_at_the_same_moment(capfd):
         signal.signal(signal.SIGCHLD, before)
     assert stop.asked
     assert capfd.readouterr().err == ""
+
+
+def test_torchruns_time_limit_is_named_after_a_slow_step_and_after_ctrl_c(monkeypatch, capfd):
+    now = [0.0]
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "run")
+    monkeypatch.setattr("wavelet.tools.cli.signals.time", SimpleNamespace(monotonic=lambda: now[0]))
+    with StopSignal() as stop, pytest.warns(CheckpointWarning, match="taken 25 s.*--shutdown-timeout") as caught:
+        for seconds in 15, 15, 25, 40:
+            now[0] += seconds
+            stop.is_behind(0)
+        signal.raise_signal(signal.SIGINT)
+    assert len(caught) == 1
+    assert "--shutdown-timeout" in capfd.readouterr().err
