@@ -35,10 +35,11 @@ if TYPE_CHECKING:
 
 
 class Wavelet:
-    """Trains ``model`` in interleaved waves (MLSys 2021): one microbatch's forward runs beside another's backward.
+    """Trains ``model`` faster and in less memory, with the gradient of the plain loop.
 
-    By default your own model and optimizer are trained with the plain loop's gradient. A batch is split and trimmed
-    only if a gradient check passes; `schedule` says what runs and why.
+    It skips the tokens that cannot affect the loss, and on a CPU has faster kernels for attention and convolutions.
+    Where that pays or a budget needs it, a batch is split into microbatches, of which one's forward runs beside
+    another's backward (MLSys 2021). Audits compare all this with the plain loop, and `schedule` says what runs and why.
 
     ```python
     engine = wavelet.Wavelet(model, optimizer, loss)

@@ -42,14 +42,14 @@ def of(folder, names=TWO_CLASSES):
 
 
 def test_a_folder_for_each_class_with_what_systems_and_cameras_leave_there():
-    names = "cat/A.JPG", "cat/_DSC1.JPEG", "train/2019/b.PNG", "train/c.jpg"  # a class, too
+    names = "cat/A.JPG", "cat/_DSC1.JPEG", "license/1.jpg", "license/2.jpg", "train/2019/b.PNG", "train/c.jpg"
     draw("photos", names)
     for stray in ".DS_Store", "cat/.DS_Store", "cat/._A.JPG", "cat/Thumbs.db", "README.md", "__MACOSX/cat/A.JPG":
         Path("photos", stray).parent.mkdir(parents=True, exist_ok=True)
         Path("photos", stray).write_text("no image")
     data = read()
     assert (listed(data.examples), data.validation) == (of("photos", names), None)
-    assert data.summary()[0] == "Task: classification of images, 2 classes"
+    assert data.summary()[0] == "Task: classification of images, 3 classes"
 
 
 def test_a_photo_in_an_unknown_format_is_not_left_out_in_silence():
@@ -132,6 +132,7 @@ def test_every_image_that_cannot_be_used_is_named(monkeypatch):
         (["1.jpg", "2.jpg"], {}, "have no classes: put the images of each class into a folder"),
         (["cat/1.jpg", "cat/2.jpg"], {}, "needs at least two classes"),
         ([f"{year}/{name}" for year in (2019, 2020) for name in TWO_CLASSES], {}, "such as 2019 or those inside"),
+        ([*TWO_CLASSES, *(f"val/{name}" for name in TWO_CLASSES)], {}, "val lies among the classes"),
         (TWO_CLASSES, {"lora": 4}, "--lora is for texts"),
         (TWO_CLASSES, {"task": "regression"}, "only classifies images"),
         (TWO_CLASSES, {"label_column": "kind"}, "has no columns"),

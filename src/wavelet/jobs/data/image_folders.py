@@ -1,7 +1,6 @@
 """Finds images and their classes in a folder for each class, with or without folders for the splits.
 
-photos/cat/1.jpg          photos/train/cat/1.jpg
-photos/dog/2.jpg          photos/val/cat/2.jpg
+For example, the files are ``photos/cat/1.jpg``, or ``photos/train/cat/1.jpg`` and ``photos/val/cat/2.jpg``.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import NamedTuple
 from wavelet._utils.text.warnings import DataWarning, warn
 from wavelet.jobs.data.image_files import is_image
 from wavelet.jobs.data.names import HELD_OUT, TRAINING
-from wavelet.jobs.data.sources import entries_of, files_below, is_table
+from wavelet.jobs.data.sources import is_beside_data, is_table
 from wavelet.jobs.data.values import Record, printable
 
 _LAYOUT = "put the images of each class into a folder of that name, or list them with their labels in a table"
@@ -39,7 +38,7 @@ def is_image_folder(source: Path) -> bool:
     """Whether most files below a folder are images, and none is a table, which would say what to train on."""
     if not source.is_dir():
         return False
-    files = files_below(source)
+    files = _files_below(source)
     return sum(map(is_image, files)) > len(files) / 2 and not any(map(is_table, files))
 
 
@@ -69,28 +68,42 @@ def read_classes(folder: Path) -> list[Record]:
     if not classes:
         raise ValueError(f"the images in {folder} have no classes: {_LAYOUT}")
     _check_not_grouped(classes)
-    labels = {file: each.name for each in classes for file in files_below(each) if is_image(file)}
-    if others := [file for file in files_below(folder) if file not in labels]:
+    labels = {file: each.name for each in classes for file in _files_below(each) if is_image(file)}
+    if others := [file for file in _files_below(folder) if file not in labels]:
         count, first = f"{len(others):,} of {len(others) + len(labels):,} files", others[0].relative_to(folder)
         message = f"{folder}: left out {count}, which are not images of a known format in a class, first {first}."
         warn(printable(message), DataWarning)
     return [(str(file), {"image": str(file), "label": label}) for file, label in labels.items()]
 
 
+def _entries_of(folder: Path) -> list[Path]:
+    """Unlike among texts, a class may be named license, and cameras name their photos as in _DSC0001.JPG."""
+    visible = (path for path in sorted(folder.iterdir()) if not path.name.startswith((".", "__MACOSX")))
+    return [path for path in visible if path.is_dir() or is_image(path) or not is_beside_data(path)]
+
+
+def _files_below(folder: Path) -> list[Path]:
+    return [file for path in _entries_of(folder) for file in (_files_below(path) if path.is_dir() else [path])]
+
+
 def _folders_with_images(folder: Path) -> list[Path]:
-    return [path for path in entries_of(folder) if path.is_dir() and any(map(is_image, files_below(path)))]
+    return [path for path in _entries_of(folder) if path.is_dir() and any(map(is_image, _files_below(path)))]
 
 
 def _unwrapped(folder: Path) -> Path:
     """An unpacked archive often adds a folder around everything."""
     inner = _folders_with_images(folder)
-    is_wrapper = len(inner) == 1 and _folders_with_images(inner[0]) and not any(map(is_image, entries_of(folder)))
+    is_wrapper = len(inner) == 1 and _folders_with_images(inner[0]) and not any(map(is_image, _entries_of(folder)))
     return _unwrapped(inner[0]) if is_wrapper else folder
 
 
 def _check_not_grouped(classes: list[Path]) -> None:
-    """Folders that all have the same folders inside, as 2019/cat and 2020/cat do, may only group the classes."""
-    first, *others = ({inner.name for inner in _folders_with_images(each)} for each in classes)
+    """A folder may only group the classes, as in 2019/cat and 2020/cat, or as val/cat does beside cat."""
+    inside = {each.name: {inner.name for inner in _folders_with_images(each)} for each in classes}
+    for name, names in inside.items():
+        if len(names & inside.keys()) > 1:
+            raise ValueError(f"{name} lies among the classes, but has folders for them itself: move it elsewhere")
+    first, *others = inside.values()
     if len(first) > 1 and others and all(names == first for names in others):
         raise ValueError(
             f"it is not clear whether the classes are folders such as {classes[0].name} or those inside them, such as "

@@ -55,6 +55,7 @@ def image_paths(records: Sequence[Record], column: str, tables: Collection[Path]
     if not counts[folder]:
         raise ValueError(
             f"it lists images, but {records[0][0]} names {table.parent / listed[0]}, which is not there, and no "
-            "other one is: put the table beside the images, or write their whole paths"
+            "other one is: put the table beside the images, or write their whole paths. To train on a column of texts "
+            "instead, name it with --text-column"
         )
     return [folder / name for name in listed]

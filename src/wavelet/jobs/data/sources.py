@@ -35,14 +35,9 @@ def is_table(path: Path) -> bool:
     return suffix_of(path) in SUFFIXES and suffix_of(path) not in _PROSE
 
 
-def entries_of(folder: Path) -> list[Path]:
-    """Return its files and folders that could be data, in the order of their names."""
-    return [path for path in sorted(folder.iterdir()) if _could_be_data(path)]
-
-
-def files_below(folder: Path) -> list[Path]:
-    """Return those files of it and of all folders in it."""
-    return [file for path in entries_of(folder) for file in (files_below(path) if path.is_dir() else [path])]
+def is_beside_data(path: Path) -> bool:
+    """Whether its name says that a file or a folder holds no examples."""
+    return bool(_NOT_DATA.fullmatch(path.name))
 
 
 def find_files(sources: Sequence[Path], *, option: str = "--data", without: Collection[Path] = ()) -> list[Path]:
@@ -68,7 +63,7 @@ def find_files(sources: Sequence[Path], *, option: str = "--data", without: Coll
 def warn_of_unread_images(sources: Sequence[Path]) -> None:
     """Name the images in these folders, which have given texts."""
     for folder in filter(Path.is_dir, sources):
-        files = files_below(folder)
+        files = _walk(folder)
         if images := list(filter(is_image, files)):
             count = f"{len(images)} of {len(files)} files"
             warn(printable(f"{folder}: left out {count}, which are images, first {images[0].name}."), DataWarning)
@@ -89,7 +84,7 @@ def _matching(pattern: Path, option: str, held_out: Collection[Path]) -> list[Pa
     for path in sorted(map(Path, glob.glob(str(pattern), recursive=True))):  # noqa: PTH207  # it may be absolute
         if path.is_dir() and "**" not in pattern.parts:  # which reaches the folder's files itself
             files += _in_folder(path, option, held_out)
-        elif path.is_file() and not _NOT_DATA.fullmatch(path.name) and path.resolve() not in held_out:
+        elif path.is_file() and not is_beside_data(path) and path.resolve() not in held_out:
             files.append(path)
     return files
 
@@ -100,7 +95,7 @@ def _in_folder(folder: Path, option: str, held_out: Collection[Path]) -> list[Pa
     if shards := _listed(folder / "state.json", "_data_files"):  # the other Arrow files there are caches
         return [folder / shard["filename"] for shard in shards]
 
-    found = [file for file in files_below(folder) if not is_image(file)]  # which a table may list
+    found = [file for file in _walk(folder) if not is_image(file)]  # which a table may list
     files = _of_known_formats(folder, [file for file in found if file.resolve() not in held_out])
     _check_one_split(folder, files, option)
     _check_one_format(folder, files, option)
@@ -116,9 +111,12 @@ def _of_known_formats(source: Path, files: Sequence[Path]) -> list[Path]:
     return known
 
 
-def _could_be_data(path: Path) -> bool:
-    """Cameras name their photos as in _DSC0001.JPG. A Mac's files beside them begin with a dot."""
-    return not _NOT_DATA.fullmatch(path.name) or (path.name.startswith("_") and is_image(path))
+def _walk(folder: Path) -> list[Path]:
+    files = []
+    for path in sorted(folder.iterdir()):
+        if not is_beside_data(path):
+            files += _walk(path) if path.is_dir() else [path]
+    return files
 
 
 def _listed(file: Path, key: str) -> list[Any]:
