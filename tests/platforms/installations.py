@@ -50,7 +50,7 @@ def main(folder):
     if shutil.which(OLD_PROCESSOR[0]):
         print("wheel on a processor without AVX", flush=True)
         variables = {"PYTHONPATH": str(folder / "wheel"), "XDG_CACHE_HOME": str(folder / "cache")}
-        run(*OLD_PROCESSOR, sys.executable, *TESTS, "-k", "compiled", **variables)
+        run(*OLD_PROCESSOR, sys.executable, *TESTS, "-k", "not second_process", **variables)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What Windows and macOS do differently, as far as Linux can imitate it."""
+"""What Windows, macOS and old processors do differently, as far as Linux can imitate it."""
 
 import fcntl
 import io
@@ -26,6 +26,7 @@ from wavelet.jobs.data.names import Columns
 from wavelet.tools.cli import app, diagnoses
 from wavelet.waves.batch import cost
 from wavelet.waves.kernels import attention
+from wavelet.waves.kernels.layout.strides import with_usual_strides
 
 
 def test_padding_is_skipped_without_the_store_that_windows_lacks(monkeypatch, fresh_self_tests, large_models):
@@ -167,6 +168,16 @@ def test_no_loop_replaces_a_product_on_apples_matrix_unit(monkeypatch, has_unit)
     causal = SimpleNamespace(key=key, attn_mask=None, dropout_p=0.0, is_causal=True, dtype=torch.float32)
     assert attention._is_faster(causal, Ranges.without_mask(64, 64, is_causal=True)) != has_unit
     assert cost.wave_threads(is_on_gpu=False) == (4 if has_unit else 1)
+
+
+def test_images_change_their_layout_without_avx2(monkeypatch):
+    monkeypatch.setattr(processor, "has_avx2", lambda: False)
+    monkeypatch.setattr(
+        torch, "channel_shuffle", mock.Mock(side_effect=RuntimeError("Your CPU does not support FBGEMM."))
+    )
+    images = torch.randn(4, 3, 5, 5)
+    restored = with_usual_strides(images.contiguous(memory_format=torch.channels_last))
+    assert (restored.stride(), restored.tolist()) == (images.stride(), images.tolist())
 
 
 def test_the_recipe_needs_no_torch():

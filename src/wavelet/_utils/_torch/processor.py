@@ -27,6 +27,12 @@ def lacks_16_bit_units() -> bool:
 
 
 @functools.cache
+def has_avx2() -> bool:
+    """Whether torch uses those instructions, or wider ones of x86."""
+    return torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+
+
+@functools.cache
 def has_mkl_on(vendor: str) -> bool:
     """Whether torch multiplies with MKL, and the processor gives its vendor this name."""
     try:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from wavelet._utils._torch import processor
+
 
 def is_channels_last(images: Tensor) -> bool:
     """Whether images have the strides of new ones in that layout."""
@@ -44,13 +46,16 @@ def with_usual_strides(tensor: Tensor) -> Tensor:
         return tensor
     are_images = tensor.dim() == 4 and tensor.is_cpu and tensor.dtype == torch.float32
     occupy_all_threads = are_images and len(tensor) >= torch.get_num_threads()
-    if occupy_all_threads and is_channels_last(tensor) and not tensor.requires_grad:
+    if occupy_all_threads and is_channels_last(tensor) and not tensor.requires_grad and processor.has_avx2():
         return _transposed(tensor)
     return tensor.clone(memory_format=torch.contiguous_format)
 
 
 def _transposed(images: Tensor) -> Tensor:
-    """Shuffling the channels of one long pixel transposes an image on one thread, in half the time of torch's copy."""
+    """Shuffling the channels of one long pixel transposes an image on one thread, in half the time of torch's copy.
+
+    Torch leaves that to FBGEMM, which raises on an x86 processor without AVX2.
+    """
     count, _, height, width = images.shape
     pixels = images.permute(0, 2, 3, 1).view(count, 1, 1, -1).permute(0, 3, 1, 2)
     return torch.channel_shuffle(pixels, height * width).flatten().view(images.shape).detach()
