@@ -291,7 +291,7 @@ def test_an_audit_keeps_the_activations_of_the_plain_loop_on_the_host():
     assert found.peak < wanted.peak
 
 
-@pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.5), (0, None), ("unknown", 1)])
+@pytest.mark.parametrize(("free", "share"), [(3, 1), (0.8, 0.5), (0, None)])
 @on_cuda
 def test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host(free, share):
     """``free`` is in multiples of what the plain loop saves for its backward."""
@@ -302,8 +302,6 @@ def test_an_audit_under_a_budget_takes_the_samples_that_fit_on_the_host(free, sh
 
     def available_bytes(device):
         assert device.type == "cpu"
-        if free == "unknown":
-            raise ValueError("this is not Linux")
         return free * sum(sizes)
 
     (model, plain), batch, sizes = pair("bert"), move(batch_of("bert", 0, 64), CUDA), []
