@@ -82,7 +82,7 @@ def test_no_time_and_much_time(unit):
 def test_what_is_printed():
     lines = str(partial_sync(4.0, [1.0, 1.0, 6.0, 1.0], 2)).splitlines()
     rows = {cells[0]: cells[1:] for line in lines if (cells := line.split()) and cells[0].isdigit()}
-    assert rows == {"0": ["0–1,", "3", "3000", "0"], "1": ["2", "6000", "2000"]}
+    assert rows == {"0": ["0-1,", "3", "3000", "0"], "1": ["2", "6000", "2000"]}
 
 
 @pytest.mark.parametrize("period", [1, 7, 50, 400])

@@ -54,7 +54,7 @@ def test_over_ranks():
         *("DDP", "DDP, 100 MB", "Wavelet", "Wavelet predicted", "Wavelet neighbour", ""),
         *("DDP, bf16", "DDP, bf16, 100 MB", "Wavelet, bf16", "Wavelet predicted, bf16", "Wavelet neighbour, bf16", ""),
         *("DDP, no_sync 2", "Wavelet synchronous", ""),
-        *("ceiling: 2 × plain", "all-reduce alone", "all-reduce alone, bf16", ""),
+        *("ceiling: 2 x plain", "all-reduce alone", "all-reduce alone, bf16", ""),
     ]
 
 

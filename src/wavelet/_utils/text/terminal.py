@@ -10,8 +10,8 @@ import sys
 from collections.abc import Iterable
 from typing import TextIO
 
-_LOOKALIKES = str.maketrans({"✓": "+", "✗": "x", "×": "x", "–": "-", "−": "-", "─": "-", "″": '"', "…": "..."})
-"""For the symbols that Wavelet prints. Those in tables keep their width."""
+_LOOKALIKES = str.maketrans({"✓": "+", "✗": "x", "×": "x", "–": "-", "−": "-", "─": "-", "″": '"', "…": "~"})
+"""For the symbols that Wavelet prints. Each is one character, so that tables keep their width."""
 _ERROR_HANDLER = "wavelet.lookalikes"
 _PLAIN_ON_WINDOWS = re.compile(r"[\w./:\\-]+")
 """Neither cmd.exe nor PowerShell gives these characters a meaning."""
