@@ -6,12 +6,14 @@ import hashlib
 import json
 import math
 import random
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
 from wavelet._utils.phases import Phase, in_phase
+from wavelet.jobs.data.choices import keeping_own_keys
 from wavelet.jobs.data.rows import parse_condition
 from wavelet.jobs.data.templates import Template
 from wavelet.jobs.datafile import Examples, read_examples
@@ -147,6 +149,15 @@ class FineTuning:
         """Read `data` and `validation`."""
         assert self.data is not None
         return self.with_validation(self.read(self.data))
+
+    def released_fingerprint(self) -> str | None:
+        """Return the fingerprint that the releases up to 0.5.0 saved for this data, or None if they refused it."""
+        with keeping_own_keys(), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the first reading has given them
+            try:
+                return self.read_data().fingerprint()
+            except ValueError:
+                return None
 
     def with_validation(self, examples: Examples) -> TrainingData:
         """Read the validation data for these training examples, if any is named.

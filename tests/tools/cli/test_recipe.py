@@ -19,6 +19,8 @@ from .conftest import tokenizer_of, write_job
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "oak", "elm", "ash", "old"]
 ROWS = [(f"{'old ' * (n % 4)}{tree}", tree) for n, tree in enumerate(["oak", "elm", "ash"] * 4)]
 DATA = "--data a.csv --validation a.csv --batch-size 4"
+TREES = [("oak", "A"), ("elm", "B")]
+FINGERPRINT_IN_0_5 = "dc823cceb168be7e957f9073e97f85b424fc2dc3a226a45f6e488d31786eab84"  # of questions on those
 
 
 @pytest.fixture(autouse=True)
@@ -232,3 +234,19 @@ def test_a_resumed_run_refuses_what_it_cannot_apply(flags, message, capsys):
 def test_refusals(arguments, message, capsys):
     assert run(f"train {arguments}".split()) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_run_on_choices_with_doubled_letters_is_resumed(monkeypatch, capsys):
+    rows = [{"question": f"old {tree}", "choices": ["A)oak", "B)elm"], "answer": key} for tree, key in 4 * TREES]
+    Path("q.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    command = "decoder --data q.jsonl --batch-size 4 --save run"
+    with monkeypatch.context() as patch:
+        patch.setattr("wavelet.jobs.data.choices._without_own_keys", lambda choices: choices)
+        assert FineTuning("q.jsonl").read_data().fingerprint() == FINGERPRINT_IN_0_5
+        train(f"{command} --epochs 1")
+    assert FineTuning("q.jsonl").read_data().fingerprint() != FINGERPRINT_IN_0_5
+    assert train(f"{command} --epochs 2 --resume auto")["resumed_from"] == 2
+
+    Path("q.jsonl").write_text("\n".join(map(json.dumps, rows[1:])))
+    assert run(f"train {command} --epochs 2 --resume 2".split()) == 2
+    assert "trained on other examples" in capsys.readouterr().err

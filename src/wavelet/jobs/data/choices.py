@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from string import ascii_uppercase
 from typing import Any, NamedTuple
 
 from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data.values import Record, as_number, is_blank, spelling, string_at
+
+_KEEPS_OWN_KEYS = ContextVar("keeps_own_keys", default=False)
 
 
 class Question(NamedTuple):
@@ -24,6 +28,16 @@ class _Choices(NamedTuple):
 
     def line(self, index: int) -> str:
         return f"{self.keys[index]}. {self.texts[index]}"
+
+
+@contextmanager
+def keeping_own_keys() -> Iterator[None]:
+    """Read ``A)6`` as ``A. A)6`` in this block, as the releases up to 0.5.0 did."""
+    token = _KEEPS_OWN_KEYS.set(True)
+    try:
+        yield
+    finally:
+        _KEEPS_OWN_KEYS.reset(token)
 
 
 def has_choices(value: Any) -> bool:
@@ -71,7 +85,8 @@ def _parse(value: Any) -> _Choices | None:
         return None
     if not all(isinstance(text, str | int | float) for text in texts):
         return None
-    return _without_own_keys(_Choices([str(key) for key in keys], [str(text).strip() for text in texts]))
+    choices = _Choices([str(key) for key in keys], [str(text).strip() for text in texts])
+    return choices if _KEEPS_OWN_KEYS.get() else _without_own_keys(choices)
 
 
 def _without_own_keys(choices: _Choices) -> _Choices:

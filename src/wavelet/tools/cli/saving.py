@@ -13,7 +13,7 @@ from wavelet.checkpoints import CheckpointError, Checkpoints
 from wavelet.jobs import Job
 from wavelet.jobs.loops import WavesLoop
 from wavelet.jobs.position import LoaderPosition
-from wavelet.tools.cli.options import CommandError, refusing
+from wavelet.tools.cli.options import FINE_TUNING, CommandError, refusing
 from wavelet.tools.cli.ranks import speaker
 from wavelet.tools.cli.signals import StopSignal, Terminated
 
@@ -173,8 +173,14 @@ class Saver:
         self._checkpoints.save(self.num_batches, engine=engine, batches=self.position, run=run)
         self._saved = self.num_batches
 
+    def _has_same_data(self, fingerprint: str | None) -> bool:
+        if fingerprint in (None, self._run["data"]):  # earlier releases have not stored it
+            return True
+        settings = FINE_TUNING.get()
+        return self._run["data"] is not None and settings is not None and fingerprint == settings.released_fingerprint()
+
     def _check(self, step: int, saved: dict[str, Any]) -> None:
-        if saved.get("data") not in (None, self._run["data"]):  # earlier releases have not stored it
+        if not self._has_same_data(saved.get("data")):
             raise CommandError(
                 f"the checkpoint of step {step} in {self._folder} was trained on other examples: give the same data "
                 "and the same options for reading it, or another folder to --save"
