@@ -20,3 +20,4 @@ def test_an_update_with_a_hook_is_said_to_wait():
     assert_skip([with_hook, without])
     assert "update waits for that batch because it runs a hook" in with_hook.reason
     assert "exchanges and updates" in without.reason
+    assert "a second wave: on" in without.explain()

@@ -165,6 +165,14 @@ def test_the_fast_path_has_all_threads_and_cores():
     assert seen[-1] == seen[-2] == before == resources()
 
 
+def test_a_network_that_is_too_small_to_split_gets_the_kernels(monkeypatch):
+    model, batches = convolutional(), list(map(images, range(4)))
+    monkeypatch.setattr(cost, "is_large", lambda *_: False)
+    found, schedules, _ = train(model, classify_images, batches, update="neighbour")
+    assert all("fast convolutions" in schedule.rewritten for schedule in schedules), schedules
+    assert_same_updates(model, found, serial(model, classify_images, [batches], "neighbour"))
+
+
 def test_a_loss_may_reach_the_original_model_and_its_state_advances_once():
     original, calls = convolutional(), []
 

@@ -7,7 +7,8 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-from wavelet.waves.schedules import Schedule
+from wavelet.waves.refusal import Feature
+from wavelet.waves.schedules import Optimization, Schedule
 
 IN_TURN = (
     "the waves run one after the other, because NCCL needs one order of all collectives: set "
@@ -22,6 +23,7 @@ _UPDATE_WAITS = (
     "optimizer that is not torch's"
 )
 _NOTHING_TO_HIDE = "the waves take turns with all threads, since there is no other rank to wait for"
+_SECOND_WAVE = Optimization(Feature.SECOND_WAVE.value, is_on=True)
 
 
 class PartSchedule(NamedTuple):
@@ -52,6 +54,9 @@ def describe(
         clause = _NOTHING_TO_HIDE
     elif overlap == "exchange" and has_hooks:
         clause = _UPDATE_WAITS
+    optimizations = schedules[-1].optimizations
+    if overlap:  # a runner's entry is about a second wave within its own batch
+        optimizations = tuple(_SECOND_WAVE if entry.name == _SECOND_WAVE.name else entry for entry in optimizations)
     findings = (finding for schedule in schedules for finding in schedule.reason.split("; "))
     return replace(
         rule,
@@ -61,7 +66,7 @@ def describe(
         computed=fmean(schedule.computed for schedule in schedules),
         rewritten=tuple(sorted({name for schedule in schedules for name in schedule.rewritten})),
         audit=schedules[-1].audit,
-        optimizations=schedules[-1].optimizations,
+        optimizations=optimizations,
         overlap=overlap,
         reason="; ".join(dict.fromkeys(filter(None, (rule.reason, clause, *findings)))),
     )

@@ -36,7 +36,6 @@ from wavelet.engine.synchronous.model import Model
 from wavelet.engine.synchronous.ranks.peers import Peers
 from wavelet.engine.synchronous.runner import Runner
 from wavelet.exchange import Alone
-from wavelet.waves.batch import cost
 from wavelet.waves.microbatches.split import TOO_SMALL
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
@@ -97,7 +96,7 @@ class Runners:
             return None
         runner = self._runners[wave.index]
         context = BatchContext(batch, runner.workspace.model, self._options.tuning, number)
-        if obstacle := self._against(context):
+        if obstacle := self._against(runner, context):
             if obstacle != self.schedule.reason:
                 self.schedule = Schedule("serial", reason=obstacle)
             return None
@@ -132,11 +131,11 @@ class Runners:
         if self._runners:
             self._runners[0].load_findings(state.get("in_place") or {"verdicts": state.get("verdicts", {})})
 
-    def _against(self, context: BatchContext) -> str:
+    def _against(self, runner: Runner, context: BatchContext) -> str:
         """Return why the runner is not even asked, or an empty string."""
         if context.tuning.forces_microbatches:
             return ""
-        if cost.is_tiny(context.model.size, context.elements):  # it would notice the change of threads
+        if runner.chooser.fast_paths.is_tiny(context):  # it would notice the change of threads
             return TOO_SMALL.text
         if obstacle := self._options.tool.against_extra_calls():
             return obstacle
