@@ -18,6 +18,7 @@ import torch._dynamo, torch.distributed.checkpoint
 for name in [name for name in sys.modules if name.partition(".")[0] == "wavelet"]:
     del sys.modules[name]
 import typer, rich.console
+signal.SIGBREAK = signal.SIGHUP
 del signal.SIGHUP, signal.SIGKILL, signal.SIGCHLD
 for name in ("fork", "register_at_fork", "sched_getaffinity", "sched_setaffinity", "sysconf", "geteuid", "killpg"):
     vars(os).pop(name, None)

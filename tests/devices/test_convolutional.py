@@ -307,3 +307,23 @@ def test_an_infinity_in_a_normalization_spreads_as_in_torch(kernels, draw, is_fi
     torch.testing.assert_close(
         found, [each.float() for each in in_float64(in_torch, [images], gradient)], equal_nan=True
     )
+
+
+@pytest.mark.parametrize("needs", [(True, True), (True, False), (False, True)], ids=str)
+@pytest.mark.parametrize(("channels", "groups"), [(3, 1), (20, 1), (20, 20)])
+@pytest.mark.parametrize("window", [SquareWindow(3, 1, 1), SquareWindow(3, 2, 0), SquareWindow(1, 1, 0)], ids=str)
+def test_slices_of_the_channels_add_up_to_torchs_convolution(window, channels, groups, needs):
+    torch.manual_seed(0)
+    shapes = (2, channels, 7, 6), (20, channels // groups, window.size, window.size), (20,)
+    images, weight, bias = (torch.randn(shape, dtype=torch.float64, requires_grad=True) for shape in shapes)
+    output = F.conv2d(images, weight, bias, window.stride, window.padding, groups=groups)
+    gradient = torch.randn_like(output)
+    wanted = torch.autograd.grad(output, (images, weight), gradient)
+
+    in_slices = algorithms.InSlices(None, window, groups)
+    with torch.no_grad():
+        torch.testing.assert_close(in_slices.convolve(images, weight, bias), output)
+        found = in_slices.gradients(gradient, images, weight, needs)
+    torch.testing.assert_close(
+        found, [each if is_needed else None for each, is_needed in zip(wanted, needs, strict=True)]
+    )

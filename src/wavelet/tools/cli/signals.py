@@ -21,7 +21,7 @@ PATIENCE = 20.0
 ECHO_SECONDS = 0.2
 """A second SIGINT this soon is the same Ctrl-C, which a wrapper such as ``timeout`` or ``uv run`` has passed on."""
 
-_HANGUP: int = getattr(signal, "SIGHUP", None) or getattr(signal, "SIGBREAK", signal.SIGTERM)
+_HANGUP: int = getattr(signal, "SIGHUP" if hasattr(signal, "SIGHUP") else "SIGBREAK")
 """A closed terminal. Windows has the same number for that and for Ctrl-Break."""
 _ACKNOWLEDGEMENT = b"\nwavelet: saving before it stops; press Ctrl-C again to stop at once\n"
 _MORE_TIME = (
@@ -76,7 +76,7 @@ class StopSignal:
         """Install the handlers."""
         if threading.current_thread() is threading.main_thread():
             self._before[signal.SIGTERM] = signal.signal(signal.SIGTERM, self._ask)
-            for number in {signal.SIGINT, _HANGUP} - {signal.SIGTERM}:
+            for number in signal.SIGINT, _HANGUP:
                 if signal.getsignal(number) != signal.SIG_IGN:  # as it is in a shell's background job, or under nohup
                     self._before[number] = signal.signal(number, self._ask)
             self._console.enter_context(noticing_closed_console(self._ask_without_console))

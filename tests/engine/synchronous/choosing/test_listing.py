@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 import wavelet
-from tests.support.texts import Text, assert_close, gradients, next_token, texts
+from tests.exchange import ranks
+from tests.support.texts import Text, assert_close, gradients, next_token, schedule_as_large, texts
 from tests.waves.kernels.convolutional.networks import WITH_KERNELS, Network, classify, images
 from wavelet.engine.synchronous.choosing import remedies
 from wavelet.waves.batch import cost
@@ -159,3 +160,25 @@ def test_the_kernels_come_back_after_the_loss_has_stopped_taking_a_gradient(monk
             have_kernels.append(engine.schedule.rewritten == WITH_KERNELS)
     assert have_kernels[:6] == [True, False, False, False, False, False]
     assert have_kernels[-1]
+
+
+def test_a_later_batch_names_what_kept_an_earlier_one_from_a_second_wave():
+    for steps in 1, 3:
+        assert "too little to do" in listed(Network(), classify, images(), steps)["a second wave"].cause
+
+
+def causes_on_rank(rank, size):
+    from torch.distributed.fsdp import fully_shard
+
+    torch.set_num_threads(2)
+    schedule_as_large()
+    under_ddp = listed(nn.parallel.DistributedDataParallel(Text()), next_token, texts())
+    sharded = listed(fully_shard(Network()), classify, images(), budget="4GiB")
+    return under_ddp["a second wave"].cause, sharded["channels-last"].cause
+
+
+@pytest.mark.distributed
+def test_ddp_and_fsdp_with_a_budget_name_themselves():
+    for of_second_wave, of_kernels in ranks.run(causes_on_rank, 2):
+        assert "DistributedDataParallel takes all microbatches through one backward" in of_second_wave
+        assert "under FSDP with a budget" in of_kernels
