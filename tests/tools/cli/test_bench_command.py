@@ -2,8 +2,12 @@
 
 import json
 import sys
+from pathlib import Path
 
 import pytest
+from scipy.stats import binom, norm
+
+from wavelet.jobs import load
 
 from .conftest import write_job
 
@@ -64,6 +68,17 @@ def test_the_paired_demo_shows_its_progress_without_a_terminal(here, tiny):
     assert [line.partition(",")[0] for line in printed.err.splitlines() if line.startswith("Wavelet: ")] == [
         *("Wavelet: round 1 of 2", "Wavelet: round 2 of 2")
     ]
+
+
+def test_the_demo_says_how_far_its_accuracy_varies(here):
+    code, printed = here(
+        "bench", "digits-cnn", "--rows", "default", "--demo", "--rounds", 1, "--steps", 1, "--json", "a"
+    )
+    written = json.loads(Path("a").read_text())["paired"][0]["rows"]["written"]
+    num_samples = sum(len(labels) for _, labels in load("digits-cnn").validation)
+    margin = 100 * binom(num_samples, written["validation_accuracy"]).std() * norm.ppf(0.975) / num_samples
+    assert code == 0
+    assert f"On {num_samples} validation samples, an accuracy varies by ±{margin:.0f} points" in printed.out
 
 
 def test_a_job_that_only_fails_while_training(wavelet, tmp_path):

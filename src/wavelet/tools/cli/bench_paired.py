@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +20,8 @@ from wavelet.tools.report.outputfile import JsonFile
 from wavelet.tools.report.progress import Bar, measuring
 
 _OFFLINE_DEMO = "char-gpt"
+_STANDARD_ERRORS = 1.96
+"""Of a 95% interval."""
 _GAINS = {
     "tuning": "Gain from tuning",
     "skipping": "Gain from skipping and the rest of the fast path",
@@ -118,6 +121,18 @@ def show_losses(job: dict[str, Any]) -> None:
         losses = (significant(row[key], 3) for key in ("first_loss", "last_loss", "validation_loss"))
         table.row(ROWS[name], *losses, _percent(row["validation_accuracy"]))
     show(table)
+    written = job["rows"]["written"]
+    if written["validation_accuracy"] is not None:
+        print(describe_chance(written["validation_accuracy"], written["validation_samples"]))
+
+
+def describe_chance(accuracy: float, num_samples: int) -> str:
+    """Say how large a gap between two accuracies may be without meaning anything."""
+    points = 100 * _STANDARD_ERRORS * math.sqrt(accuracy * (1 - accuracy) / num_samples)
+    return (
+        f"On {num_samples:,} validation samples, an accuracy varies by ±{points:.0f} points by chance (95%).\n"
+        "The systems draw different dropout masks, so a smaller gap means nothing."
+    )
 
 
 def show_means(means: dict[str, Any]) -> None:

@@ -73,6 +73,7 @@ def run_row(task: PairedTask) -> dict[str, Any]:
         "check_seconds_per_step": scheduled_checks / RUN_STEPS + after_failures / len(batches),
         "peak_resident_bytes": peak,
         **task.validation(job),
+        "validation_samples": sum(map(num_samples, job.validation or ())) if task.evaluate else None,
         "flops": useful_flops(job, batches) if task.row in ("written", "grouped") else None,
     }
 
