@@ -8,11 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import transformers
 from torch import nn
 
 import wavelet
-from tests.docs.test_docs import ROOT, code_of, run_script
+from tests.docs.test_docs import PAGES, ROOT, _script, assert_shows, name
+from tests.exchange import ranks
+from wavelet.tools.cli import app
 
+ON_TWO_RANKS = re.compile(r"^<!-- on two ranks -->\n```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NUM_BATCHES = 7  # two more than the warm-up of the page's mixup
 both_versions = pytest.mark.parametrize("version", ["Wrong", "Right"])
 
@@ -76,11 +80,21 @@ def test_only_the_wrong_replay_gets_other_masks(version, large_models):
     assert torch.allclose(run.first, run.second, atol=1e-5) == (version == "Right")
 
 
-def test_the_image_script_prints_what_its_page_shows(tmp_path):
-    page = ROOT / "docs" / "images.md"
-    script = tmp_path / "images.py"
-    script.write_text(code_of(page), encoding="utf-8")
-    assert f"```text\n{run_script(tmp_path, script)}```" in page.read_text(encoding="utf-8")
+@pytest.mark.distributed
+@pytest.mark.parametrize("page", [page for page in PAGES if ON_TWO_RANKS.search(page.read_text("utf-8"))], ids=name)
+def test_a_script_for_two_ranks_prints_what_its_page_shows(page, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(ON_TWO_RANKS.search(page.read_text("utf-8"))[1], encoding="utf-8")
+    assert_shows(page, ranks.command(script, function=_script))
+
+
+def test_the_command_shows_its_data_as_the_page_does(tmp_path, capsys):
+    page = ROOT / "docs" / "fine-tuning.md"
+    header, *rows = re.search(r"```csv\n(.*?)```", page.read_text("utf-8"), re.DOTALL)[1].splitlines()
+    (tmp_path / "train.csv").write_text("\n".join([header, *100 * rows]), encoding="utf-8")
+    transformers.BertConfig().save_pretrained(tmp_path / "model")
+    assert app.run(["train", str(tmp_path / "model"), "--data", str(tmp_path / "train.csv"), "--dry-run"]) == 0
+    assert_shows(page, capsys.readouterr().out)
 
 
 def square_loss(model, batch):
