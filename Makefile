@@ -129,11 +129,11 @@ check: .venv/ready  ## style and strict types
 bench: .venv/ready  ## the five jobs against the plain loop and DDP, both allocators
 	$(BIN)/wavelet bench char-lstm char-gpt digits-cnn digits-mobile mlp-small-ops --against plain,ddp
 
-bench-all: .venv/quantized  ## the benchmarks page, resuming: DATA=DIR [SECTIONS="short gpu"] [AGAIN=1]; without DATA, a list
+bench-all: .venv/quantized  ## the benchmarks page, resuming: DATA=DIR [SECTIONS="text gpu"] [AGAIN=1]; without DATA, a list
 	$(BIN)/python benchmarks/sections.py "$(DATA)" $(SECTIONS) $(if $(AGAIN),--again)
 
 bench-pretrained: .venv/ready  ## the eleven pretrained jobs; DATA is the folder with their two data files
-	$(BIN)/python benchmarks/sections.py "$(DATA)" short --again
+	$(BIN)/wavelet bench pretrained --data "$(DATA)"
 
 bench-asynchronous: .venv/ready  ## speed and loss of the asynchronous rules on MiniLM; DATA as above
 	$(BIN)/python benchmarks/sections.py "$(DATA)" asynchronous --again

@@ -1,6 +1,6 @@
 """Runs the manual's benchmarks one after the other, and skips those that have finished before.
 
-python benchmarks/sections.py DATA [short trainers-grpo] [--again]
+python benchmarks/sections.py DATA [text trainers-grpo] [--again]
 
 A name selects that section and all that begin with it and a hyphen. Without DATA, the script lists the sections.
 A section has finished when its output is in build/bench/NAME.log.
@@ -18,15 +18,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LOGS = ROOT / "build" / "bench"
-LAST_RELEASE = "36e91533"
+LAST_RELEASE = "58ef0df6"
 
-_SHORT = "benchmarks/speed/pretrained/run.py DATA --cases"
-_LONG = "benchmarks/speed/pretrained/run.py DATA --json benchmarks/speed/pretrained/long.json --cases"
 _BESIDE_RELEASE = f"benchmarks/speed/last_release/run.py {LAST_RELEASE} DATA"
 _BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 20 --cases"
 _SLOW_BETWEEN_AUDITS = f"{_BESIDE_RELEASE} --between-checks --rounds 12 --cases"
 _START = f"{_BESIDE_RELEASE} --start --rounds 6 --cases"
-_PEERS = "benchmarks/speed/peers/run.py DATA --cases"
+_TEXT = "benchmarks/speed/text/run.py DATA --cases"
+_IMAGES = "benchmarks/speed/images/run.py --cases"
 _SCHEDULES = "benchmarks/speed/schedules/run.py DATA --rounds 4 --cases"
 _AUDITS = "benchmarks/overhead/audits/run.py DATA --cases"
 _TRAINERS = "benchmarks/speed/trainers/run.py DATA --rounds 6 --cases"
@@ -39,22 +38,13 @@ _MAIN_SYSTEMS = "neighbour computing default default-2 predicted"
 _ALL_SYSTEMS = f"{_MAIN_SYSTEMS} no-kernels hook by-hand"
 _RELATED = "benchmarks/papers/related/run.py DATA --cases"
 SECTIONS = {
-    "short-classifiers": f"{_SHORT} minilm distilbert distilbert-unpadded",
-    "short-objectives": f"{_SHORT} masked contrastive",
-    "short-distilgpt2": f"{_SHORT} distilgpt2",
-    "short-completion": f"{_SHORT} completion",
-    "short-lora": f"{_SHORT} lora",
-    "short-preference": f"{_SHORT} preference",
-    "short-images": f"{_SHORT} resnet50 dinov2",
-    "peers-classifiers": f"{_PEERS} minilm multilingual distilbert distilbert-unpadded",
-    "peers-objectives": f"{_PEERS} masked contrastive",
-    "peers-distilgpt2": f"{_PEERS} distilgpt2 completion",
-    "peers-lora": f"{_PEERS} lora preference",
-    "peers-long-encoders": f"{_PEERS} documents retrieval",
-    "peers-long-decoders": f"{_PEERS} document-lm chat",
-    "long-encoders": f"{_LONG} documents retrieval",
-    "long-document-lm": f"{_LONG} document-lm",
-    "long-chat": f"{_LONG} chat",
+    "text-classifiers": f"{_TEXT} minilm multilingual distilbert distilbert-unpadded",
+    "text-objectives": f"{_TEXT} masked contrastive",
+    "text-distilgpt2": f"{_TEXT} distilgpt2 completion",
+    "text-lora": f"{_TEXT} lora preference",
+    "text-large-lora": f"{_TEXT} lora-0.5b",
+    "text-long-encoders": f"{_TEXT} documents retrieval",
+    "text-long-decoders": f"{_TEXT} document-lm chat",
     "schedules-encoders": f"{_SCHEDULES} minilm distilbert distilbert-unpadded masked contrastive t5",
     "schedules-decoders": f"{_SCHEDULES} distilgpt2 lora preference",
     "schedules-long": f"{_SCHEDULES} documents retrieval document-lm chat",
@@ -67,23 +57,16 @@ SECTIONS = {
     "between-audits-long-encoders": f"{_SLOW_BETWEEN_AUDITS} documents retrieval",
     "between-audits-long-decoders": f"{_SLOW_BETWEEN_AUDITS} document-lm chat",
     **{f"start-{case}": f"{_START} {case}" for case in ("lora", "qlora", "resnet50", "budget")},
-    "images-jobs": "benchmarks/speed/images/run.py",
-    "images-small": (
-        "benchmarks/speed/images/run.py --cases two-convolutions four-convolutions resnet18-frozen --rounds 12 "
-        "--without-compiling --json benchmarks/speed/images/small.json"
-    ),
-    "images-light": (
-        "benchmarks/speed/images/run.py --cases mobilenet-v3 efficientnet yolo mobilenet --without-compiling "
-        "--rounds 8 --json benchmarks/speed/images/light.json"
-    ),
-    "images-tools": "benchmarks/speed/images/run.py --cases trainer lightning ddp",
+    "images-jobs": f"{_IMAGES} resnet18 resnet50 vgg16-bn mobilenet unet dinov2",
+    "images-small": f"{_IMAGES} two-convolutions four-convolutions resnet18-frozen --rounds 12",
+    "images-light": f"{_IMAGES} mobilenet-v3 efficientnet yolo",
+    "images-tools": f"{_IMAGES} trainer lightning ddp",
     "images-ingredients": "benchmarks/speed/images/ingredients.py",
-    "images-accuracy": "benchmarks/speed/images/accuracy.py",
     "large_state": "benchmarks/overhead/large_state/run.py DATA",
     "host_time-jobs": "benchmarks/overhead/host_time/run.py DATA",
     "host_time-images": "benchmarks/overhead/host_time/run.py --images",
     "host_time-narrow": "benchmarks/overhead/host_time/run.py DATA --narrow",
-    **{f"accuracy-{seed}": f"benchmarks/speed/accuracy/run.py DATA --seeds {seed}" for seed in range(3)},
+    **{f"accuracy-{case}": f"benchmarks/speed/accuracy/run.py DATA --cases {case}" for case in ("text", "images")},
     **{f"trainers-{case}": f"{_SLOW_TRAINERS} {case}" for case in ("sft-defaults", "dpo-defaults")},
     "trainers-speech": f"{_TRAINERS} speech",
     "trainers-encoders": f"{_TRAINERS} trainer contrastive cross-encoder",
@@ -199,7 +182,7 @@ def run(section: str, data: Path) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", nargs="?", help="the folder that benchmarks/speed/pretrained/README.md describes")
+    parser.add_argument("data", nargs="?", help="the folder that benchmarks/speed/text/README.md describes")
     parser.add_argument("sections", nargs="*")
     parser.add_argument("--again", action="store_true", help="forget that the selected sections have finished")
     given = parser.parse_args(arguments)

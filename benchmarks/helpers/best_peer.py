@@ -1,26 +1,54 @@
-"""How Wavelet compares with the fastest other system of a stored job."""
+"""How Wavelet compares with the loop as written and with the fastest other system, steadily and over a whole run."""
 
 from __future__ import annotations
 
 import itertools
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from wavelet.tools.bench.paired.task import RUN_STEPS
+from wavelet.tools.bench.scripts import print_markdown, spread
 from wavelet.tools.bench.turns import speedups
 
 DEFAULT, AS_WRITTEN = "Wavelet", "As written"
 NEVER = "never"
 
-Systems = Mapping[str, Mapping[str, Any]]
-"""For each system, the seconds of a step in its ``rounds``, and its ``peak_bytes``."""
+System = Mapping[str, Any]
+"""What `summary_of` returns."""
+Systems = Mapping[str, System]
+
+
+def summary_of(
+    turns: Sequence[Mapping[str, Any]], *, steps_per_turn: int = 1, first_turns: int = 1, turns_per_round: int = 1
+) -> System:
+    """Summarize the reports of one system. Its first turns have the audits or the compilation, and are no round.
+
+    Returns:
+        The seconds of all ``steps``, of which ``first_steps`` come before the rounds; the seconds of a step in each of
+        the ``rounds``, without any checks; the ``later_check_seconds`` of a whole run; and the ``peak_bytes``.
+    """
+    checked = [turn.get("check_seconds", 0.0) for turn in turns]
+    unchecked = [
+        turns[number]["seconds"] - (checked[number] - checked[number - 1]) / steps_per_turn
+        for number in range(first_turns, len(turns))
+    ]
+    starts = range(0, len(unchecked), turns_per_round)
+    return {
+        "steps": [turn["seconds"] for turn in turns for _ in range(steps_per_turn)],
+        "first_steps": first_turns * steps_per_turn,
+        "rounds": [statistics.fmean(unchecked[start : start + turns_per_round]) for start in starts],
+        "later_check_seconds": turns[-1].get("run_check_seconds", checked[-1]) - checked[first_turns - 1],
+        "peak_bytes": turns[-1]["peak_bytes"],
+    }
 
 
 class Ratio(NamedTuple):
-    """Wavelet's speed in each round and its resident peak, relative to those of another system."""
+    """Wavelet's speed in each round, its speed over a whole run and its resident peak, relative to another system's."""
 
     speeds: list[float]
+    run_speed: float
     memory: float
 
     @property
@@ -29,26 +57,39 @@ class Ratio(NamedTuple):
         return statistics.median(self.speeds)
 
 
-def systems_in(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> Systems:
-    """Summarize the reports of each system's turns. The first has the audits or the compilation, and is no round."""
-    return {
-        name: {"rounds": [turn["seconds"] for turn in turns[1:]], "peak_bytes": turns[-1]["peak_bytes"]}
-        for name, turns in reports.items()
-    }
+def speed_of(systems: Systems, name: str) -> float:
+    """Return a system's steady speed relative to the loop as written."""
+    return statistics.median(speedups(systems[name]["rounds"], over=systems[AS_WRITTEN]["rounds"]))
 
 
 def over(systems: Systems, name: str) -> Ratio:
-    """Compare with one system."""
+    """Compare with one system. A run has the measured first steps and checks, and the steady speed for the rest."""
     ours, theirs = systems[DEFAULT], systems[name]
-    return Ratio(speedups(ours["rounds"], over=theirs["rounds"]), ours["peak_bytes"] / theirs["peak_bytes"])
+    speeds = speedups(ours["rounds"], over=theirs["rounds"])
+    their_step = statistics.fmean(theirs["rounds"])
+    run_speed = _run_seconds(theirs, their_step) / _run_seconds(ours, their_step / statistics.median(speeds))
+    return Ratio(speeds, run_speed, ours["peak_bytes"] / theirs["peak_bytes"])
+
+
+def _run_seconds(system: System, step: float) -> float:
+    first = system["first_steps"]
+    return sum(system["steps"][:first]) + (RUN_STEPS - first) * step + system["later_check_seconds"]
 
 
 def over_best(systems: Systems) -> Ratio:
-    """Compare with the system over which Wavelet gains least."""
-    return min((over(systems, name) for name in systems if name != DEFAULT), key=lambda ratio: ratio.speed)
+    """Compare with the system over which Wavelet gains least. For a whole run, that may be one that starts sooner."""
+    ratios = [over(systems, name) for name in systems if name != DEFAULT]
+    return min(ratios, key=lambda ratio: ratio.speed)._replace(run_speed=min(ratio.run_speed for ratio in ratios))
 
 
-def ahead_from(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
+def mean_of(ratios: Iterable[Ratio]) -> Ratio:
+    """Return the geometric means of several jobs."""
+    columns = zip(*((ratio.speed, ratio.run_speed, ratio.memory) for ratio in ratios), strict=True)
+    speed, run_speed, memory = map(statistics.geometric_mean, columns)
+    return Ratio([speed], run_speed, memory)
+
+
+def ahead_from(ours: System, theirs: System) -> str:
     """Return the step from which our total time stays lower. Beyond the last step, the median gain is extrapolated."""
     lags = list(itertools.accumulate(our - their for our, their in zip(ours["steps"], theirs["steps"], strict=True)))
     gain = statistics.median(their - our for our, their in zip(ours["rounds"], theirs["rounds"], strict=True))
@@ -57,3 +98,27 @@ def ahead_from(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
     if lags[-1] > 0:
         return str(len(lags) + math.ceil(lags[-1] / gain))
     return str(1 + max((step for step, lag in enumerate(lags, start=1) if lag > 0), default=0))
+
+
+def table_of(jobs: Mapping[str, Systems], peers: Sequence[str]) -> list[list[str]]:
+    """Return the manual's table: its headings, a row for each job, and the means."""
+
+    def cells(written: Ratio, best: Ratio) -> list[str]:
+        speeds = f"{written.speed:.2f}", f"{written.run_speed:.2f}", spread(best.speeds), f"{best.run_speed:.2f}"
+        return [*speeds, f"{written.memory:.2f} / {best.memory:.2f}"]
+
+    whole_run = f"{RUN_STEPS} steps"
+    rows = [["Job", *peers, DEFAULT, whole_run, "Over the best peer", whole_run, "Memory", "Ahead from step"]]
+    ratios = {name: (over(systems, AS_WRITTEN), over_best(systems)) for name, systems in jobs.items()}
+    for name, systems in jobs.items():
+        of_peers = [f"{speed_of(systems, peer):.2f}" if peer in systems else "" for peer in peers]
+        rows.append([f"`{name}`", *of_peers, *cells(*ratios[name]), ahead_from(systems[DEFAULT], systems[AS_WRITTEN])])
+    means = map(mean_of, zip(*ratios.values(), strict=True))
+    return [*rows, ["Geometric mean", *("" for _ in peers), *cells(*means), ""]]
+
+
+def print_table(jobs: Mapping[str, Systems], peers: Sequence[str]) -> None:
+    """Print that table, if there is a job."""
+    if jobs:
+        headings, *rows = table_of(jobs, peers)
+        print_markdown("Speed relative to the loop as written, and to the best peer", headings, rows)

@@ -9,7 +9,7 @@ import random
 import socket
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -54,7 +54,8 @@ class TrainerSide:
         pause("round", report=report)
         self.started = time.perf_counter()
 
-    def stepped(self, loss: float, engine: Any) -> None:
+    def stepped(self, loss: float, engine: Any, *, rest_of_run: Iterable[Any] = ()) -> None:
+        """End a step. After the last one, the engine makes the checks of ``rest_of_run``, without training on it."""
         self.done += 1
         if self.done % self.per_round == 0:
             seconds = (time.perf_counter() - self.started) / self.per_round
@@ -62,6 +63,10 @@ class TrainerSide:
             if engine is not None:
                 report |= {"schedule": str(engine.schedule), "checks": engine.runtime.num_checks}
                 report |= {"check_seconds": engine.runtime.check_seconds, "audit": engine.schedule.audit}
+                if self.done == self.steps:
+                    for batch in rest_of_run:
+                        engine.runtime.check_without_training(batch)
+                    report["run_check_seconds"] = engine.runtime.check_seconds
             self.wait(report)
 
     def rows(self, name: str) -> list[Any]:

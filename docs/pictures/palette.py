@@ -1,4 +1,4 @@
-"""The colours and names that the manual's pictures share. benchmarks/speed/accuracy uses them too."""
+"""The colours and names that the manual's pictures share."""
 
 FORWARD, BACKWARD = "#0072b2", "#c45a00"
 BASELINE, WAVELET = "#777777", "#00795a"

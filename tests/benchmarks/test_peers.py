@@ -4,15 +4,18 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
+import transformers
 
 from tests.support import on_gpu
 from tests.support.texts import assert_close, gradients
+from wavelet.jobs.objectives import contrastive_loss
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "benchmarks"))
 
 from helpers import best_peer, by_hand
-from speed.peers import run
+from speed.text import run
 
 
 @pytest.mark.parametrize(
@@ -32,6 +35,24 @@ def test_the_parts_have_less_padding_and_the_same_gradient(family, divide):
     assert sum(part["input_ids"].numel() for part, _ in parts) < batch["input_ids"].numel()
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_sorted_parts_give_the_contrastive_gradient_from_fewer_tokens(count):
+    torch.manual_seed(0)
+    config = transformers.BertConfig(vocab_size=50, hidden_size=16, num_hidden_layers=1, num_attention_heads=2)
+    model = transformers.BertModel(config, add_pooling_layer=False).eval()
+    batch = {}
+    for side, lengths in ("anchor", [4, 2, 7, 3]), ("positive", [3, 12, 6, 5]):
+        mask = (torch.arange(max(lengths)) < torch.tensor(lengths)[:, None]).long()
+        batch |= {f"{side}_input_ids": torch.randint(1, 50, mask.shape) * mask, f"{side}_attention_mask": mask}
+    contrastive_loss(model, batch).backward()
+    wanted, sizes = gradients(model), []
+    model.embeddings.word_embeddings.register_forward_pre_hook(lambda _, ids: sizes.append(ids[0].numel()))
+    by_hand.contrastive_loss_in_parts(model, batch, count).backward()
+    assert_close(gradients(model), wanted)
+    assert len(sizes) == count
+    assert sum(sizes) < 4 * (7 + 12)
+
+
 @pytest.mark.parametrize(
     ("steps", "wanted"), [([1, 1, 1], "1"), ([3.5, 1, 1], "3"), ([9.5, 1, 1], "9"), ([1, 3, 3], "never")]
 )
@@ -40,12 +61,33 @@ def test_the_step_from_which_we_are_ahead(steps, wanted):
     assert best_peer.ahead_from(ours, theirs) == wanted
 
 
-def test_a_long_compilation_hides_no_peer_that_starts_at_once():
-    measured = {"Wavelet": [30, 1], "compiled": [500, 2], "sorted": [3, 3]}
-    assert run.ahead_of_all({name: {"steps": steps, "rounds": steps[1:]} for name, steps in measured.items()}) == "15"
+def system(first, step, *, checks=0, peak=1):
+    steps = [first, step, step]
+    return {"steps": steps, "first_steps": 1, "rounds": steps[1:], "later_check_seconds": checks, "peak_bytes": peak}
 
 
-def test_the_best_peer_gives_both_the_speed_and_the_memory():
-    measured = {"Wavelet": ([1, 2], 6), "small": ([4, 8], 1), "fast": ([2, 3], 4)}
-    systems = {name: {"rounds": rounds, "peak_bytes": peak} for name, (rounds, peak) in measured.items()}
-    assert best_peer.over_best(systems) == ([2, 1.5], 1.5)
+def test_the_best_peer_of_a_run_may_be_one_that_starts_sooner():
+    systems = {"Wavelet": system(31, 1, checks=70, peak=6), "compiled": system(900, 2, peak=4), "sorted": system(3, 3)}
+    assert best_peer.over_best(systems) == ([2, 2], 900 / 400, 1.5)
+
+
+def test_the_rounds_leave_out_the_checks_and_the_run_has_them():
+    seconds, checked = [9, 2, 5, 2, 2], [7, 7, 13, 13, 13]
+    turns = [{"seconds": turn, "check_seconds": total} for turn, total in zip(seconds, checked, strict=True)]
+    turns[-1] |= {"run_check_seconds": 20, "peak_bytes": 1}
+    assert best_peer.summary_of(turns, steps_per_turn=2, turns_per_round=2) == {
+        "steps": [9, 9, 2, 2, 5, 5, 2, 2, 2, 2],
+        "first_steps": 2,
+        "rounds": [2, 2],
+        "later_check_seconds": 13,
+        "peak_bytes": 1,
+    }
+
+
+def test_the_interval_of_the_accuracy_is_students():
+    from scipy import stats
+
+    from speed.accuracy.run import interval
+
+    differences = [0.5, -0.25, 0.1, -0.9, 0.3]
+    assert interval(differences)[1:] == pytest.approx(stats.ttest_1samp(differences, 0).confidence_interval(0.95))

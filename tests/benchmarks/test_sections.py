@@ -13,6 +13,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import sections
 from multi_rank.slow_networks.run import CASES
+from speed.images.run import OWN_LOOPS as IMAGE_JOBS
+from speed.text.run import CASES as TEXT_JOBS
 
 SCRIPT = """
 import pathlib, sys
@@ -44,8 +46,8 @@ def test_the_index_lists_every_measurement():
 
 
 def test_every_job_and_every_strategy_runs():
-    assert cases_of("short") == sorted(suite.BENCHMARK)
-    assert cases_of("long") == sorted(suite.LONG)
+    assert cases_of("text") == sorted(TEXT_JOBS)
+    assert {*suite.BENCHMARK, *suite.LONG} <= {*TEXT_JOBS, *IMAGE_JOBS} <= {*cases_of("text"), *cases_of("images")}
     assert cases_of("slow_networks") == sorted(CASES)
     assert {complete_choice_of(case.exchange).func for case in CASES.values() if case.exchange} == set(KINDS)
 

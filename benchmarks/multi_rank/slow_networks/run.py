@@ -40,7 +40,7 @@ from helpers import harness
 from helpers.two_ranks import BUCKETS_MB, Batch, Ddp, best_ddp, clock, fresh
 
 BATCH_SIZE, LEARNING_RATE = 16, 2e-4
-"""Two ranks together have the batch and the learning rate of benchmarks/speed/accuracy/run.py."""
+"""Two ranks together have a batch of 32, with which this rate trains MiniLM to about 80% in one epoch."""
 SGD_RATE = 0.1
 TEST_STRIDE = 4
 """Every fourth test text is evaluated, 770 in all. The whole set would take as long as the training."""

@@ -18,11 +18,10 @@ from wavelet.tools.bench import scripts
 NUM_LAYERS = 2
 """With two of MiniLM's six layers and frozen embeddings, an epoch takes about a minute on two cores."""
 BATCH_SIZE, LEARNING_RATE = 16, 2e-4
-"""Two batches together have the size and the learning rate of benchmarks/speed/accuracy/run.py."""
+"""Two batches together have 32 texts, with which this rate trains MiniLM to about 80% in one epoch."""
 SORTED_BATCHES = 32
 """The texts of so many batches are sorted by length together, which leaves little padding."""
 SEEDS = (0, 1, 2)
-"""These are the seeds of benchmarks/speed/accuracy/run.py."""
 NUM_PARTS = 4
 """The training loss is reported for each quarter of the epoch."""
 SYSTEMS = {

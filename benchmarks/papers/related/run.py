@@ -37,7 +37,7 @@ def main() -> None:
     given = parser.parse_args()
     for name in ("banking77-train.csv", "banking77-test.csv") if given.folder else ():
         if not (given.folder / name).is_file():
-            parser.error(f"{given.folder} has no {name}: see benchmarks/speed/pretrained/README.md")
+            parser.error(f"{given.folder} has no {name}: see benchmarks/speed/text/README.md")
     for case in given.cases:
         measure, report = SUBJECTS[case]
         if given.folder:

@@ -1,137 +1,182 @@
-"""One epoch of MiniLM on Banking77, with the plain loop and with Wavelet: test accuracy, and loss against wall time.
+"""Whether Wavelet changes the test accuracy: paired seeds of a cheap text job and a cheap image job.
 
-    python benchmarks/speed/accuracy/run.py FOLDER
+python benchmarks/speed/accuracy/run.py [DATA] [--cases text images] [--seeds 12]
 
-Each run has a fresh process. The two runs of a seed start from the same weights and see the same batches; only their
-dropout masks differ. They take turns, so that other load on the machine slows both, and a run's clock stands still
-while it waits. The clock includes the engine's set-up, its checks and its audits.
+DATA holds Banking77's two files. Without it, the script prints the stored results. The runs of one seed start from the
+same weights and see the same batches. Beside the plain loop and Wavelet, each job has a control: the plain loop with a
+change that is known to be harmless. A stored seed is not run again, so that a study can be continued.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
-import os
+import math
+import statistics
 import sys
-import time
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
-from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from scipy import stats
+from sklearn.datasets import load_digits
+from torch.nn import functional as F
 
-from wavelet.devices.allocator import VARIABLE
-from wavelet.jobs import FineTuning, load
+from wavelet.devices.allocator import install_pool
+from wavelet.jobs import FineTuning, Job, pretrained
+from wavelet.jobs.datafile import Examples
 from wavelet.jobs.loops import PlainLoop, WavesLoop
-from wavelet.tools.bench import scripts
-from wavelet.tools.bench.launch import Workers, pause
-from wavelet.tools.bench.turns import Spread
-from wavelet.tools.report.machine import peak_resident_bytes
+from wavelet.jobs.settings import TrainingData
+from wavelet.tools.bench.scripts import print_markdown
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers import harness
+from helpers.image_jobs import Batch, classify, pretrained_resnet
 
-COLORS = {"plain loop": "#777777", "Wavelet": "#00795a"}
-LEARNING_RATE = 2e-4
-SMOOTHING = 10
-LAST_STEPS = 100
-TURN_STEPS = 10
-"""A turn takes some seconds, while the load on a shared machine changes within minutes."""
-
-
-def train(system: str, seed: int, folder: str, steps: int | None) -> dict[str, Any]:
-    """The worker of one run."""
-    torch.set_flush_denormal(True)
-    settings = FineTuning(folder, str(Path(folder, "banking77-test.csv")), learning_rate=LEARNING_RATE)
-    job = load("minilm", seed=seed, fine_tuning=settings)
-    losses, seconds = [], []
-    pause("ready")
-    start = time.perf_counter()
-    with WavesLoop(job) if system == "Wavelet" else PlainLoop(job) as loop:
-        for batch in itertools.islice(job.loader, steps):
-            losses.append(loop.step(batch)())
-            seconds.append(time.perf_counter() - start)
-            if len(losses) % TURN_STEPS == 0:
-                pause("round")
-                start = time.perf_counter() - seconds[-1]
-        checks = loop.engine.runtime.check_seconds if system == "Wavelet" else 0.0
-    run = {"system": system, "seed": seed, "peak_resident_bytes": peak_resident_bytes(), "check_seconds": checks}
-    run["threads"] = torch.get_num_threads()
-    return {**run, "accuracy": job.evaluate().accuracy, "seconds": seconds, "losses": losses}
+PLAIN, WAVELET, OTHER_MASKS, CHANNELS_LAST = "Plain loop", "Wavelet", "Other dropout masks", "Channels-last"
+CONFIDENCE = 0.95
+TEXT_MODEL, TEXT_STEPS, MAX_TOKENS = "sentence-transformers/paraphrase-MiniLM-L3-v2", 50, 32
+CLASS_STRIDE = 4
+"""Every fourth class is learned. With all 77, the accuracy still climbs at the end, and varies by several points."""
+ENCODER_RATE, HEAD_RATE = 2e-4, 5e-3
+"""In so few steps, a new head needs a learning rate that would ruin the encoder."""
+PIXELS, BATCH_SIZE, NUM_TRAINED, WHITE, IMAGE_RATE = 64, 32, 960, 16, 3e-4
+EPOCHS = 2
+"""After one, the running statistics still hold a part of ImageNet's, and the accuracy varies by several points."""
+OTHER_SEEDS = 10_000
+"""The control draws its dropout masks from these seeds on, which no other run has."""
 
 
-def train_in_turns(seed: int, folder: Path, steps: int | None) -> list[dict[str, Any]]:
-    """Return each system's run of one seed."""
-    environment = {name: value for name, value in os.environ.items() if name not in (VARIABLE, "LD_PRELOAD")}
-    with ExitStack() as stack:
-        workers = []
-        for system in COLORS:
-            launch = harness.launch_of(train, environment, system=system, seed=seed, folder=folder, steps=steps)
-            workers.append(stack.enter_context(Workers([launch], timeout=None)))
-        events = [worker.receive()[0] for worker in workers]
-        while "value" not in events[0]:  # All runs have the same number of turns.
-            events = [worker.turn()[0] for worker in workers]
-    return [event["value"] for event in events]
+def with_decay(job: Job, batches: list[Batch], groups: list[dict[str, Any]]) -> Job:
+    """Train on these batches at learning rates that fall to zero, so that the last ones add little noise."""
+    optimizer = torch.optim.AdamW(groups, fused=True)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, len(batches))
+    return replace(job, optimizer=optimizer, scheduler=scheduler, loader=batches)
 
 
-def describe(system: str, runs: list[dict[str, Any]]) -> str:
-    """The median and range of a system's test accuracy."""
-    found = Spread.of([run["accuracy"] for run in runs if run["system"] == system])
-    spread = f" ({found.lowest:.1%} to {found.highest:.1%})" if found.lowest < found.highest else ""
-    return f"{system}: test accuracy {found.median:.1%}{spread}"
+def of_some_classes(examples: Examples) -> Examples:
+    classes = examples.classes[::CLASS_STRIDE]
+    texts, labels = zip(
+        *((text, label) for text, label in zip(*examples, strict=True) if label in classes), strict=True
+    )
+    return Examples(list(texts), list(labels))
 
 
-def plot(runs: list[dict[str, Any]], path: Path) -> None:
-    """Loss against wall time, a line for each run that had all threads."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(7, 4), layout="constrained")
-    axes = figure.subplots()
-    threads = max(run["threads"] for run in runs)
-    for run in (each for each in runs if each["threads"] == threads):
-        losses, system = run["losses"], run["system"]
-        smooth = [fmean(losses[max(0, end - SMOOTHING) : end]) for end in range(1, len(losses) + 1)]
-        label = describe(system, runs) if run["seed"] == runs[0]["seed"] else None
-        axes.plot(run["seconds"], smooth, color=COLORS[system], linewidth=1.2, label=label)
-    axes.set_title(f"MiniLM on Banking77: {len(losses)} steps, one line for each seed")
-    axes.set(xlabel="wall time (s)", ylabel=f"training loss, mean of {SMOOTHING} steps", xlim=(0, None), ylim=(0, None))
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    figure.savefig(path, dpi=130)
+def text_job(data: Path, seed: int) -> Job:
+    settings = FineTuning(max_length=MAX_TOKENS)
+    splits = (of_some_classes(settings.read(data / f"banking77-{split}.csv")) for split in ("train", "test"))
+    job = pretrained.text_job(TEXT_MODEL, TrainingData(*splits), settings, seed=seed)
+    model: Any = job.model
+    groups = [
+        {"params": model.bert.parameters(), "lr": ENCODER_RATE},
+        {"params": model.classifier.parameters(), "lr": HEAD_RATE},
+    ]
+    return with_decay(job, list(itertools.islice(job.loader, TEXT_STEPS)), groups)
 
 
-def report(runs: list[dict[str, Any]]) -> None:
-    """Print the median and the range over the seeds."""
+def image_job(_: Path, seed: int) -> Job:
+    digits = load_digits()
+    gray = F.interpolate(torch.tensor(digits.images).float()[:, None] / WHITE, PIXELS, mode="bilinear")
+    images, labels = gray.repeat(1, 3, 1, 1), torch.tensor(digits.target)
+    order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed))
+    batches = [{"pixel_values": images[rows], "labels": labels[rows]} for rows in order.split(BATCH_SIZE)]
+    trained, tested = batches[: NUM_TRAINED // BATCH_SIZE], batches[NUM_TRAINED // BATCH_SIZE :]
+    model = pretrained_resnet(18, seed)
+    optimizer = torch.optim.AdamW(model.parameters())
+    job = Job(model, optimizer, classify, trained, samples_per_batch=BATCH_SIZE, validation=tested)
+    return with_decay(job, EPOCHS * trained, [{"params": model.parameters(), "lr": IMAGE_RATE}])
+
+
+class Study(NamedTuple):
+    build: Callable[[Path, int], Job]
+    control: str
+    kernel: str
+    """Without it, Wavelet would be compared with the plain loop by running the plain loop."""
+
+
+STUDIES = {
+    "text": Study(text_job, OTHER_MASKS, "fast attention"),
+    "images": Study(image_job, CHANNELS_LAST, "fast convolutions"),
+}
+
+
+def fine_tune(study: Study, system: str, data: Path, seed: int) -> dict[str, Any]:
+    job = study.build(data, seed)
+    if system == CHANNELS_LAST:
+        job.model.to(memory_format=torch.channels_last)
+    torch.manual_seed(OTHER_SEEDS + seed if system == OTHER_MASKS else seed)
+    with WavesLoop(job) if system == WAVELET else PlainLoop(job) as loop:
+        for batch in job.loader:
+            loop.step(batch)
+        if isinstance(loop, WavesLoop):
+            assert study.kernel in loop.engine.schedule.rewritten, loop.engine.schedule
+    return evaluate(job)
+
+
+@torch.no_grad()
+def evaluate(job: Job) -> dict[str, float]:
+    """`Job.evaluate` would take one pass for the loss and another for the accuracy."""
+    assert job.validation is not None
+    batches, model = list(job.validation), job.model.eval()
+    logits = torch.cat([model(**batch).logits for batch in batches])
+    labels = torch.cat([batch["labels"] for batch in batches])
+    return {
+        "accuracy": (logits.argmax(1) == labels).float().mean().item(),
+        "loss": F.cross_entropy(logits, labels).item(),
+    }
+
+
+def interval(differences: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean of paired differences, and the ends of Student's interval around it."""
+    mean, count = statistics.fmean(differences), len(differences)
+    margin = stats.t.ppf((1 + CONFIDENCE) / 2, count - 1) * statistics.stdev(differences) / math.sqrt(count)
+    return mean, mean - margin, mean + margin
+
+
+def stored_seeds(path: Path, case: str) -> dict[str, Any]:
+    return {name: runs for name, runs in harness.read_cases(path).items() if name.startswith(f"{case},")}
+
+
+def report(path: Path) -> None:
     rows = []
-    for system in COLORS:
-        own = [run for run in runs if run["system"] == system]
-        accuracy = scripts.spread([run["accuracy"] for run in own], ".1%")
-        loss = scripts.spread([fmean(run["losses"][-LAST_STEPS:]) for run in own])
-        seconds = scripts.spread([run["seconds"][-1] for run in own], ".0f")
-        memory = scripts.spread([run["peak_resident_bytes"] / 2**20 for run in own], ".0f")
-        rows.append([system, str(len(own)), accuracy, loss, seconds, memory])
-    columns = "", "Seeds", "Test accuracy", f"Loss of the last {LAST_STEPS} steps", "Seconds", "Peak MiB"
-    scripts.print_markdown("MiniLM on Banking77", columns, rows)
+    for case, study in STUDIES.items():
+        seeds = list(stored_seeds(path, case).values())
+        if len(seeds) < 2:
+            continue
+        plain = statistics.fmean(runs[PLAIN]["accuracy"] for runs in seeds)
+        for system in WAVELET, study.control:
+            points = [100 * (runs[system]["accuracy"] - runs[PLAIN]["accuracy"]) for runs in seeds]
+            losses = [runs[system]["loss"] - runs[PLAIN]["loss"] for runs in seeds]
+            intervals = (
+                "{:+.2f} ({:+.2f} to {:+.2f})".format(*interval(points)),
+                "{:+.3f} ({:+.3f} to {:+.3f})".format(*interval(losses)),
+            )
+            lower = f"{sum(point < 0 for point in points)} of {len(seeds)}"
+            rows.append([case, f"{plain:.1%}", system, *intervals, lower, f"{max(map(abs, points)):.1f}"])
+    columns = "Job", PLAIN, "Compared with it", "Accuracy, points", "Test loss", "Lower in", "Largest gap"
+    print_markdown(f"Mean differences from the plain loop, with {CONFIDENCE:.0%} intervals", columns, rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path, help="with banking77-train.csv and banking77-test.csv")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="the other stored seeds are kept")
-    parser.add_argument("--steps", type=int, help="stop before the epoch ends")
-    parser.add_argument("--out", type=Path, default=Path(__file__).parent, help="for results.json and accuracy.png")
+    parser.add_argument("data", nargs="?", type=Path)
+    parser.add_argument("--cases", nargs="+", choices=STUDIES, default=list(STUDIES))
+    parser.add_argument("--seeds", type=int, default=12, help="how many")
+    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
     given = parser.parse_args()
-    path = given.out / "results.json"
-    for seed in given.seeds:
-        for run in train_in_turns(seed, given.folder, given.steps):
-            system = run["system"]
-            harness.store_case(path, f"{system}, seed {seed}", {"learning_rate": LEARNING_RATE, **run})
-            print(f"seed {seed}, {system}: accuracy {run['accuracy']:.2%}, {run['seconds'][-1]:.0f} s", flush=True)
-    runs = [stored for stored in harness.read_cases(path).values() if len(stored["losses"]) == len(run["losses"])]
-    plot(runs, given.out / "accuracy.png")
-    report(runs)
+    install_pool()
+    torch.set_flush_denormal(True)
+    for case, seed in itertools.product(given.cases if given.data else (), range(given.seeds)):
+        name, study = f"{case}, seed {seed}", STUDIES[case]
+        if name in stored_seeds(given.json, case):
+            continue
+        runs = {system: fine_tune(study, system, given.data, seed) for system in (PLAIN, WAVELET, study.control)}
+        harness.store_case(given.json, name, {**runs, "threads": torch.get_num_threads()})
+        print(name, *(f"{system}: {run['accuracy']:.2%}" for system, run in runs.items()), sep="; ", flush=True)
+    report(given.json)
 
 
 if __name__ == "__main__":
