@@ -112,7 +112,8 @@ def read_examples(
     except OSError as error:
         raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
-        raise ValueError("\n".join(map(printable, str(error).split("\n")))) from error
+        lines = [*str(error).split("\n"), *filter(None, map(image_folders.note_on_table, sources))]
+        raise ValueError("\n".join(map(printable, lines))) from error
     except MemoryError:
         pass  # its traceback holds all that was read, so the message is made once that is freed
     raise ValueError(

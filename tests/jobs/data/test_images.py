@@ -172,3 +172,10 @@ def test_a_photo_is_turned_as_its_camera_says():
     image.save("turned.png", exif=exif)
     upright = open_image("turned.png")
     assert (upright.size, upright.getpixel((1, 0))) == ((2, 4), (255, 0, 0))
+
+
+def test_a_stray_table_among_the_images_is_named():
+    draw("photos")
+    Path("photos/info.json").write_text('{"source": "my camera"}')
+    with pytest.raises(ValueError, match=r"photos holds images, and is read through photos.info\.json\. To take its"):
+        read()

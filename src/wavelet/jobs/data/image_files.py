@@ -83,7 +83,8 @@ def check_images(paths: Sequence[Path]) -> CheckedImages:
     if faults:
         others = [f"  and {len(faults) - _NUM_FAULTS_SHOWN:,} more"] if len(faults) > _NUM_FAULTS_SHOWN else []
         finding = f"{len(faults):,} of {len(paths):,} images cannot be used:"
-        raise ValueError("\n".join([finding, *faults[:_NUM_FAULTS_SHOWN], *others, "Replace or remove them"]))
+        remedy = "Replace or remove them, and their rows if a table lists them"
+        raise ValueError("\n".join([finding, *faults[:_NUM_FAULTS_SHOWN], *others, remedy]))
     return CheckedImages(checksums, num_converted)
 
 

@@ -36,10 +36,18 @@ class Splits(NamedTuple):
 
 def is_image_folder(source: Path) -> bool:
     """Whether most files below a folder are images, and none is a table, which would say what to train on."""
-    if not source.is_dir():
-        return False
-    files = _files_below(source)
-    return sum(map(is_image, files)) > len(files) / 2 and not any(map(is_table, files))
+    files = _mostly_images(source)
+    return bool(files) and not any(map(is_table, files))
+
+
+def note_on_table(source: Path) -> str | None:
+    """Say which table keeps the folders of these images from being their classes, if one does."""
+    table = next(filter(is_table, _mostly_images(source)), None)
+    if table is None:
+        return None
+    return (
+        f"{source} holds images, and is read through {table}. To take its folders as the classes, move that file out."
+    )
 
 
 def splits_of(folder: Path) -> Splits:
@@ -74,6 +82,12 @@ def read_classes(folder: Path) -> list[Record]:
         message = f"{folder}: left out {count}, which are not images of a known format in a class, first {first}."
         warn(printable(message), DataWarning)
     return [(str(file), {"image": str(file), "label": label}) for file, label in labels.items()]
+
+
+def _mostly_images(source: Path) -> list[Path]:
+    """Return the files below a folder if most of them are images, and otherwise none."""
+    files = _files_below(source) if source.is_dir() else []
+    return files if sum(map(is_image, files)) > len(files) / 2 else []
 
 
 def _entries_of(folder: Path) -> list[Path]:
