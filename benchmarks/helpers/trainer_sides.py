@@ -122,8 +122,9 @@ def run_sides(
     ranks: int = 1,
     **arguments: Any,
 ) -> dict[str, list[Any]]:
-    """Let the sides take turns, each in ``worker(side, **arguments)``, and return the reports of the slowest ranks.
+    """Let the sides take turns, each in ``worker(side, **arguments)``, and return rank 0's reports.
 
+    Their seconds are those of the slowest rank.
     ``sources`` gives each side the folder that it imports Wavelet from: "" for this tree, None to train without it.
 
     Raises:
@@ -133,7 +134,8 @@ def run_sides(
 
     def turn(name: str, number: int) -> Any:
         time.sleep(0.05)  # until the other side's OpenMP threads stop spinning
-        return max((event["report"] for event in sides[name].turn()), key=lambda each: each["seconds"])
+        reports = [event["report"] for event in sides[name].turn()]
+        return {**reports[0], "seconds": max(report["seconds"] for report in reports)}
 
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         for name, source in sources.items():

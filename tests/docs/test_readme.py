@@ -1,4 +1,4 @@
-"""The README's figures are those of the stored results."""
+"""The README's figures, and the manual's tables for text and images, are those of the stored results."""
 
 import json
 import statistics
@@ -17,40 +17,34 @@ def chart(monkeypatch):
 
 
 def test_the_means_leave_out_no_job(chart):
-    from helpers import best_peer, image_jobs
-    from speed.peers.run import CASES
+    from helpers.best_peer import AS_WRITTEN, mean_of, over, over_best
 
     texts, images = chart.stored_jobs().values()
-    assert (set(texts), set(images)) == (set(CASES), set(image_jobs.JOBS))
+    assert (set(texts), set(images)) == (set(chart.text.CASES), set(chart.images.OWN_LOOPS))
     assert set(chart.TITLES) == {*texts, *images}
-    for jobs, name in (texts, "text"), (images, "images"):
-        over_best, _ = chart.means({job: best_peer.over_best(systems) for job, systems in jobs.items()})
-        assert f"**{over_best:.2f}× on {name}**" in README
-    (text_speed, text_memory), (image_speed, image_memory) = (
-        chart.means({job: best_peer.over(systems, best_peer.AS_WRITTEN) for job, systems in jobs.items()})
-        for jobs in (texts, images)
-    )
-    assert f"{text_speed:.2f}× the plain loop's speed in {text_memory:.0%} of its memory" in README
-    assert f"image models **{image_speed:.2f}× in {image_memory:.0%}**" in README
+    for title, jobs in chart.stored_jobs().items():
+        written = mean_of(over(systems, AS_WRITTEN) for systems in jobs.values())
+        best = mean_of(map(over_best, jobs.values()))
+        speeds = (f"{chart.two_digits(speed)}×" for speed in (written.speed, written.run_speed, best.speed))
+        assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {written.memory:.0%} |" in README.replace("*", "")
 
 
-def test_the_steps_after_which_text_jobs_are_ahead(chart):
-    from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from
+def test_the_tables_are_those_of_the_stored_rounds(chart):
+    from helpers.best_peer import table_of
 
-    jobs = chart.stored_jobs()["Text"]
-    steps = {job: int(ahead_from(systems[DEFAULT], systems[AS_WRITTEN])) for job, systems in jobs.items()}
-    with_lora = [steps.pop(job) for job in jobs if "LoRA" in chart.TITLES[job]]
-    assert f"after {min(steps.values())} to {max(steps.values())} steps" in README
-    assert f"LoRA after an estimated {min(with_lora)} to {max(with_lora)}." in README
+    page = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8").replace("*", "")
+    for script in chart.text, chart.images:
+        for row in table_of(script.stored_jobs(), script.PEERS):
+            assert " ".join(f"| {' | '.join(row)} |".split()) in page
 
 
-def test_the_steps_after_which_convolutional_networks_are_ahead(chart):
-    from speed.images.ingredients import USED
-    from speed.images.run import ahead_of_written, job_of
+def test_the_steps_after_which_the_jobs_are_ahead(chart):
+    from helpers.best_peer import AS_WRITTEN, DEFAULT, ahead_from, over
 
-    stored = json.loads((chart.STORED / "images" / "results.json").read_text(encoding="utf-8"))["cases"]
-    steps = [int(ahead_of_written(stored[job]["rounds"], job_of(job).steps_per_turn)) for job in USED]
-    assert f"convolutional networks after an estimated {min(steps)} to {max(steps)}," in README
+    jobs = [systems for group in chart.stored_jobs().values() for systems in group.values()]
+    gaining = (systems for systems in jobs if round(over(systems, AS_WRITTEN).run_speed, 1) > 1)
+    steps = [int(ahead_from(systems[DEFAULT], systems[AS_WRITTEN])) for systems in gaining]
+    assert f"after {min(steps)} to {max(steps)} steps" in README
 
 
 def test_the_speed_of_tick_tock():

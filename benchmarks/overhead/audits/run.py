@@ -1,4 +1,4 @@
-"""What the checks and the audits cost a run of 300 and of 3,000 steps, in time and in peak resident memory.
+"""What the checks and the audits cost a run of 3,000 steps, in time and in peak resident memory.
 
 python benchmarks/overhead/audits/run.py DATA [--cases minilm lora] [--json FILE]
 
@@ -33,7 +33,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from helpers.harness import call, read_cases, run_script, store_case
 
-RUNS = 300, 3000
+RUN_STEPS = 3000
 TRAINED_STEPS = 3
 """The optimizer then has its state, and the audit after the first update has run."""
 TIMED_STEPS = 5
@@ -42,22 +42,21 @@ TIMED_STEPS = 5
 def measure(name: str, data: str, trained: int) -> dict[str, Any]:
     torch.set_flush_denormal(True)
     job = load(name, seed=0, fine_tuning=FineTuning(data))
-    check_seconds, audits, timed = {}, {}, []
+    audits, timed = {}, []
     largest = None
     with wavelet.Wavelet(job.model, job.optimizer, job.loss, clip_grad_norm=1.0) as engine:
         runtime: Any = engine.runtime
-        for number, batch in enumerate(itertools.islice(wavelet.LoaderPosition(job.loader), max(RUNS))):
+        for number, batch in enumerate(itertools.islice(wavelet.LoaderPosition(job.loader), RUN_STEPS)):
             if number < trained:
                 engine.step(batch)
             else:
                 runtime.check_without_training(batch)
             if audit := engine.schedule.audit:
                 audits[audit.batch] = audit.error
-            if number + 1 in RUNS:
-                check_seconds[number + 1] = runtime.check_seconds
             if len(timed) < TIMED_STEPS:
                 timed.append(batch)
             largest = batch if largest is None else max(largest, batch, key=elements_of)
+        check_seconds = runtime.check_seconds
         engine.step(largest)
         peak_with_checks = peak_resident_bytes()
 
@@ -75,7 +74,7 @@ def measure(name: str, data: str, trained: int) -> dict[str, Any]:
         return {
             "step_seconds": steps,
             "check_seconds": check_seconds,
-            "shares": {length: seconds / (seconds + length * step) for length, seconds in check_seconds.items()},
+            "share": check_seconds / (check_seconds + RUN_STEPS * step),
             "audits": audits,
             "peak_bytes": {"with checks": peak_with_checks, "without": peak_resident_bytes()},
             "schedule": str(engine.schedule),
@@ -105,11 +104,11 @@ def report(cases: dict[str, Any]) -> None:
                 f"`{name}`",
                 ", ".join(found["audits"]) or "none",
                 f"{max(found['audits'].values(), default=0):.0e}",
-                *(f"{share:.1%}" for share in found["shares"].values()),
+                f"{found['share']:.1%}",
                 f"{with_checks / without - 1:+.0%}",
             ]
         )
-    columns = ["Job", "Audited batches", "Largest error", *(f"Of {length:,} steps" for length in RUNS), "Peak memory"]
+    columns = ["Job", "Audited batches", "Largest error", f"Of {RUN_STEPS:,} steps", "Peak memory"]
     print_markdown("Checks and audits", columns, rows)
 
 

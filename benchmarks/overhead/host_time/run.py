@@ -94,10 +94,14 @@ def measure_job(name: str, data: str, rounds: int, *, is_narrow: bool) -> dict[s
     return {**times, "operators": operators, "schedule": str(waves.engine.schedule), **conditions()}
 
 
+def speed_of(job: dict[str, Any]) -> float:
+    return statistics.median(speedups(job["ours"], over=job["tuned"]))
+
+
 def computed_speeds(name: str, job: dict[str, Any], models: dict[str, Any]) -> list[float]:
     model = models[host_time.DECODER if name in DECODERS else host_time.ENCODER]
     plain_step = statistics.median(job["tuned"])
-    steps = {"plain": plain_step, "skipping": plain_step / statistics.median(speedups(job["ours"], over=job["tuned"]))}
+    steps = {"plain": plain_step, "skipping": plain_step / speed_of(job)}
 
     def milliseconds(way: str, cores: int) -> float:
         host = Spread(*model[way]).median * job["operators"] / model["operators"]
@@ -116,15 +120,18 @@ def report(results: dict[str, Any]) -> None:
     print_markdown("Host time", ["Model", "Operators", "Plain, ms", "Wavelet, ms", "Ratio", "More µs each"], rows)
 
     if jobs := results.get("jobs"):
-        measured = {name: speedups(job["ours"], over=job["tuned"]) for name, job in jobs.items()}
-        computed = {name: computed_speeds(name, job, models) for name, job in jobs.items()}
-        rows = [[f"`{name}`", spread(measured[name]), *(f"{speed:.2f}" for speed in computed[name])] for name in jobs]
-        columns = [list(map(statistics.median, measured.values())), *zip(*computed.values(), strict=True)]
-        rows.append(["Geometric mean", *(f"{statistics.geometric_mean(column):.2f}" for column in columns)])
-        print_markdown("Over the tuned loop", ["Job", "Measured", *(f"{each} cores, computed" for each in CORES)], rows)
-    if narrow := results.get("narrow"):
-        rows = [[f"`{name}`", spread(speedups(job["ours"], over=job["tuned"]))] for name, job in narrow.items()]
-        print_markdown("With a third of the widths", ["Job", "Over the tuned loop"], rows)
+        narrow = results.get("narrow", {})
+        shares = {
+            name: [speed / speed_of(job) for speed in computed_speeds(name, job, models)] for name, job in jobs.items()
+        }
+        rows = []
+        for name, job in jobs.items():
+            of_narrow = f"{speed_of(narrow[name]) / speed_of(job):.0%}" if name in narrow else ""
+            rows.append([f"`{name}`", *(f"{share:.0%}" for share in shares[name]), of_narrow])
+        means = map(statistics.geometric_mean, zip(*shares.values(), strict=True))
+        rows.append(["Geometric mean", *(f"{mean:.0%}" for mean in means), ""])
+        columns = "Job", *(f"{count} cores, computed" for count in CORES), "2 cores, a third of the widths"
+        print_markdown("The share that remains of the speed over the tuned loop on two cores", columns, rows)
 
 
 def main() -> None:
