@@ -105,15 +105,14 @@ def read_examples(
         tables = [path for path in held_out if not image_folders.is_image_folder(path)]
         validation_files = find_files(tables, option="--validation")
         files = find_files(sources, option="--validation" if like else "--data", without=validation_files)
-        examples = _read(files, request, are_listed=files == sources)
+        examples = _read(files, sources, request)
         if not examples.are_images:
             warn_of_unread_images(sources)
         return examples
     except OSError as error:
         raise ValueError(printable(f"{error.filename or request.source} cannot be read: {error.strerror}.")) from error
     except ValueError as error:
-        lines = [*str(error).split("\n"), *filter(None, map(image_folders.note_on_table, sources))]
-        raise ValueError("\n".join(map(printable, lines))) from error
+        raise ValueError("\n".join(map(printable, str(error).split("\n")))) from error
     except MemoryError:
         pass  # its traceback holds all that was read, so the message is made once that is freed
     raise ValueError(
@@ -122,21 +121,25 @@ def read_examples(
     )
 
 
-def _read(files: Sequence[Path], request: DataRequest, *, are_listed: bool) -> Examples:
-    """The folders of files that `are_listed` one by one mean nothing."""
+def _read(files: list[Path], sources: list[Path], request: DataRequest) -> Examples:
+    """If the `sources` list the files one by one, their folders mean nothing."""
     named = Columns(*(None if isinstance(name, TemplateName) else name for name in request.asked))
     of_templates = [names for template in request.templates for names in template.needed_columns()]
     wanted = Wanted(
         named, of_templates, whole_lines=request.task == "lm", rows_in=request.rows_in, paragraphs=request.paragraphs
     )
+    contents = None
     try:
-        by_class = None if are_listed else read_class_folders(files, wanted, request.task)
+        by_class = None if files == sources else read_class_folders(files, wanted, request.task)
         contents = by_class or read_files(files, wanted)
         with _offering_rows_in(contents, request):
             examples = _examples(contents, request)
         check_form(examples, request.like)
     except ValueError as error:
-        raise ValueError(f"{request.source}: {error}.") from error
+        lines = [f"{request.source}: {error}."]
+        if contents is None or not image_tables.lists_images(contents.records):
+            lines += filter(None, map(image_folders.note_on_table, sources))
+        raise ValueError("\n".join(lines)) from error
     return replace(examples, files=tuple(files), notes=(*sorted(contents.notes), *examples.notes))
 
 

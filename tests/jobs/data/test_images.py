@@ -179,3 +179,22 @@ def test_a_stray_table_among_the_images_is_named():
     Path("photos/info.json").write_text('{"source": "my camera"}')
     with pytest.raises(ValueError, match=r"photos holds images, and is read through photos.info\.json\. To take its"):
         read()
+
+
+@pytest.mark.parametrize("names", [("1.jpg", "2.jpg"), ("images/1.jpg", "images/2.jpg")])
+def test_a_table_beside_images_without_classes_is_asked_for_their_names(names):
+    draw("photos", names)
+    Path("photos/labels.csv").write_text("id,size,weight\n1,3,4\n2,5,6\n")
+    with pytest.raises(ValueError, match="needs a column with their file names") as raised:
+        read()
+    assert "move that file" not in str(raised.value)
+
+
+def test_a_table_that_lists_the_images_is_not_blamed_for_a_damaged_one():
+    draw("photos")
+    rows = "".join(f"{name},{name.partition('/')[0]}\n" for name in TWO_CLASSES)
+    Path("photos/labels.csv").write_text(f"file,label\n{rows}")
+    Path("photos/cat/1.jpg").write_text("no image")
+    with pytest.raises(ValueError, match="1 of 4 images cannot be used") as raised:
+        read()
+    assert "is read through" not in str(raised.value)

@@ -41,13 +41,14 @@ def is_image_folder(source: Path) -> bool:
 
 
 def note_on_table(source: Path) -> str | None:
-    """Say which table keeps the folders of these images from being their classes, if one does."""
+    """Say which table is read in place of the images in a folder, if one is, given that it does not list them."""
     table = next(filter(is_table, _mostly_images(source)), None)
     if table is None:
         return None
-    return (
-        f"{source} holds images, and is read through {table}. To take its folders as the classes, move that file out."
-    )
+    finding = f"{source} holds images, and is read through {table}."
+    if len(_folders_with_images(_unwrapped(source))) < 2:
+        return f"{finding} To train on the images, it needs a column with their file names, such as 1.jpg."
+    return f"{finding} To take its folders as the classes, move that file out."
 
 
 def splits_of(folder: Path) -> Splits:

@@ -9,11 +9,16 @@ from wavelet._utils.text.terminal import quoted
 from wavelet.jobs.data import names
 from wavelet.jobs.data.image_files import are_image_names
 from wavelet.jobs.data.names import as_written
-from wavelet.jobs.data.values import Record, filled, strings_in
+from wavelet.jobs.data.values import Record, columns_of, filled, strings_in
 
 _OF_TEXTS = frozenset(
     {*names.TEXT_COLUMNS, *names.PROMPT_COLUMNS, *names.CHAT_COLUMNS, *(first for first, _ in names.PAIRS), "contents"}
 )
+
+
+def lists_images(records: Sequence[Record]) -> bool:
+    """Whether any column holds the names of image files."""
+    return any(are_image_names(filled(records, name)) for name in columns_of(records))
 
 
 def image_column(records: Sequence[Record], present: Sequence[str]) -> str | None:
