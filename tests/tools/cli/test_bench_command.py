@@ -5,9 +5,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from scipy.stats import binom, norm
+from scipy.stats import binomtest
 
 from wavelet.jobs import load
+from wavelet.tools.cli.bench_paired import describe_chance
 
 from .conftest import write_job
 
@@ -70,15 +71,26 @@ def test_the_paired_demo_shows_its_progress_without_a_terminal(here, tiny):
     ]
 
 
+def range_by_chance(num_right, num_samples):
+    lowest, highest = binomtest(num_right, num_samples).proportion_ci(method="wilson")
+    return f"On {num_samples} validation samples, chance allows an accuracy of {lowest:.0%} to {highest:.0%}."
+
+
 def test_the_demo_says_how_far_its_accuracy_varies(here):
     code, printed = here(
         "bench", "digits-cnn", "--rows", "default", "--demo", "--rounds", 1, "--steps", 1, "--json", "a"
     )
     written = json.loads(Path("a").read_text())["paired"][0]["rows"]["written"]
     num_samples = sum(len(labels) for _, labels in load("digits-cnn").validation)
-    margin = 100 * binom(num_samples, written["validation_accuracy"]).std() * norm.ppf(0.975) / num_samples
-    assert code == 0
-    assert f"On {num_samples} validation samples, an accuracy varies by ±{margin:.0f} points" in printed.out
+    assert (code, written["validation_samples"]) == (0, num_samples)
+    assert range_by_chance(round(written["validation_accuracy"] * num_samples), num_samples) in printed.out
+
+
+@pytest.mark.parametrize("num_right", [0, 1, 145, 191])
+def test_chance_has_a_range_at_any_accuracy(num_right):
+    said = describe_chance(num_right / 191, 191)
+    assert said.startswith(range_by_chance(num_right, 191))
+    assert max(map(len, said.splitlines())) <= 80
 
 
 def test_a_job_that_only_fails_while_training(wavelet, tmp_path):

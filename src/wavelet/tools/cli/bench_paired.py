@@ -128,11 +128,20 @@ def show_losses(job: dict[str, Any]) -> None:
 
 def describe_chance(accuracy: float, num_samples: int) -> str:
     """Say how large a gap between two accuracies may be without meaning anything."""
-    points = 100 * _STANDARD_ERRORS * math.sqrt(accuracy * (1 - accuracy) / num_samples)
+    lowest, highest = _wilson_interval(accuracy, num_samples)
     return (
-        f"On {num_samples:,} validation samples, an accuracy varies by ±{points:.0f} points by chance (95%).\n"
-        "The systems draw different dropout masks, so a smaller gap means nothing."
+        f"On {num_samples:,} validation samples, chance allows an accuracy of {lowest:.0%} to {highest:.0%}.\n"
+        "A gap within that 95% interval means nothing, since the systems differ\n"
+        "in rounding and in the masks of any dropout."
     )
+
+
+def _wilson_interval(share: float, num_samples: int) -> tuple[float, float]:
+    """Unlike the share plus or minus its standard errors, it does not shrink to a point at 0% and 100%."""
+    weight = _STANDARD_ERRORS**2 / num_samples
+    center = (share + weight / 2) / (1 + weight)
+    margin = math.sqrt(weight * share * (1 - share) + weight**2 / 4) / (1 + weight)
+    return max(0.0, center - margin), center + margin
 
 
 def show_means(means: dict[str, Any]) -> None:
