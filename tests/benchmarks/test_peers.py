@@ -91,3 +91,16 @@ def test_the_interval_of_the_accuracy_is_students():
 
     differences = [0.5, -0.25, 0.1, -0.9, 0.3]
     assert interval(differences)[1:] == pytest.approx(stats.ttest_1samp(differences, 0).confidence_interval(0.95))
+
+
+@pytest.mark.parametrize(("resume", "seeds_run", "first_accuracy"), [(False, {0, 1}, 0.75), (True, {1}, 0.5)])
+def test_a_stored_seed_is_kept_only_when_resuming(monkeypatch, tmp_path, resume, seeds_run, first_accuracy):
+    from speed.accuracy import run
+
+    path, seeds = tmp_path / "results.json", set()
+    monkeypatch.setattr(run, "fine_tune", lambda *_: {"accuracy": 0.5})
+    run.measure("text", tmp_path, path, 1, resume=False)
+    monkeypatch.setattr(run, "fine_tune", lambda *arguments: seeds.add(arguments[-1]) or {"accuracy": 0.75})
+    run.measure("text", tmp_path, path, 2, resume=resume)
+    assert seeds == seeds_run
+    assert run.stored_seeds(path, "text")["text, seed 0"][run.PLAIN]["accuracy"] == first_accuracy

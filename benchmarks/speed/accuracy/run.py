@@ -1,10 +1,10 @@
 """Whether Wavelet changes the test accuracy: paired seeds of a cheap text job and a cheap image job.
 
-python benchmarks/speed/accuracy/run.py [DATA] [--cases text images] [--seeds 12]
+python benchmarks/speed/accuracy/run.py [DATA] [--cases text images] [--seeds N] [--resume]
 
 DATA holds Banking77's two files. Without it, the script prints the stored results. The runs of one seed start from the
 same weights and see the same batches. Beside the plain loop and Wavelet, each job has a control: the plain loop with a
-change that is known to be harmless. A stored seed is not run again, so that a study can be continued.
+change that is known to be harmless. The text job takes about an hour on one thread.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from helpers import harness
 from helpers.image_jobs import Batch, classify, pretrained_resnet
 
 PLAIN, WAVELET, OTHER_MASKS, CHANNELS_LAST = "Plain loop", "Wavelet", "Other dropout masks", "Channels-last"
+RESULTS = Path(__file__).with_name("results.json")
 CONFIDENCE = 0.95
 TEXT_MODEL, TEXT_STEPS, MAX_TOKENS = "sentence-transformers/paraphrase-MiniLM-L3-v2", 50, 32
 CLASS_STRIDE = 4
@@ -95,11 +96,13 @@ class Study(NamedTuple):
     control: str
     kernel: str
     """Without it, Wavelet would be compared with the plain loop by running the plain loop."""
+    num_seeds: int
+    """So many give an interval of about half a point to each side."""
 
 
 STUDIES = {
-    "text": Study(text_job, OTHER_MASKS, "fast attention"),
-    "images": Study(image_job, CHANNELS_LAST, "fast convolutions"),
+    "text": Study(text_job, OTHER_MASKS, "fast attention", num_seeds=48),
+    "images": Study(image_job, CHANNELS_LAST, "fast convolutions", num_seeds=12),
 }
 
 
@@ -140,7 +143,18 @@ def stored_seeds(path: Path, case: str) -> dict[str, Any]:
     return {name: runs for name, runs in harness.read_cases(path).items() if name.startswith(f"{case},")}
 
 
-def report(path: Path) -> None:
+def measure(case: str, data: Path, path: Path, num_seeds: int | None, *, resume: bool) -> None:
+    study = STUDIES[case]
+    for seed in range(num_seeds or study.num_seeds):
+        name = f"{case}, seed {seed}"
+        if resume and name in stored_seeds(path, case):
+            continue
+        runs = {system: fine_tune(study, system, data, seed) for system in (PLAIN, WAVELET, study.control)}
+        harness.store_case(path, name, {**runs, "threads": torch.get_num_threads()})
+        print(name, *(f"{system}: {run['accuracy']:.2%}" for system, run in runs.items()), sep="; ", flush=True)
+
+
+def table_of(path: Path) -> list[list[str]]:
     rows = []
     for case, study in STUDIES.items():
         seeds = list(stored_seeds(path, case).values())
@@ -155,28 +169,25 @@ def report(path: Path) -> None:
                 "{:+.3f} ({:+.3f} to {:+.3f})".format(*interval(losses)),
             )
             lower = f"{sum(point < 0 for point in points)} of {len(seeds)}"
-            rows.append([case, f"{plain:.1%}", system, *intervals, lower, f"{max(map(abs, points)):.1f}"])
-    columns = "Job", PLAIN, "Compared with it", "Accuracy, points", "Test loss", "Lower in", "Largest gap"
-    print_markdown(f"Mean differences from the plain loop, with {CONFIDENCE:.0%} intervals", columns, rows)
+            rows.append([f"`{case}`", f"{plain:.1%}", system, *intervals, lower, f"{max(map(abs, points)):.1f}"])
+    return rows
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", nargs="?", type=Path)
     parser.add_argument("--cases", nargs="+", choices=STUDIES, default=list(STUDIES))
-    parser.add_argument("--seeds", type=int, default=12, help="how many")
-    parser.add_argument("--json", type=Path, default=Path(__file__).with_name("results.json"))
+    parser.add_argument("--seeds", type=int, help="how many, in place of each job's own number")
+    parser.add_argument("--resume", action="store_true", help="keep the stored seeds, and run only the others")
+    parser.add_argument("--json", type=Path, default=RESULTS)
     given = parser.parse_args()
     install_pool()
     torch.set_flush_denormal(True)
-    for case, seed in itertools.product(given.cases if given.data else (), range(given.seeds)):
-        name, study = f"{case}, seed {seed}", STUDIES[case]
-        if name in stored_seeds(given.json, case):
-            continue
-        runs = {system: fine_tune(study, system, given.data, seed) for system in (PLAIN, WAVELET, study.control)}
-        harness.store_case(given.json, name, {**runs, "threads": torch.get_num_threads()})
-        print(name, *(f"{system}: {run['accuracy']:.2%}" for system, run in runs.items()), sep="; ", flush=True)
-    report(given.json)
+    for case in given.cases if given.data else ():
+        measure(case, given.data, given.json, given.seeds, resume=given.resume)
+    title = f"Mean differences from the plain loop, with {CONFIDENCE:.0%} intervals"
+    columns = "Job", PLAIN, "Compared with it", "Accuracy, points", "Test loss", "Lower in", "Largest gap"
+    print_markdown(title, columns, table_of(given.json))
 
 
 if __name__ == "__main__":
