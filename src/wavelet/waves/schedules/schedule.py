@@ -19,6 +19,7 @@ _CONCLUSIONS = {
     rf"with trimming {_DIFFERS}": r"trimming would change the \1",
     r"microbatches would not be faster": "this batch should be fastest without splitting",
     r"nothing is skipped because": "no further tokens are skipped because",
+    r"activations that would be skipped": r"\g<0>, such as those of the padding",
 }
 """What a check has found, and what follows for the user. Saved states hold the findings, so only printing rewords
 them."""
@@ -117,8 +118,16 @@ class Schedule:
         return 1 - self.kept * self.computed
 
     def explain(self) -> str:
-        """Return a line for each of the `optimizations`, or the printed line if the batch could have none."""
-        return "\n".join(map(str, self.optimizations)) or str(self)
+        """Return a line for each of the `optimizations`, or the printed line if the batch could have none.
+
+        If several have the same cause and remedy, only the first one's line has the remedy.
+        """
+        lines, advised = [], set()
+        for entry in self.optimizations:
+            advice = entry.cause, entry.remedy
+            lines.append(str(entry._replace(remedy="") if advice in advised else entry))
+            advised.add(advice)
+        return "\n".join(lines) or str(self)
 
     def __str__(self) -> str:
         if self.name == "undecided":

@@ -81,6 +81,19 @@ def test_a_loss_that_reads_the_padding_keeps_the_other_optimizations():
     assert entries["fast dropout"].is_on
 
 
+def test_a_shared_remedy_is_printed_once():
+    def unmasked(model, batch):
+        return model(batch["ids"], batch["attention_mask"]).square().mean()
+
+    with wavelet.Wavelet(Text(), None, unmasked) as engine:
+        engine.backward(texts())
+    entries = {entry.name: entry for entry in engine.schedule.optimizations}
+    skipping, lines = entries["skipping"], engine.schedule.explain().splitlines()
+    assert entries["chunked loss"].remedy == skipping.remedy
+    assert str(skipping) in lines
+    assert f"chunked loss: off, because {skipping.cause}." in lines
+
+
 def test_the_plain_loop_names_the_options():
     entries = listed(Text(), next_token, texts(), waves=1)
     assert not any(entry.is_on for entry in entries.values())

@@ -115,7 +115,7 @@ def test_a_batch_that_only_skipping_could_speed_up_says_why_it_does_not_skip(mon
         for seed in range(3):
             assert_plain(engine, model, reads_padding, texts(seed), path="whole")
             assert "too small" not in engine.schedule.reason
-            assert "activations that would be skipped" in str(engine.schedule)
+            assert "activations that would be skipped, such as those of the padding" in str(engine.schedule)
 
 
 def test_a_batch_that_is_too_small_to_split_and_has_nothing_to_skip_is_called_too_small(monkeypatch):
