@@ -4,7 +4,7 @@ python benchmarks/speed/accuracy/run.py [DATA] [--cases text images] [--seeds N]
 
 DATA holds Banking77's two files. Without it, the script prints the stored results. The runs of one seed start from the
 same weights and see the same batches. Beside the plain loop and Wavelet, each job has a control: the plain loop with a
-change that is known to be harmless. The text job takes about an hour on one thread.
+change that is known to be harmless. The text job takes about two hours on one thread.
 """
 
 from __future__ import annotations
@@ -97,11 +97,11 @@ class Study(NamedTuple):
     kernel: str
     """Without it, Wavelet would be compared with the plain loop by running the plain loop."""
     num_seeds: int
-    """So many give an interval of about half a point to each side."""
+    """So many give an interval of less than half a point to each side."""
 
 
 STUDIES = {
-    "text": Study(text_job, OTHER_MASKS, "fast attention", num_seeds=48),
+    "text": Study(text_job, OTHER_MASKS, "fast attention", num_seeds=96),
     "images": Study(image_job, CHANNELS_LAST, "fast convolutions", num_seeds=12),
 }
 

@@ -9,7 +9,6 @@ beyond the weights and the optimizer's state.
 from __future__ import annotations
 
 import argparse
-import statistics
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -33,6 +32,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 from helpers.harness import read_cases, run_script, store_case
 from helpers.image_jobs import JOBS, sgd
 
+RESULTS = Path(__file__).with_suffix(".json")
 CPU = torch.device("cpu")
 ALL, TUNED = "All", "Tuned"
 
@@ -45,22 +45,28 @@ def without_algorithm(kind: type) -> Any:
     return mock.patch.object(operators, "algorithm_for", choose)
 
 
+def without_blocks() -> Any:
+    """Its calls get the next best algorithm, which is mostly a matrix product."""
+    return mock.patch.object(algorithms, "_suits_blocks", lambda *_: False)
+
+
 def without_handler(name: str) -> Any:
     return mock.patch.object(operators.ImageOperators, name, lambda *_, **__: None)
 
 
 WITHOUT: dict[str, Callable[[], Any]] = {
     "Winograd": partial(without_algorithm, algorithms.Winograd),
+    "Blocks": without_blocks,
     "Products": partial(without_algorithm, algorithms.Pointwise),
     "Depthwise": partial(without_algorithm, algorithms.Depthwise),
     "Normalization": partial(without_handler, "_start_normalization"),
     "Pooling": partial(without_handler, "_max_pool"),
 }
 USED = {
-    "resnet18": ("Winograd", "Products", "Normalization", "Pooling"),
-    "resnet50": ("Winograd", "Products", "Normalization"),
+    "resnet18": ("Winograd", "Blocks", "Products", "Normalization", "Pooling"),
+    "resnet50": ("Winograd", "Blocks", "Products", "Normalization"),
     "vgg16-bn": ("Winograd", "Normalization", "Pooling"),
-    "mobilenet": ("Products", "Depthwise", "Normalization"),
+    "mobilenet": ("Blocks", "Products", "Depthwise", "Normalization"),
     "unet": ("Winograd", "Normalization"),
 }
 """The kernels that take more than about a percent of each job."""
@@ -81,24 +87,27 @@ def measure(case: str, rounds: int) -> dict[str, Any]:
     return {"seconds": {name: seconds[1:] for name, seconds in turns.items()}, "step_bytes": peaks}
 
 
+def table_of(path: Path) -> list[list[str]]:
+    rows = []
+    for case, found in read_cases(path).items():
+        seconds, peaks = found["seconds"], found["step_bytes"]
+        gains = (spread(speedups(seconds[ALL], over=seconds.get(name, ()))) for name in WITHOUT)
+        rows.append([f"`{case}`", *gains, f"{peaks[ALL] / peaks[TUNED]:.2f}"])
+    return rows
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cases", nargs="*", choices=USED, default=list(USED))
     parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--json", type=Path, default=Path(__file__).with_suffix(".json"))
+    parser.add_argument("--json", type=Path, default=RESULTS)
     given = parser.parse_args()
     install_pool()
     torch.set_flush_denormal(True)
     for case in given.cases:
         store_case(given.json, case, measure(case, given.rounds))
-    rows, memories = [], []
-    for case, found in read_cases(given.json).items():
-        seconds, peaks = found["seconds"], found["step_bytes"]
-        memories.append(peaks[ALL] / peaks[TUNED])
-        gains = (spread(speedups(seconds[ALL], over=seconds.get(name, ()))) for name in WITHOUT)
-        rows.append([f"`{case}`", *gains, f"{memories[-1]:.2f}"])
-    print_markdown("Speed with each kernel over that without it", ["Job", *WITHOUT, "Step memory over tuned"], rows)
-    print(f"\nGeometric mean of the step memory: {statistics.geometric_mean(memories):.2f}")
+    columns = "Job", *WITHOUT, "Step memory"
+    print_markdown("Speed with each kernel over that without it", columns, table_of(given.json))
 
 
 if __name__ == "__main__":
