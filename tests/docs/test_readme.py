@@ -1,5 +1,6 @@
-"""The README's figures, and the manual's tables for text and images, are those of the stored results."""
+"""The README's figures, and the manual's tables for text, images and accuracy, are those of the stored results."""
 
+import importlib
 import json
 import statistics
 from pathlib import Path
@@ -29,13 +30,25 @@ def test_the_means_leave_out_no_job(chart):
         assert f"| {title}, {len(jobs)} jobs | {' | '.join(speeds)} | {written.memory:.0%} |" in README.replace("*", "")
 
 
+def assert_published(rows):
+    page = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8").replace("*", "")
+    assert rows
+    for row in rows:
+        assert " ".join(f"| {' | '.join(row)} |".split()) in page
+
+
 def test_the_tables_are_those_of_the_stored_rounds(chart):
     from helpers.best_peer import table_of
 
-    page = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8").replace("*", "")
     for script in chart.text, chart.images:
-        for row in table_of(script.stored_jobs(), script.PEERS):
-            assert " ".join(f"| {' | '.join(row)} |".split()) in page
+        assert_published(table_of(script.stored_jobs(), script.PEERS))
+
+
+@pytest.mark.parametrize("name", ["speed.accuracy.run", "speed.images.ingredients"])
+def test_a_script_prints_the_published_table(monkeypatch, name):
+    monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
+    script = importlib.import_module(name)
+    assert_published(script.table_of(script.RESULTS))
 
 
 def test_the_steps_after_which_the_jobs_are_ahead(chart):
