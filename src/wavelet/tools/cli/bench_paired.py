@@ -141,7 +141,7 @@ def _wilson_interval(share: float, num_samples: int) -> tuple[float, float]:
     weight = _STANDARD_ERRORS**2 / num_samples
     center = (share + weight / 2) / (1 + weight)
     margin = math.sqrt(weight * share * (1 - share) + weight**2 / 4) / (1 + weight)
-    return max(0.0, center - margin), center + margin
+    return center - margin, center + margin
 
 
 def show_means(means: dict[str, Any]) -> None:
