@@ -20,6 +20,7 @@ from peft import LoraConfig
 from sentence_transformers.sentence_transformer import losses
 
 from tests.exchange.ranks import command
+from wavelet.integrations.transformers import patch_trainers
 from wavelet.waves.batch import cost
 
 from .compare import ARGUMENTS, PREDICTED, assert_trains_alike
@@ -153,6 +154,35 @@ def test_the_completions_of_a_prompt_share_it(tmp_path, name):
     )
     assert all("shared prefixes" in each.rewritten for each in schedules)
     assert name == "RLOO" or all(each.microbatches > 1 for each in schedules)
+
+
+def test_grpo_logs_its_metrics_although_a_microbatch_has_only_truncated_completions(tmp_path):
+    def reward(completions, **_):
+        return [float(completion.count("1")) for completion in completions]
+
+    schedules = compare(
+        tmp_path,
+        "GRPO",
+        rows(8, "prompt"),
+        lambda: {"reward_funcs": reward},
+        num_generations=4,
+        max_completion_length=20,
+        mask_truncated_completions=True,
+    )
+    assert any(schedule.microbatches > 1 for schedule in schedules)
+
+
+@pytest.mark.parametrize("options", [{"update": "neighbour"}, {**PREDICTED, "waves": 1}], ids=["two waves", "one"])
+@pytest.mark.parametrize("name", ["SentenceTransformer", "CrossEncoder"])
+def test_an_asynchronous_rule_refuses_sentence_transformers_by_name(tmp_path, name, options):
+    transformers.BertForSequenceClassification(transformers.BertConfig(**SIZES, num_labels=1)).save_pretrained(tmp_path)
+    tokenizer().save_pretrained(tmp_path)
+    model = getattr(sentence_transformers, name)(str(tmp_path), device="cpu", local_files_only=True)
+    arguments = getattr(sentence_transformers, f"{name}TrainingArguments")(str(tmp_path), **ARGUMENTS)
+    data = rows(16, "one", "other", label=[0.0, 1.0] * 8)
+    trainer = getattr(sentence_transformers, f"{name}Trainer")(model=model, args=arguments, train_dataset=data)
+    with patch_trainers(**options), pytest.raises(ValueError, match="does not support the trainers of sentence-"):
+        trainer.train()
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -138,7 +139,10 @@ def merge_metrics(trainer: Any, recordings: Sequence[Recording], parts: Parts) -
             trainer._total_train_tokens += total
             logged[:] = [trainer._total_train_tokens]
         elif name in _EXTREMES:
-            logged.append(_EXTREMES[name](value for value, _ in found))
+            values = [value for value, _ in found]
+            if name in _EXTREME_CLIP_RATIOS:  # completions without tokens have NaN, which TRL leaves out
+                values = [value for value in values if not math.isnan(value)]
+            logged.append(_EXTREMES[name](values, default=math.nan))
         else:
             logged.append(total / (sum(weight for _, weight in found) or 1))
 
@@ -155,12 +159,11 @@ def _weights(trainer: Any, inputs: Mapping[str, Any]) -> dict[str, int]:
         completions = len(inputs["completion_mask"])
         weights |= dict.fromkeys(_CLIP_RATIOS, tokens if trainer.importance_sampling_level == "token" else completions)
         weights |= dict.fromkeys(_EXTREME_CLIP_RATIOS, completions)
+        weights |= dict.fromkeys(("entropy", "kl"), tokens)
     elif is_a(trainer, "DPOTrainer") and "completion_mask" in inputs:
         chosen, rejected = (int(each.sum()) for each in inputs["completion_mask"][:, 1:].chunk(2))
         rewards = (f"rewards/{each}" for each in ("chosen", "rejected", "accuracies", "margins"))
         weights |= dict.fromkeys((*rewards, "logps/chosen", "logps/rejected"), len(inputs["input_ids"]))
         weights |= {"logits/chosen": chosen, "logits/rejected": rejected}
         weights |= {"entropy": chosen + rejected, "mean_token_accuracy": chosen}
-    elif is_a(trainer, "GRPOTrainer"):
-        weights |= dict.fromkeys(("entropy", "kl"), int((inputs["completion_mask"] * inputs.get("tool_mask", 1)).sum()))
     return weights

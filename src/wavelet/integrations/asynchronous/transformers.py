@@ -24,7 +24,7 @@ from wavelet.integrations import trl
 from wavelet.integrations.gradient import RecordedBatch
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import has_gradients, is_check_copy, last_norm, refuse_asynchronous, replaced, rule_of
-from wavelet.integrations.trainer_steps import is_original, recording_logs, user_code
+from wavelet.integrations.trainer_steps import is_defined_in, is_original, recording_logs, user_code
 from wavelet.waves.checks.user_code import UserCode
 from wavelet.waves.loss import num_targets
 
@@ -162,6 +162,11 @@ class AsynchronousTrainerSteps(Tool):
         return loss, weight
 
 
+def _has_loss_that_holds_model(trainer: Any) -> bool:
+    """Whether it is a loss of sentence-transformers, which ignores the replica that it is given."""
+    return is_defined_in(trainer.compute_loss, "sentence_transformers")
+
+
 def _check(trainer: Any, optimizer: Optimizer, options: dict[str, Any]) -> None:
     args, precision, waves = trainer.args, trainer.accelerator.mixed_precision, options.get("waves", 2)
     divides = rule_named(rule_of(options)).whole_rounds and args.gradient_accumulation_steps % (
@@ -174,6 +179,7 @@ def _check(trainer: Any, optimizer: Optimizer, options: dict[str, Any]) -> None:
         "pairs unless gradient_accumulation_steps is a multiple of the waves": trl.has_pairs(trainer) and divides,
         "a reference model that shares the trained one's layers": trl.switches_adapters(trainer),
         "a trainer that generates its batches": trl.is_a(trainer, "GRPOTrainer", "RLOOTrainer"),
+        "the trainers of sentence-transformers, whose losses hold the model": _has_loss_that_holds_model(trainer),
     }
     refuse_asynchronous(options, optimizer, unsupported)
     for callback in trainer.callback_handler.callbacks:
