@@ -6,14 +6,14 @@ import torch
 from accelerate import Accelerator
 from torch.nn import functional as F
 from torchmetrics.classification import MulticlassAccuracy
-from transformers import Trainer
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from tests.support.texts import WORDS, Text, assert_close, path_of, pooled, texts
 from wavelet.integrations.accelerate import Waves
 from wavelet.integrations.lightning import WaveletStrategy
 from wavelet.integrations.transformers import WaveletMixin, WaveletTrainer
 
-from .compare import assert_same_logs
+from .compare import ARGUMENTS, assert_same_logs, assert_trains_alike
 from .test_transformers import classes, classifier, trainer
 
 pytestmark = pytest.mark.usefixtures("large_models")
@@ -151,6 +151,78 @@ def test_so_does_one_that_accelerate_has_wrapped():
     assert scheduler.get_last_lr() == [optimizer.param_groups[0]["lr"]] == [0.5**STEPS]
 
 
+class DecaysThroughModule(Module):
+    def training_step(self, batch, index):
+        self.optimizers().param_groups[0]["lr"] *= 0.5
+        return super().training_step(batch, index)
+
+
+class DecaysThroughTrainer(Module):
+    def training_step(self, batch, index):
+        self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.5
+        return super().training_step(batch, index)
+
+
+class DecaysThroughWrapper(Module):
+    def on_train_start(self):
+        self.wrapper = self.optimizers()
+
+    def training_step(self, batch, index):
+        self.wrapper.param_groups[0]["lr"] *= 0.5
+        return super().training_step(batch, index)
+
+
+@pytest.mark.parametrize("kind", [DecaysThroughModule, DecaysThroughTrainer, DecaysThroughWrapper])
+def test_a_learning_rate_that_the_step_decays_does_so_once_for_each_batch(kind, tmp_path):
+    assert path_of(compare(through_lightning, tmp_path, kind=kind)) == "whole skipping"
+
+
+def test_it_does_so_under_an_asynchronous_rule_too(tmp_path):
+    class LogsRate(DecaysThroughModule):
+        def on_train_epoch_end(self):
+            self.log("rate", self.optimizers().param_groups[0]["lr"])
+
+    (logs,), schedule = through_lightning(Text(depth=1), Annealing(), {"update": "neighbour"}, tmp_path, kind=LogsRate)
+    assert logs["rate"] == pytest.approx(0.3 * 0.5**STEPS)
+    assert schedule.computed < 1
+
+
+@pytest.mark.parametrize(
+    "optimizer_of",
+    [
+        lambda made: made.optimizer,
+        lambda made: made.lr_scheduler.optimizer,
+        lambda made: made.callback_handler.optimizer,
+        lambda made: made.accelerator._optimizers[0],
+    ],
+    ids=["trainer", "scheduler", "callbacks", "accelerator"],
+)
+def test_so_does_one_that_compute_loss_decays(optimizer_of, tmp_path):
+    class Decays(Trainer):
+        def compute_loss(self, model, inputs, **_):
+            optimizer_of(self).param_groups[0]["lr"] *= 0.5
+            return model(**inputs).loss
+
+    def make(kind):
+        return kind(classifier(), TrainingArguments(tmp_path, **ARGUMENTS), train_dataset=classes(16))
+
+    assert path_of(assert_trains_alike(Decays, make)[0]) == "whole skipping"
+
+
+def test_a_callback_of_the_trainer_may_unfreeze_a_wholly_frozen_model(tmp_path):
+    class Unfreezes(TrainerCallback):
+        def on_train_begin(self, *_, model, **__):
+            assert not any(parameter.requires_grad for parameter in model.parameters())
+            model.requires_grad_()
+
+    def make(kind):
+        model, arguments = classifier().requires_grad_(False), TrainingArguments(tmp_path, **ARGUMENTS)
+        optimizers = torch.optim.SGD(model.parameters(), 0.3), None
+        return kind(model, arguments, train_dataset=classes(16), callbacks=[Unfreezes], optimizers=optimizers)
+
+    assert path_of(assert_trains_alike(Trainer, make)[0]) == "split skipping"
+
+
 class Measures(Module):
     def training_step(self, batch, index):
         scores = pooled(self.model, batch)
@@ -182,11 +254,16 @@ def test_a_step_may_return_the_value_of_a_metric(options, tmp_path):
     assert "skipping" in path_of(compare(through_lightning, tmp_path, options, kind=Returns))
 
 
-def test_the_reason_names_a_metric_whose_value_the_step_uses(tmp_path):
+@pytest.mark.parametrize(
+    "use",
+    [lambda value: value, lambda value: value.device.type == "cpu", lambda value: int(value != -1), abs],
+    ids=["value", "attribute", "comparison", "builtin"],
+)
+def test_the_reason_names_a_metric_whose_value_the_step_uses(use, tmp_path):
     class UsesMetric(Module):
         def training_step(self, batch, index):
             scores = pooled(self.model, batch)
-            return F.cross_entropy(scores, batch["classes"]) * (2 - self.accuracy(scores, batch["classes"]))
+            return F.cross_entropy(scores, batch["classes"]) * (2 - use(self.accuracy(scores, batch["classes"])))
 
     assert "the step uses the value of a metric" in compare(through_lightning, tmp_path, kind=UsesMetric).reason
 

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from wavelet._utils._torch.collectives import has_other_ranks
 from wavelet._utils._torch.tensors import dispatch_modes
+from wavelet._utils.attributes import replaced_attributes
 from wavelet.devices import map_tensors, tensors_in
 from wavelet.engine import Wavelet
 from wavelet.engine.common.runtime import Runtime
@@ -50,7 +51,9 @@ class RecordedBatch:
         """Return what the engine needs for the batch, for a microbatch of it or for the samples of a check."""
         runtime, whole = self._runtime, self._whole
         checking = runtime.is_rehearsing
-        recording = Recording(is_whole=whole is _NO_BATCH or (not checking and _shapes(batch) == _shapes(whole)))
+        has_all_samples = _shapes(batch) == _shapes(whole)
+        is_whole = whole is _NO_BATCH or (has_all_samples and not checking)
+        recording = Recording(is_whole=is_whole, has_all_samples=has_all_samples)
         if not checking:
             self._forwards.append(recording)
         if recording.is_whole and _devices(batch) != _devices(whole):  # the tool has left a tensor on the host
@@ -145,7 +148,9 @@ class ToolGradient:
     def synchronize(self) -> None:
         """Average ``.grad`` over the ranks, after a backward that the engine has not run."""
         if self.engine.runtime.exchange.num_ranks > 1:
-            self.backward(_NO_BATCH, lambda *_: None, scale=1.0, sync=True)
+            # The engine's schedule must remain that of the last real batch.
+            with replaced_attributes(self.engine.runtime.runner, schedule=self.engine.schedule):
+                self.backward(_NO_BATCH, lambda *_: None, scale=1.0, sync=True)
 
     def finish_update(self) -> None:
         """Make sure that the ranks have synchronized since the last update, whoever has run the backward."""

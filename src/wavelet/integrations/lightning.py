@@ -3,8 +3,9 @@
 from wavelet.integrations.extras import needing
 
 with needing(__name__, "wavelet-train[lightning]"):
-    from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
+    from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy, StrategyRegistry
     from lightning.pytorch.utilities.model_helpers import is_overridden
+    from lightning.pytorch.utilities.seed import isolate_rng
 
     from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
 
@@ -16,6 +17,7 @@ class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):
     """
 
     _is_overridden = staticmethod(is_overridden)
+    _isolate_rng = staticmethod(isolate_rng)
 
 
 class WaveletDDPStrategy(DDPMixin, DDPStrategy):
@@ -26,3 +28,8 @@ class WaveletDDPStrategy(DDPMixin, DDPStrategy):
     """
 
     _is_overridden = staticmethod(is_overridden)
+    _isolate_rng = staticmethod(isolate_rng)
+
+
+StrategyRegistry.register("wavelet", WaveletStrategy, "Wavelet on one device", override=True)
+StrategyRegistry.register("wavelet_ddp", WaveletDDPStrategy, "Wavelet on several ranks", override=True)

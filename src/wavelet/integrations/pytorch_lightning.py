@@ -3,8 +3,9 @@
 from wavelet.integrations.extras import needing
 
 with needing(__name__, "pytorch-lightning>=2.5.3"):
-    from pytorch_lightning.strategies import DDPStrategy, SingleDeviceStrategy
+    from pytorch_lightning.strategies import DDPStrategy, SingleDeviceStrategy, StrategyRegistry
     from pytorch_lightning.utilities.model_helpers import is_overridden
+    from pytorch_lightning.utilities.seed import isolate_rng
 
     from wavelet.integrations.strategies import DDPMixin, SingleDeviceMixin
 
@@ -16,9 +17,15 @@ class WaveletStrategy(SingleDeviceMixin, SingleDeviceStrategy):
     """
 
     _is_overridden = staticmethod(is_overridden)
+    _isolate_rng = staticmethod(isolate_rng)
 
 
 class WaveletDDPStrategy(DDPMixin, DDPStrategy):
     """The same on several ranks, which synchronize as ``exchange`` says; by default as DDP does."""
 
     _is_overridden = staticmethod(is_overridden)
+    _isolate_rng = staticmethod(isolate_rng)
+
+
+StrategyRegistry.register("wavelet", WaveletStrategy, "Wavelet on one device", override=True)
+StrategyRegistry.register("wavelet_ddp", WaveletDDPStrategy, "Wavelet on several ranks", override=True)

@@ -31,8 +31,14 @@ class Pending:
     __bool__ = __float__ = __str__ = __format__ = __getitem__ = __iter__ = _refuse
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
     __neg__ = __pow__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse
-    item = items = detach = mean = cpu = tolist = _refuse
-    dtype = property(_refuse)  # which is the first that is asked of a loss
+    __len__ = __int__ = __index__ = __abs__ = __pos__ = __round__ = __array__ = __eq__ = __ne__ = _refuse
+    __mod__ = __rmod__ = __floordiv__ = __rfloordiv__ = __rpow__ = __matmul__ = __rmatmul__ = __setitem__ = _refuse
+    __hash__ = object.__hash__
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):  # such names are asked of any object, as when a result is searched for tensors
+            raise AttributeError(name)
+        self._refuse()
 
     @classmethod
     def __torch_function__(cls, *_: Any, **__: Any) -> NoReturn:
@@ -42,7 +48,7 @@ class Pending:
 class StaleState(Pending):
     """Stands in for the state of a metric whose update is postponed. Any use of it keeps the batch whole."""
 
-    __eq__ = __ne__ = __hash__ = __len__ = __int__ = __index__ = __mod__ = __floordiv__ = Pending._refuse
+    __hash__ = Pending._refuse
 
     def __getattr__(self, name: str) -> NoReturn:
         self._refuse()
@@ -65,14 +71,16 @@ class Recording:
 
     Attributes:
         is_whole: whether that is of a whole batch and may count, so that the calls keep their arguments.
+        has_all_samples: whether the forward is of a whole batch, even if only for an audit or a measurement.
         notes: values that the integration merges by itself.
     """
 
-    def __init__(self, *, is_whole: bool) -> None:
+    def __init__(self, *, is_whole: bool, has_all_samples: bool = False) -> None:
         self._calls: list[_Call] = []
         self._originals: dict[int, tuple[Tensor, int]] = {}  # by the id of a scalar's copy: the scalar and its version
         self._results: dict[Pending, Any] = {}
         self.is_whole = is_whole
+        self.has_all_samples = has_all_samples
         self.notes: dict[str, Any] = {}
 
     def copy(self) -> Recording:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -16,13 +16,21 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from wavelet.engine import Wavelet
-from wavelet.engine.common.step import Step
+from wavelet.engine.common.step import FinishedStep, Step
 from wavelet.integrations.asynchronous.lightning import AsynchronousLightningSteps
 from wavelet.integrations.ddp import DDP_DEFAULTS, Buffers, keeping, obstacle_in, with_timeout
-from wavelet.integrations.lightning_steps import LightningSteps
+from wavelet.integrations.lightning_cli import declare_options
+from wavelet.integrations.lightning_steps import LightningSteps, has_users_method
 from wavelet.integrations.run import NAME, Run
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.tools import check_options, options_needing_engine, replaced, rule_of, stand_aside
+from wavelet.integrations.tools import (
+    check_options,
+    options_needing_engine,
+    replaced,
+    rule_of,
+    stand_aside,
+    with_trainable_parameter,
+)
 from wavelet.waves.schedules import Schedule
 
 if TYPE_CHECKING:
@@ -38,8 +46,8 @@ _TOLD = {
     "scheduler": "give it in configure_optimizers",
     "grad_scaler": "set precision='16-mixed' in the Trainer",
 }
-_KNOWN_PACKAGES = ("wavelet", "lightning", "pytorch_lightning", "lightning_fabric")
-"""Their strategies and precision plugins run every backward that they are asked for."""
+_MAX_CHOSEN_SEED = 2**32 - 1
+"""The largest that ``seed_everything`` takes. A process that sets no seed gets one of 64 random bits."""
 
 
 class _Mixin(Strategy):
@@ -50,6 +58,7 @@ class _Mixin(Strategy):
     """The engine, during ``fit()``."""
 
     _is_overridden: Callable[[str, Any], bool]
+    _isolate_rng: Callable[[], AbstractContextManager[None]]
 
     def __init__(self, *args: Any, **options: Any) -> None:
         own = {name: options.pop(name) for name, value in list(options.items()) if self._is_strategys(name, value)}
@@ -58,6 +67,16 @@ class _Mixin(Strategy):
         self._run: Run | None = None
         self._steps: LightningSteps | AsynchronousLightningSteps | None = None
         self._schedule_log = ScheduleLog()
+        self._seed: int | None = None  # with which fit() has begun
+
+    declare_options(__init__, without={*_TOLD, "fused"})
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy has no engine until its own ``fit()``, and no step that belongs to the engine's waves."""
+        state: dict[str, Any] = super().__getstate__() | dict.fromkeys(("engine", "_run", "_steps"))
+        if not isinstance(state.get("last_step"), FinishedStep):
+            state.pop("last_step", None)
+        return state
 
     @property
     def last_schedule(self) -> Schedule | None:
@@ -68,6 +87,7 @@ class _Mixin(Strategy):
         """Also start the engine."""
         self._end()
         self._schedule_log = ScheduleLog()
+        self._seed = torch.initial_seed()
         super().setup_optimizers(trainer)
         if obstacle := self._obstacle():
             stand_aside(self._options, obstacle)
@@ -75,8 +95,19 @@ class _Mixin(Strategy):
             options = with_timeout(self._options, getattr(self, "_timeout", None))
             self._run = Run(self.optimizers[0], options, self._start)
 
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Also save the seed from which the random state descends."""
+        state: dict[str, Any] = super().optimizer_state(optimizer)
+        if NAME in state:
+            state[NAME]["random"]["seed"] = self._seed
+        return state
+
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Also load the engine's state, which includes the random state."""
+        """Also load the engine's state. That includes the random state, unless the script has set another seed."""
+        if any(map(self._has_other_seed_than, checkpoint["optimizer_states"])):
+            with self._isolate_rng():
+                super().load_optimizer_state_dict(checkpoint)
+            return
         super().load_optimizer_state_dict(checkpoint)
         fetcher = self.lightning_module.trainer.fit_loop._data_fetcher
         if fetcher is not None and any(NAME in state for state in checkpoint["optimizer_states"]):
@@ -101,7 +132,8 @@ class _Mixin(Strategy):
         """Run the backward, unless the waves of an asynchronous rule do."""
         if isinstance(self._steps, AsynchronousLightningSteps):
             return self._steps.backward(closure_loss)
-        return super().backward(closure_loss, *args, **kwargs)
+        with nullcontext() if self._steps is None else self._steps.around_backward():
+            return super().backward(closure_loss, *args, **kwargs)
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
         """Step the optimizer, unless the waves of an asynchronous rule do."""
@@ -126,13 +158,22 @@ class _Mixin(Strategy):
         """Whether an argument is for Lightning's strategy, and not for the engine."""
         return False
 
+    def _has_other_seed_than(self, optimizer_state: Mapping[str, Any]) -> bool:
+        saved = optimizer_state.get(NAME, {}).get("random", {}).get("seed")
+        is_chosen = self._seed is not None and self._seed <= _MAX_CHOSEN_SEED
+        return is_chosen and saved not in (None, self._seed)
+
     def _obstacle(self) -> str:
         if not self.lightning_module.automatic_optimization:
             return "manual optimization"
+        if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
+            return "a training_step that takes dataloader_iter"
+        if next(self.lightning_module.parameters(), None) is None:
+            return "a module that has no parameters"
         # Each of these may leave out the backward, or scale it, when the engine has already computed the gradient.
         if self._is_overridden("backward", self.lightning_module):
             return "a module that overrides backward()"
-        if not (_has_users_backward(self) or _has_users_backward(self.precision_plugin)):
+        if not (has_users_method(self, "backward") or has_users_method(self.precision_plugin, "backward")):
             return ""
         obstacle = "a strategy or a precision plugin that overrides backward()"
         if needed := options_needing_engine(self._options):  # an override that only watches must keep working
@@ -145,10 +186,12 @@ class _Mixin(Strategy):
         return obstacle
 
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
-        if rule_of(options) == "synchronous":
-            self._steps = LightningSteps(self.lightning_module, options, self._is_overridden, stack)
-        else:
-            self._steps = AsynchronousLightningSteps(self.lightning_module, options, self._is_overridden)
+        module = self.lightning_module
+        with with_trainable_parameter(module):
+            if rule_of(options) == "synchronous":
+                self._steps = LightningSteps(module, options, self._is_overridden, stack)
+            else:
+                self._steps = AsynchronousLightningSteps(module, options, self._is_overridden)
         self.engine = self._steps.engine
         return self.engine
 
@@ -229,13 +272,6 @@ class DDPMixin(_Mixin):
     def _start(self, options: dict[str, Any], stack: ExitStack) -> Wavelet:
         self._buffers = Buffers(self.lightning_module, self._ddp_kwargs)
         return keeping(self._buffers.local(), partial(super()._start, options, stack))
-
-
-def _has_users_backward(instance: object) -> bool:
-    if "backward" in vars(instance):
-        return True
-    owners = (base for base in type(instance).__mro__ if "backward" in vars(base))
-    return any(owner.__module__.partition(".")[0] not in _KNOWN_PACKAGES for owner in owners)
 
 
 def _step_after_closure(step: Callable[..., Any], closure: Callable[[], Any] = lambda: None, **kwargs: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import torch
@@ -100,6 +100,21 @@ def num_labels(inputs: Mapping[str, Any], *, shifts: bool) -> int | None:
 def has_gradients(model: nn.Module) -> bool:
     """Whether a backward has run on the model since its gradients were last dropped."""
     return any(parameter.grad is not None for parameter in model.parameters())
+
+
+@contextmanager
+def with_trainable_parameter(model: nn.Module) -> Iterator[None]:
+    """Let an engine start on a wholly frozen model, which a callback may unfreeze before the first batch.
+
+    An engine follows ``requires_grad`` from batch to batch, but it must exist before a checkpoint is loaded.
+    """
+    parameters = list(model.parameters())
+    candidates = [parameter for parameter in parameters if parameter.is_floating_point()]
+    with ExitStack() as stack:
+        if candidates and not any(parameter.requires_grad for parameter in parameters):
+            candidates[-1].requires_grad = True
+            stack.callback(setattr, candidates[-1], "requires_grad", False)
+        yield
 
 
 def is_check_copy(engine: Wavelet, model: nn.Module) -> bool:

@@ -16,7 +16,15 @@ from wavelet.integrations.ddp import Buffers, keeping, obstacle_in, with_timeout
 from wavelet.integrations.extras import needing
 from wavelet.integrations.run import Run
 from wavelet.integrations.schedule_log import ScheduleLog
-from wavelet.integrations.tools import check_options, num_labels, obstacle_of, replaced, rule_of, stand_aside
+from wavelet.integrations.tools import (
+    check_options,
+    num_labels,
+    obstacle_of,
+    replaced,
+    rule_of,
+    stand_aside,
+    with_trainable_parameter,
+)
 from wavelet.waves.schedules import Schedule
 
 with needing(__name__, "wavelet-train[transformers]"):
@@ -172,7 +180,8 @@ class WaveletMixin:
             self._asynchronous = None if is_default else AsynchronousTrainerSteps(self, optimizer, options, stack)
             return (self._asynchronous or TrainerSteps(self, optimizer, options, buffers, stack)).engine
 
-        self.engine = keeping(buffers.local(), start)
+        with with_trainable_parameter(self.model):
+            self.engine = keeping(buffers.local(), start)
         return self.engine
 
     def _end_engine(self, error: BaseException | None = None) -> None:

@@ -4,8 +4,10 @@ from ..mutant import Mutant
 
 REACH, PLACES = "waves/checks/reach.py", "waves/checks/places.py"
 GRADIENT, STEPS = "integrations/gradient.py", "integrations/trainer_steps.py"
-STRATEGIES = "integrations/strategies.py"
+STRATEGIES, LIGHTNING = "integrations/strategies.py", "integrations/lightning_steps.py"
 
+SETUP, HOOKS = "tests/integrations/test_lightning_setup.py", "tests/integrations/test_lightning_gradients.py"
+CHANGED_LOSS = f"{HOOKS}::test_a_loss_that_is_changed_before_its_backward_changes_the_gradient"
 FOUND = "tests/waves/checks/test_reach.py"
 FURTHER = f"{FOUND}::test_further_state_changes_once_for_each_batch"
 LAYERS = f"{FOUND}::test_a_layer_in_a_list_counts_each_sample_once"
@@ -108,8 +110,8 @@ MUTANTS = [
     Mutant(
         "tool-own-backward",
         "integrations/lightning_steps.py",
-        "of_own_backward[:] = take_gradients(zeroed)",
-        "pass",
+        "counts=recording.is_whole",
+        "counts=False",
         f"{TOOLS}::test_lightning_zeroes_what_a_backward_inside_the_step_has_left",
     ),
     Mutant(
@@ -126,15 +128,43 @@ MUTANTS = [
         "if False and",
         f"{NO_BACKWARD}::test_an_asynchronous_rule_refuses_a_batch_without_a_backward",
     ),
-    Mutant("lightning-strategy-backward", STRATEGIES, "_has_users_backward(self)", "False", f"{LEAVES_OUT}[strategy]"),
+    Mutant(
+        "lightning-strategy-backward",
+        STRATEGIES,
+        'has_users_method(self, "backward")',
+        "False",
+        f"{LEAVES_OUT}[strategy]",
+    ),
     Mutant(
         "lightning-plugin-backward",
         STRATEGIES,
-        "_has_users_backward(self.precision_plugin)",
+        'has_users_method(self.precision_plugin, "backward")',
         "False",
         f"{LEAVES_OUT}[plugin]",
     ),
-    Mutant("lightning-patched-backward", STRATEGIES, '"backward" in vars(instance)', "False", f"{LEAVES_OUT}[patch]"),
+    Mutant("lightning-patched-backward", LIGHTNING, "name in vars(plugin)", "False", f"{LEAVES_OUT}[patch]"),
+    Mutant(
+        "lightning-iterator",
+        STRATEGIES,
+        'if "dataloader_iter" in',
+        'if "" in',
+        f"{SETUP}::test_a_step_that_takes_the_iterator_trains_on_every_batch",
+    ),
+    Mutant("lightning-scaled-loss", LIGHTNING, "if factor != 1:", "if False:", f"{CHANGED_LOSS}[callback-3]"),
+    Mutant(
+        "lightning-last-gradients",
+        LIGHTNING,
+        "return reads",
+        "return False",
+        f"{HOOKS}::test_the_step_finds_the_last_gradients[by_package-1]",
+    ),
+    Mutant(
+        "lightning-rate",
+        REACH,
+        "if attributes & _LIGHTNING_OPTIMIZERS:",
+        "if False:",
+        f"{TOOLS}::test_a_learning_rate_that_the_step_decays_does_so_once_for_each_batch[DecaysThroughModule]",
+    ),
     Mutant("trainer-wrapped-step", STEPS, "_is_called_directly(caller)", "True", f"{OVERLAP}[on_the_instance-1]"),
     Mutant(
         "trainer-wrapped-backward",

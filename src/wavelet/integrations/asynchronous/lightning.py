@@ -14,13 +14,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from wavelet._utils._torch.optimizers import mark_stepped
+from wavelet._utils._torch.tensors import version_of
 from wavelet.engine import Wavelet
 from wavelet.engine.asynchronous.hidden_state import refuse_hidden_state
 from wavelet.engine.common.tool import Tool, ToolLoss, Words
 from wavelet.engine.optimizers import rule_named
 from wavelet.integrations.asynchronous.views import metrics_of, view_of
 from wavelet.integrations.gradient import RecordedBatch
-from wavelet.integrations.lightning_steps import recording_logs, user_code
+from wavelet.integrations.lightning_steps import may_read_gradients, recording_logs, user_code
 from wavelet.integrations.recording import Recording
 from wavelet.integrations.tools import is_check_copy, refuse_asynchronous
 from wavelet.waves.loss import detached
@@ -48,12 +49,14 @@ class AsynchronousLightningSteps(Tool):
             "precision='16-mixed'": trainer.precision == "16-mixed",
         }
         refuse_asynchronous(options, trainer.optimizers[0], unsupported)
-        for hook in ("on_after_backward", "on_before_optimizer_step"):
-            if is_overridden(hook, module):
-                warnings.warn(
-                    f"{hook} finds no gradients in waves: for their norm use trainer.strategy.last_step.grad_norm.",
-                    stacklevel=2,
-                )
+        readers = [hook for hook in ("on_after_backward", "on_before_optimizer_step") if is_overridden(hook, module)]
+        if may_read_gradients(module):
+            readers.append("training_step")
+        for reader in readers:
+            warnings.warn(
+                f"{reader} finds no gradients in waves: for their norm use trainer.strategy.last_step.grad_norm.",
+                stacklevel=2,
+            )
         self._module, self._precision = module, trainer.precision_plugin
         self._seen_as: dict[nn.Module, Any] = {}  # the view of each replica
         self._num_open = 0  # batches since the last update
@@ -92,7 +95,14 @@ class AsynchronousLightningSteps(Tool):
 
     def backward(self, closure_loss: Tensor) -> Any:
         """Call the hooks around a backward, which the waves run."""
-        return self._precision.post_backward(self._precision.pre_backward(closure_loss, self._module), self._module)
+        version = version_of(closure_loss)
+        loss = self._precision.pre_backward(closure_loss, self._module)
+        if loss is not closure_loss or version_of(loss) != version:
+            raise ValueError(
+                f"update={self.engine.update!r} has begun the backward before on_before_backward or pre_backward "
+                "changes the loss: change it in training_step, or use update='synchronous'."
+            )
+        return self._precision.post_backward(loss, self._module)
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
         """Run the closure and the hooks that follow it, without the optimizer step, which the waves make."""

@@ -105,9 +105,14 @@ _CALLED_WITHOUT_NAME = _OPERATOR_METHODS | {
 _COMPUTE_NAMES = frozenset({"getattr", "setattr", "delattr", "vars", "__dict__", "__setattr__"})
 """With these an operator method turns its argument into the name of an attribute."""
 _ALL_ATTRIBUTES = AllAttributeNames()
-_LIGHTNING_ACCESSORS = frozenset({"lr_schedulers", "lr_scheduler_configs"})
-_LIGHTNING_PATH = "_trainer", "_accelerator_connector", "strategy", "lr_scheduler_configs"
-"""Where those find the schedulers of a module. They are a library's code, which is not read."""
+_LIGHTNING_SCHEDULERS = frozenset({"lr_schedulers", "lr_scheduler_configs"})
+_LIGHTNING_OPTIMIZERS = frozenset({"optimizers", "param_groups"})
+_LIGHTNING_STRATEGY = "_trainer", "_accelerator_connector", "strategy"
+"""Where the accessors with those names find a module's objects. They are a library's code, which is not read."""
+_GRADIENT_UTILITIES = frozenset({"clip_grad_norm_", "clip_grad_value_", "clip_gradients"})
+"""The functions of torch and Lightning that read ``.grad``."""
+_LIGHTNING_GRAD_NORM = frozenset({("utilities", "grad_norm"), ("grads", "grad_norm"), ("", "grad_norm")})
+"""One more, behind its modules or in an import. Its name alone often stands for a number."""
 
 
 class Named(NamedTuple):
@@ -173,6 +178,12 @@ class Reach:
     def named_among(self, attributes: Mapping[str, Any]) -> set[str]:
         """Return those of an object's attributes that any reached code names."""
         return self._names.attributes.among(attributes)
+
+    def may_read_gradients(self) -> bool:
+        """Whether any reached code names ``.grad``, or a library's function that does."""
+        functions = (value for _, value in self.values if type(value) is FunctionType)
+        codes = {function.__code__ for function in functions} - self._running
+        return any(_names_gradients(names_in(code)) for code in codes)
 
     def _layers(self) -> Iterator[Named]:
         """Yield the model, and what rule 6 adds."""
@@ -273,8 +284,7 @@ class Reach:
         self._names.update(names)
         self._has_new_names |= len(self._names.attributes) + len(self._names.pairs) > num_known
         self._pending.extend(_imported_modules(names.imports, function))
-        if not _LIGHTNING_ACCESSORS.isdisjoint(names.attributes.whole):
-            self._pending.extend(_schedulers_of_lightning(self._code.owner))
+        self._pending.extend(_held_by_lightning(self._code.owner, names.attributes.whole))
         for name in sorted(names.globals):
             self.global_names.append(Named(name, function.__globals__))
             self._pending.append(Named(name, function.__globals__.get(name)))
@@ -413,11 +423,28 @@ def _has_operator_that_computes_names(kind: type) -> bool:
     )
 
 
-def _schedulers_of_lightning(module: Any) -> Iterator[Named]:
+def _held_by_lightning(module: Any, attributes: set[str]) -> Iterator[Named]:
+    """Yield the schedulers and optimizers of a Lightning module that code with these attribute names can get."""
+    if attributes & _LIGHTNING_SCHEDULERS:
+        for config in _of_strategy(module, "lr_scheduler_configs"):
+            yield Named("self.lr_schedulers()", config.scheduler)
+    if attributes & _LIGHTNING_OPTIMIZERS:
+        for optimizer in _of_strategy(module, "_optimizers"):
+            yield Named("self.optimizers()", optimizer)
+
+
+def _of_strategy(module: Any, name: str) -> Any:
     found = module
-    for attribute in _LIGHTNING_PATH:
+    for attribute in (*_LIGHTNING_STRATEGY, name):
         found = own_attributes(found).get(attribute)
-    return (Named("self.lr_schedulers()", config.scheduler) for config in found or ())
+    return found or ()
+
+
+def _names_gradients(names: CodeNames) -> bool:
+    if _GRADIENT_UTILITIES & (names.attributes.whole | names.globals) or _LIGHTNING_GRAD_NORM & names.pairs:
+        return True
+    owners = {owner for owner, attribute in names.pairs if attribute == "grad"}
+    return "grad" in names.attributes.whole and owners != {"autograd"}
 
 
 def _are_shards(items: list[Any]) -> bool:
