@@ -14,6 +14,7 @@ RELEASES = {
     "0.3.0": "65ef36a",
     "0.4.0": "36e91533",
     "0.5.0": "58ef0df6",
+    "0.6.0": "1bd7f626",
 }
 """The commit of each version, which names the folder in its archive. Two versions were released twice."""
 

@@ -12,7 +12,8 @@ from wavelet.tools.bench.paper import models
 from wavelet.tools.cli import bench_paper
 from wavelet.tools.cli.app import run
 
-from .programs import CLUSTER, JOB
+from . import fine_tuning
+from .programs import CLUSTER, JOB, since
 
 _BRIEFLY = ["--steps", "3", "--rounds", "1"]
 _ONE_ALLOCATOR = ["--allocators", "glibc"]
@@ -29,7 +30,14 @@ COMMANDS = {
     "bench-ranks": ["bench", JOB, *_BRIEFLY, *_ONE_ALLOCATOR, "--ranks", "2"],
     "bench-paired": ["bench", JOB, *_BRIEFLY, "--rows", "default"],
     "bench-paper": ["bench", "--paper", "miniature", "--rounds", "1"],
+    "train-texts": ["train", "--steps", "12"],
+    "train-images": ["train", "--steps", "12"],
 }
+_FINE_TUNED = {"train-texts": fine_tuning.text_classifier, "train-images": fine_tuning.image_classifier}
+
+
+def names(release):
+    return [name for name in COMMANDS if name not in _FINE_TUNED or release in since("0.6.0")]
 
 
 def keys(value, path=()):
@@ -53,6 +61,8 @@ def written_by(name):
     ):
         file = Path(folder, "result.json")
         arguments = [*COMMANDS[name], "--json", str(file)]
+        if name in _FINE_TUNED:
+            arguments += _FINE_TUNED[name](Path(folder))
         if name == "advise-ranks":
             job = Path(folder, "job.py")
             job.write_text(JOB_OF_RANKS)

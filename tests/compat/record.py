@@ -20,7 +20,7 @@ from wavelet.cli.app import run
 
 import wavelet
 
-from . import json_keys, programs, surface
+from . import fast_paths, json_keys, programs, surface
 from .conftest import RELEASES
 
 
@@ -67,8 +67,11 @@ def record(version, root):
         assert run([*programs.train_command(name, copy, 16), "--json", f"{out}/train/{name}.json"]) == 0
     for name, arguments in programs.JSON_COMMANDS.items():
         assert run([name, *arguments, "--json", f"{out}/{name}.json"]) == 0
-    (out / "keys.json").write_text(json.dumps({name: json_keys.written_by(name) for name in json_keys.COMMANDS}))
+    keys = {name: json_keys.written_by(name) for name in json_keys.names(version)}
+    (out / "keys.json").write_text(json.dumps(keys))
     record_surface(root)
+    if version in fast_paths.RELEASES:
+        fast_paths.record(out / "fast-paths")
 
 
 def main(version):

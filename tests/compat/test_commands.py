@@ -49,7 +49,7 @@ def test_no_json_key_is_gone(recordings, command, tmp_path):
 
 
 @pytest.mark.distributed
-@pytest.mark.ci_cases("jobs", "doctor", "advise", "plan-ranks", "bench-paired", "bench-paper")
+@pytest.mark.ci_cases("jobs", "doctor", "advise", "plan-ranks", "bench-paired", "bench-paper", "train-texts")
 @pytest.mark.parametrize("command", json_keys.COMMANDS)
 def test_no_key_of_a_measurement_is_gone(recordings, command, forked_workers):
     recorded = {key for file in recordings.glob("*/keys.json") for key in read(file).get(command, ())}

@@ -10,7 +10,7 @@ from wavelet._utils.formats.engine_state import upgrade_engine_state
 from wavelet.waves.ledger import NEEDS_SKIPPED
 from wavelet.waves.microbatches.leaks import READS_PADDING
 
-from . import decisions
+from . import decisions, fast_paths
 
 pytestmark = pytest.mark.usefixtures("group_of_one")
 
@@ -35,11 +35,22 @@ def test_a_run_continues_with_the_schedules_and_checks_of_the_release(recorded, 
 
 
 @pytest.mark.parametrize("name", decisions.PROGRAMS)
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
 def test_a_run_continues_from_the_verdicts_and_audits_of_a_release(version, name):
     state, expected = torch.load(Path(__file__).with_name("releases") / f"{version}-decisions.pt")[name]
     assert state["version"] == 8
     assert decisions.resume(name, state) == expected
+
+
+@pytest.mark.parametrize("name", fast_paths.PROGRAMS)
+@pytest.mark.parametrize("version", fast_paths.RELEASES)
+def test_a_run_continues_on_the_fast_path_of_a_release(recordings, version, name):
+    state, expected_history, expected_weights = torch.load(recordings / version / "fast-paths" / f"{name}.pt")
+    history, weights = fast_paths.resume(name, state)
+    assert history == expected_history
+    for path, has_layout, _ in history:
+        assert ("skipping" in path, has_layout) == (name.startswith("skipping"), name.startswith("images"))
+    torch.testing.assert_close(weights, expected_weights, rtol=1e-5, atol=1e-5)
 
 
 def reworded(value):
