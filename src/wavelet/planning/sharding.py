@@ -3,6 +3,7 @@
 OSDP (Jiang et al., "OSDP: Optimal Sharded Data Parallel", IJCAI 2023) chooses for each operator between data
 parallelism, which sends 2(N−1)(α + S/(N·B)) a step, and shards, which send 3(N−1)(α + S/(N·B)) and hold less. FSDP2 has
 the first without a whole optimizer on each rank: it gathers a block's weights once, and keeps them for the backward.
+Here N is the number of ranks, S the bytes of the weights, α the link's latency and B its bandwidth.
 """
 
 from __future__ import annotations
@@ -25,25 +26,28 @@ from wavelet.waves.memory.plan import BudgetError
 from wavelet.waves.memory.profile import Profile, reading
 
 SLICES = (1, 2, 4, 8)
-"""In so many a linear layer may be gathered."""
+"""The numbers of slices into which a linear layer may be cut, so that only one slice is gathered at a time."""
 
 COPIES = 4
-"""Of the largest piece a rank holds so many: its weights, the next one's, its gradients, and these on their way."""
+"""A rank needs this many buffers of the size of the largest block or slice.
+
+They hold the gathered weights, the prefetched next weights, the gradients, and the gradients that are being reduced.
+"""
 
 MOST_CHOICES = 1000
-"""That are followed at once; where there are more, one that is nearly the best will do."""
+"""The most partial solutions that the knapsack search keeps. Beyond that number, its result is approximate."""
 
 _LISTS = (nn.Sequential, nn.ModuleList)
 
 
 class Shard(NamedTuple):
-    """A block that is gathered as one.
+    """A module whose weights FSDP2 all-gathers together.
 
     Args:
-        name: the module's, as ``named_modules`` has it.
-        size: bytes of its weights.
-        slices: a linear layer is gathered in so many, one after the other.
-        stays: whether its weights stay from its forward to its backward; if not, they are gathered twice.
+        name: The module's name in ``named_modules``.
+        size: The bytes of the module's weights.
+        slices: The number of slices of a linear layer, which are gathered one after the other.
+        stays: Whether the weights stay gathered from the forward to the backward. Otherwise they are gathered twice.
     """
 
     name: str
@@ -52,7 +56,7 @@ class Shard(NamedTuple):
     stays: bool = False
 
     def seconds(self, ranks: int, link: Link) -> float:
-        """Of its exchanges in a step: weights are gathered once or twice, and gradients reduced."""
+        """Return the block's communication time per step: one or two all-gathers, and one reduce-scatter."""
         messages = (2 if self.stays else 3) * (ranks - 1) * self.slices if self.size else 0
         return messages * link.seconds(self.size / self.slices / ranks)
 
@@ -66,7 +70,7 @@ class ShardingPlan:
         shards: The sharded blocks. All other weights are gathered before the forward and stay gathered.
         peak_bytes: The estimated peak memory per rank.
         seconds: The predicted communication time per step.
-        most_seconds: The same if no block stayed gathered between forward and backward.
+        most_seconds: The communication time per step if no block stayed gathered between forward and backward.
     """
 
     ranks: int
@@ -129,16 +133,16 @@ def plan_sharding(
     blocks = [(Shard(name, _size(module)), _is_plain_linear(module)) for name, module in used]
     others = Shard("", _size(model) - sum(shard.size for shard, _ in blocks), stays=True)
     held = profile.buffer_bytes + (profile.parameter_bytes + profile.optimizer_bytes) // ranks
-    held += _activations(profile) + (COPIES - 1) * others.size
+    held += _peak_activation_bytes(profile) + (COPIES - 1) * others.size
     plans, least = [], math.inf
     for largest in {-(-shard.size // n) for shard, is_linear in blocks for n in (SLICES if is_linear else (1,))} or {0}:
-        cut = [_cut(shard, largest) if is_linear else shard for shard, is_linear in blocks]
+        cut = [_sliced(shard, largest) if is_linear else shard for shard, is_linear in blocks]
         if any(shard.size > shard.slices * largest for shard in cut):
             continue
         before = held + COPIES * largest
         least = min(least, before)
         if before <= allowed:
-            shards = _kept(cut, allowed - before, ranks, link)
+            shards = _choose_staying(cut, allowed - before, ranks, link)
             stay = sum(shard.size for shard in shards if shard.stays)
             seconds = sum(shard.seconds(ranks, link) for shard in (*shards, others))
             plans.append(ShardingPlan(ranks, tuple(shards), before + stay, seconds, 0.0))
@@ -148,19 +152,22 @@ def plan_sharding(
     return replace(min(plans, key=lambda plan: (plan.seconds, plan.peak_bytes)), most_seconds=most)
 
 
-def _cut(shard: Shard, largest: int) -> Shard:
-    """In the fewest slices that are no larger, or in the most there can be."""
+def _sliced(shard: Shard, largest: int) -> Shard:
+    """Cut a linear layer into the fewest slices of at most ``largest`` bytes, or else into the most allowed."""
     return shard._replace(slices=next((n for n in SLICES if shard.size <= n * largest), SLICES[-1]))
 
 
-def _kept(shards: Sequence[Shard], room: int, ranks: int, link: Link) -> list[Shard]:
-    """Those stay that save the most seconds in ``room`` bytes."""
-    choices: list[tuple[int, float, tuple[int, ...]]] = [(0, 0.0, ())]  # larger ones save more
+def _choose_staying(shards: Sequence[Shard], room: int, ranks: int, link: Link) -> list[Shard]:
+    """Mark the blocks that stay gathered, so that they save the most time within ``room`` bytes.
+
+    This is a knapsack problem. Each choice holds its bytes, the seconds that it saves, and the indexes of its blocks.
+    """
+    choices: list[tuple[int, float, tuple[int, ...]]] = [(0, 0.0, ())]  # sorted by bytes and by saved seconds
     for number, shard in enumerate(shards):
         saved = shard.seconds(ranks, link) - shard._replace(stays=True).seconds(ranks, link)
         more = [(size + shard.size, seconds + saved, (*kept, number)) for size, seconds, kept in choices]
         both = sorted(
-            [*choices, *(choice for choice in more if choice[0] <= room)], key=lambda each: (each[0], -each[1])
+            [*choices, *(choice for choice in more if choice[0] <= room)], key=lambda choice: (choice[0], -choice[1])
         )
         highest = accumulate((seconds for _, seconds, _ in both), max, initial=-1.0)
         choices = [choice for choice, before in zip(both, highest, strict=False) if choice[1] > before]
@@ -169,8 +176,8 @@ def _kept(shards: Sequence[Shard], room: int, ranks: int, link: Link) -> list[Sh
     return [shard._replace(stays=number in choices[-1][2]) for number, shard in enumerate(shards)]
 
 
-def _activations(profile: Profile) -> int:
-    """The most that a batch holds besides gradients that are finished, and so reduced."""
+def _peak_activation_bytes(profile: Profile) -> int:
+    """Return the peak bytes of a batch, without the finished gradients, which FSDP2 has already reduced and freed."""
     finished = accumulate(reversed(profile.bytes.gradients), initial=0)
     return max(
         *profile.bytes.rising, *(held - done for held, done in zip(profile.bytes.falling, finished, strict=False))
@@ -178,15 +185,15 @@ def _activations(profile: Profile) -> int:
 
 
 def gathered_as_one(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
-    """What may be gathered as one: the items of lists of modules, and linear layers beside these lists.
+    """Yield the modules that can be sharded as blocks: the items of module lists, and linear layers outside those.
 
-    Weights that lie elsewhere too, as tied ones, stay with the rest of the model. So do those in a ``ModuleDict``, of
-    which each rank may use others.
+    A module with tied weights is gathered with the rest of the model. So is a module in a ``ModuleDict``, since each
+    rank may call different entries.
     """
     places = [id(weight) for _, weight in model.named_parameters(remove_duplicate=False)]
     for name, module in _blocks_in(model, ""):
         own = [id(weight) for _, weight in module.named_parameters(remove_duplicate=False)]
-        if own and all(own.count(each) == places.count(each) for each in own):
+        if own and all(own.count(weight_id) == places.count(weight_id) for weight_id in own):
             yield name, module
 
 
@@ -200,7 +207,7 @@ def _blocks_in(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]
 
 
 def _is_plain_linear(module: nn.Module) -> bool:
-    """Whether it does what ``nn.Linear`` does, and nothing else."""
+    """Return whether the module is an ``nn.Linear`` without a subclass or forward hooks."""
     return type(module) is nn.Linear and not has_forward_hooks(module)
 
 
@@ -212,8 +219,8 @@ class SlicedLinear(nn.ModuleList):
     """A linear layer as the sum of several, each with some of its in-features, so that they are gathered in turn.
 
     Args:
-        whole: ``(…, in)`` → ``(…, out)``.
-        slices: how many.
+        whole: The linear layer to replace.
+        slices: The number of slices.
     """
 
     def __init__(self, whole: nn.Linear, slices: int) -> None:
@@ -250,16 +257,16 @@ def shard(model: nn.Module, plan: ShardingPlan, **options: Any) -> nn.Module:
     """
     from torch.distributed.fsdp import fully_shard
 
-    there = dict(model.named_modules())
-    if any(each.name not in there or _size(there[each.name]) != each.size for each in plan.shards):
+    modules = dict(model.named_modules())
+    if any(block.name not in modules or _size(modules[block.name]) != block.size for block in plan.shards):
         raise ValueError("the plan was made for another model: make one from a profile of this model.")
-    for each in plan.shards:
-        parts: Any = [model.get_submodule(each.name)]
-        if each.slices > 1:
-            parts = SlicedLinear(parts[0], each.slices)
-            model.set_submodule(each.name, parts)
+    for block in plan.shards:
+        parts: Any = [model.get_submodule(block.name)]
+        if block.slices > 1:
+            parts = SlicedLinear(parts[0], block.slices)
+            model.set_submodule(block.name, parts)
         for part in parts:
-            fully_shard(part, reshard_after_forward=not each.stays, **options)
+            fully_shard(part, reshard_after_forward=not block.stays, **options)
     fully_shard(model, **options)
     send_both_ways(model)
     return model

@@ -31,14 +31,14 @@ class Link:
 
 
 def all_reduce_seconds(algorithm: Algorithm, num_ranks: int, size: float, link: Link) -> float:
-    """Seconds until every rank has the sum.
+    """Return the duration of an all-reduce of S bytes among N ranks, over links of latency α and bandwidth B.
 
     Args:
-        algorithm: ``"ring"``: 2(N−1) steps, each of S/N bytes: 2(N−1)(α + S/(N·B)). ``"tree"``: the sum goes up a
-            binary tree and down again, whole at each of its ⌈log₂ N⌉ levels: 2⌈log₂ N⌉(α + S/B).
-        num_ranks: N; one rank alone needs nothing.
-        size: S, the bytes that each rank gives; nothing to give costs nothing.
-        link: of every rank.
+        algorithm: A ``"ring"`` makes 2(N−1) steps of S/N bytes, and takes 2(N−1)(α + S/(N·B)). A ``"tree"`` sends the
+            whole sum up and down a binary tree, and takes 2⌈log₂ N⌉(α + S/B).
+        num_ranks: The number of ranks.
+        size: The bytes that each rank contributes.
+        link: The network link that each rank has.
     """
     if num_ranks == 1 or size == 0:
         return 0.0
@@ -50,19 +50,19 @@ def all_reduce_seconds(algorithm: Algorithm, num_ranks: int, size: float, link: 
 def two_level_seconds(
     algorithm: Algorithm, num_hosts: int, ranks_per_host: int, size: float, inter: Link, intra: Link
 ) -> float:
-    """Seconds of an all-reduce that goes inside each host first: reduce-scatter there, all-reduce among hosts, gather.
+    """Return the duration of a hierarchical all-reduce: reduce-scatter in each host, all-reduce, and all-gather.
 
     Inside a host each rank gets the sum of a share of S/r bytes, in a ring of r−1 steps. The r ranks of a host then
     all-reduce their shares among the hosts side by side, over the host's one link, which carries S bytes in all; and
     another r−1 steps give every rank everything.
 
     Args:
-        algorithm: among hosts.
-        num_hosts: how many.
-        ranks_per_host: r.
-        size: S, the bytes that each rank gives.
-        inter: the link of each host.
-        intra: of each rank to the other ranks of its host.
+        algorithm: The all-reduce algorithm among the hosts.
+        num_hosts: The number of hosts.
+        ranks_per_host: The number of ranks on each host, r.
+        size: The bytes that each rank contributes, S.
+        inter: The link between hosts.
+        intra: The link between the ranks of one host.
     """
     if size == 0:
         return 0.0
@@ -71,9 +71,9 @@ def two_level_seconds(
 
 
 def sent_bytes(num_ranks: int, size: float) -> float:
-    """Bytes that a rank sends in an all-reduce of ``size`` bytes: 2(N−1)/N · S.
+    """Return the mean number of bytes that a rank sends in an all-reduce of ``size`` bytes.
 
-    In a ring each rank sends so many. In a tree, and in two levels, the ranks differ, and this is their mean.
+    In a ring every rank sends exactly this amount. In a tree or a hierarchy, some ranks send more than others.
     """
     return 2 * (num_ranks - 1) / num_ranks * size
 
@@ -81,28 +81,28 @@ def sent_bytes(num_ranks: int, size: float) -> float:
 Floats = NDArray[np.float64]
 
 MOST_RANKS = 65_536
-"""Above, a simulation with stragglers takes minutes, and no number of this model has been compared with anything."""
+"""The largest simulated cluster. With more ranks, stragglers take minutes to simulate, and the model is unvalidated."""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """Hosts, all with as many ranks and the same link.
+    """A set of hosts that all have the same number of ranks and the same network link.
 
     Args:
-        hosts: how many.
-        inter: the link of each host to the others.
-        ranks_per_host: how many train on each.
-        intra: the link of each rank to the others of its host; None: an all-reduce does not care for hosts, and
-            ``inter`` counts everywhere.
-        all_reduce: among hosts; inside a host it is a ring.
-        speeds: of each host, relative to the one whose seconds are given; of more hosts it goes round. Empty: all 1.
-        straggler_probability: that a rank is slow in an iteration; for each rank and iteration on its own.
-        straggler_slowdown: how many times as long its computation then takes.
-        seed: of who is slow when.
-        cpu_seconds_per_byte: of a rank's computing time that communication takes, for each byte that it sends.
+        hosts: The number of hosts.
+        inter: The link between hosts.
+        ranks_per_host: The number of ranks on each host.
+        intra: The link between the ranks of one host. With None, an all-reduce uses ``inter`` between all ranks.
+        all_reduce: The all-reduce algorithm among hosts. Within a host it is always a ring.
+        speeds: Each host's speed relative to the host on which the layers were timed, by default 1. The list repeats if
+            there are more hosts than entries.
+        straggler_probability: The probability that a rank is slow, drawn independently for each rank and iteration.
+        straggler_slowdown: The factor by which a straggler's computation takes longer.
+        seed: The random seed that selects the stragglers.
+        cpu_seconds_per_byte: The compute time that a rank loses for each byte that it sends.
 
     Raises:
-        ValueError: a number that cannot be, in one sentence.
+        ValueError: An argument is out of range.
     """
 
     hosts: int
@@ -134,24 +134,24 @@ class Cluster:
 
     @property
     def num_ranks(self) -> int:
-        """N."""
+        """The number of ranks on all hosts together."""
         return self.hosts * self.ranks_per_host
 
     @property
     def rank_speeds(self) -> Floats:
-        """Of each rank, host by host."""
+        """The relative speed of each rank, ordered by host."""
         speeds = np.resize(np.array(self.speeds or (1.0,), dtype=np.float64), self.hosts)
         return np.repeat(speeds, self.ranks_per_host)
 
     @property
     def has_stragglers(self) -> bool:
-        """Whether anything is random."""
+        """Whether ranks are slowed down at random."""
         return self.straggler_probability > 0 and self.straggler_slowdown > 1
 
     def all_reduce_seconds(self, size: float) -> float:
-        """Seconds of an all-reduce of ``size`` bytes, from when the last rank is there.
+        """Return the duration of an all-reduce of ``size`` bytes, counted from the arrival of the last rank.
 
-        Where communication takes computing time, it cannot be faster than that computing.
+        The duration is at least the processor time that sending those bytes takes.
         """
         if self.intra is None:
             seconds = all_reduce_seconds(self.all_reduce, self.num_ranks, size, self.inter)
@@ -168,7 +168,7 @@ class Cluster:
         return self.cpu_seconds_per_byte * self.sent_bytes(size)
 
     def slowdowns(self, num_iterations: int) -> Floats:
-        """How many times as long a rank computes in an iteration: one row an iteration, one column a rank.
+        """Return the factors on the compute time, with one row per iteration and one column per rank.
 
         Iteration n is slow for the same ranks whatever the strategy, the number of iterations and the number of ranks.
         """
@@ -180,10 +180,10 @@ class Cluster:
         return rows
 
     def resized(self, num_ranks: int) -> Cluster:
-        """The same hosts, so many that they have ``num_ranks``; fewer than one host has: one host with so many.
+        """Return a cluster of such hosts with ``num_ranks`` ranks in all. A single host may be partly filled.
 
         Raises:
-            ValueError: they would not be whole hosts.
+            ValueError: The ranks need several hosts, and do not fill the last one.
         """
         if num_ranks < self.ranks_per_host:
             return dataclasses.replace(self, hosts=1, ranks_per_host=num_ranks)
@@ -199,7 +199,7 @@ class Cluster:
         return dataclasses.replace(self, inter=dataclasses.replace(self.inter, bytes_per_second=bytes_per_second))
 
 
-def _check(good: bool, name: str, value: Any, allowed: str) -> None:
-    if not good:
+def _check(is_valid: bool, name: str, value: Any, allowed: str) -> None:
+    if not is_valid:
         shown = repr(value) if isinstance(value, str) else f"{value:g}" if isinstance(value, float) else str(value)
         raise ValueError(f"{name} is {shown}: it must be {allowed}")

@@ -54,10 +54,10 @@ class ClusterFile:
     """The parsed contents of a cluster file.
 
     Args:
-        cluster: the hosts and their links.
-        bucket_bytes: bytes of gradients after which a bucket is closed.
-        model: None where the file has no ``[model]``.
-        name: of the model.
+        cluster: The hosts and their links.
+        bucket_bytes: The size at which a bucket of gradients is closed.
+        model: The layer costs, or None if the file has no ``[model]``.
+        name: The model's name.
     """
 
     cluster: Cluster
@@ -70,7 +70,7 @@ def read_cluster(path: Path) -> ClusterFile:
     """Read and check a file.
 
     Raises:
-        ValueError: it cannot be read, or something in it makes no sense: one sentence that begins with its name.
+        ValueError: The file is unreadable or invalid. The message begins with the file's name.
     """
     text = read_text(path)
     try:
@@ -83,7 +83,7 @@ def parse_cluster(text: str) -> ClusterFile:
     """Parse and check the text of a cluster file.
 
     Raises:
-        ValueError: it is no TOML, or something in it makes no sense.
+        ValueError: The text is not TOML, or has an invalid entry.
     """
     document = _toml(text)
     unknown = sorted(document.keys() - {"cluster", "model"})
@@ -116,10 +116,10 @@ def _toml(text: str) -> dict[str, Any]:
 
 
 def _table(table: Any, name: str, known: Mapping[str, type], needed: tuple[str, ...]) -> dict[str, Any]:
-    """The entries of a table, each of the right type.
+    """Validate the entries of a TOML table against their ``known`` types, and return them.
 
     Raises:
-        ValueError: one is missing, not known, or of another type.
+        ValueError: An entry is missing, is unknown, or has the wrong type.
     """
     if not isinstance(table, Mapping):
         raise ValueError(f"{name} is no table: write [{name}] on a line of its own, and its entries below")

@@ -20,31 +20,33 @@ from wavelet.planning.simulation.layers import Layers
 from wavelet.planning.simulation.strategies import SimulatedStrategy
 
 WARM_UP, MEASURED = 6, 12
-"""Iterations, at least; without stragglers everything is periodic after a few."""
+"""The least numbers of discarded and of measured iterations. Without stragglers, a run is periodic after a few."""
 
 MEASURED_WITH_STRAGGLERS = 48
 
 LayersFor = Callable[[SimulatedStrategy], Layers]
-"""Seconds depend on how many waves share a host."""
+"""Returns the layer costs under a strategy, which depend on how many waves share a host."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """One strategy on one cluster. Seconds are means over iterations, and the three parts, which add up to the
-    iteration, over ranks too.
+    """The simulated performance of one strategy on one cluster.
+
+    All times are means per iteration. The compute, exposed and waiting times are also averaged over the ranks, and add
+    up to ``seconds``.
 
     Args:
-        strategy: its name.
-        of_weights: whether weights are exchanged, every H iterations, and not gradients.
-        num_ranks: N.
-        seconds: of an iteration, as the last rank ends it.
-        compute_seconds: in which a rank computes.
-        exposed_seconds: in which it does not, while an exchange is going on.
-        waiting_seconds: in which it does not, and no exchange is going on: for slower ranks, or for input.
-        sent_bytes: by a rank, an iteration.
-        samples_per_second: of all ranks.
-        efficiency: see above.
-        late: how many times as long its periods become, as ranks do not wait for a link that cannot keep up.
+        strategy: The strategy's name.
+        of_weights: Whether the strategy periodically exchanges weights instead of gradients.
+        num_ranks: The number of ranks.
+        seconds: The duration of an iteration, until its last rank has finished.
+        compute_seconds: The time in which a rank computes.
+        exposed_seconds: The time in which a rank is idle during an exchange.
+        waiting_seconds: The time in which a rank is idle outside exchanges, waiting for slower ranks or for input.
+        sent_bytes: The bytes that a rank sends per iteration.
+        samples_per_second: The throughput of all ranks together.
+        efficiency: The throughput relative to that of the same ranks running independent plain loops.
+        late: The factor by which the synchronization period grows because ranks do not wait for an overloaded link.
     """
 
     strategy: str
@@ -64,22 +66,22 @@ def simulate_strategy(strategy: SimulatedStrategy, layers: Layers, cluster: Clus
     """Simulate one strategy in the steady state.
 
     Args:
-        strategy: which.
-        layers: what it computes and sends; of its number of waves.
-        cluster: on what.
-        alone: seconds of an iteration of one rank of speed 1 in the ordinary loop.
+        strategy: The strategy to simulate.
+        layers: The layer costs with the strategy's number of waves.
+        cluster: The hosts and their links.
+        alone: The seconds per iteration of the plain loop on one rank of speed 1.
     """
     cycle = math.lcm(strategy.period, strategy.waves)
     least = MEASURED_WITH_STRAGGLERS if cluster.has_stragglers or layers.variation else MEASURED
     warm_up, measured = (cycle * -(-count // cycle) for count in (WARM_UP, least))
-    # Batches of the next waves compute beside the last iterations that count, as beside all others.
+    # Extra iterations at the end give the last measured ones the same overlap as all others.
     tasks = strategy.tasks(layers, cluster, warm_up + measured + strategy.waves)
     happened = happen(tasks, cluster, layers.contention, layers.variation)
     first, last = warm_up - 1, warm_up + measured - 1
     seconds = float(happened.ends[last].max() - happened.ends[first].max()) / measured
     computed, exposed = (
-        float(np.average(each[last] - each[first], weights=happened.num_ranks)) / measured
-        for each in (happened.computed, happened.exposed)
+        float(np.average(totals[last] - totals[first], weights=happened.num_ranks)) / measured
+        for totals in (happened.computed, happened.exposed)
     )
     # Ranks do not end an iteration at the same moment, so their means can be a little more than what the last one took.
     computed = min(computed, seconds)
@@ -108,25 +110,25 @@ def compare(
     """Simulate every strategy on one cluster.
 
     Args:
-        strategies: which.
-        layers_for: what each computes and sends.
-        cluster: on what.
-        alone: seconds of an iteration of one rank of speed 1 in the ordinary loop.
+        strategies: The strategies to simulate.
+        layers_for: A function that returns the layer costs under a strategy.
+        cluster: The hosts and their links.
+        alone: The seconds per iteration of the plain loop on one rank of speed 1.
     """
     return [simulate_strategy(strategy, layers_for(strategy), cluster, alone) for strategy in strategies]
 
 
 NEARLY = 1.1
-"""An iteration that takes up to so many times as long as the fastest is as good: the simulation is no more exact."""
+"""A strategy within this factor of the fastest counts as equally fast, since the simulation is no more accurate."""
 
 
 class Area(NamedTuple):
     """A range of bandwidths in which the same strategy is recommended.
 
     Args:
-        strategy: its name.
-        first: the lowest of the bandwidths, in bytes a second.
-        last: the highest.
+        strategy: The strategy's name.
+        first: The lowest bandwidth, in bytes per second.
+        last: The highest bandwidth, in bytes per second.
     """
 
     strategy: str
@@ -135,11 +137,12 @@ class Area(NamedTuple):
 
 
 def to_take(outcomes: Sequence[Outcome]) -> Outcome:
-    """The first that is about as fast as the fastest; not the naive one, than which DDP is never slower, nor one with
-    which the link cannot keep up.
+    """Recommend the first strategy that is about as fast as the fastest.
+
+    A strategy that overloads the link is never recommended. Nor is the naive one, since DDP is at least as fast.
 
     Args:
-        outcomes: of strategies on one cluster, ordered by how much they change the training.
+        outcomes: The results on one cluster, starting with the strategy that changes the training least.
     """
     chosen = [outcome for outcome in outcomes if outcome.strategy != "naive" and outcome.late == 1]
     fastest = min(outcome.seconds for outcome in chosen)
@@ -150,8 +153,8 @@ def areas(rows: Sequence[tuple[float, Sequence[Outcome]]]) -> list[Area]:
     """Group the bandwidths into ranges by their recommended strategy.
 
     Args:
-        rows: for each bandwidth, ascending, the strategies there.
+        rows: Pairs of a bandwidth and the strategies' results at that bandwidth, in ascending order.
     """
     taken = [(to_take(outcomes).strategy, rate) for rate, outcomes in rows]
-    runs = [(name, [rate for _, rate in run]) for name, run in groupby(taken, key=lambda each: each[0])]
+    runs = [(name, [rate for _, rate in run]) for name, run in groupby(taken, key=lambda pair: pair[0])]
     return [Area(name, rates[0], rates[-1]) for name, rates in runs]

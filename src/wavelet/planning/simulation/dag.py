@@ -17,19 +17,19 @@ from wavelet.planning.simulation.layers import Layers
 TaskKind = Literal["input", "copy", "forward", "backward", "exchange", "update"]
 
 NETWORK, INPUT, COMPUTE = -1, 0, 1
-"""Lanes: of the links, which all ranks use together; of the loader; the first that computes. Waves have more."""
+"""The lanes of the network that all ranks share, of the data loader, and of computation. Waves add further lanes."""
 
 
 class Task(NamedTuple):
     """A node of the graph: work on one rank, or a collective of all ranks.
 
     Args:
-        kind: what it is; an exchange starts when every rank is ready for it and the exchange before it has ended.
-        iteration: its number, from 0.
-        lane: who does it.
-        seconds: alone, on a rank of speed 1.
-        after: tasks that must have ended, by their place in the list; all come before this one.
-        size: bytes that an exchange sums.
+        kind: The kind of work. An exchange starts when every rank is ready and the previous exchange has ended.
+        iteration: The index of the task's iteration.
+        lane: The resource that runs the task, such as `NETWORK` or `COMPUTE`.
+        seconds: The task's duration on a rank of speed 1 that does nothing else.
+        after: The indexes of the earlier tasks that must end before this task starts.
+        size: The bytes that an exchange sums.
     """
 
     kind: TaskKind
@@ -44,8 +44,8 @@ class SimulatedBucket(NamedTuple):
     """Gradients that are exchanged together.
 
     Args:
-        size: bytes.
-        left: how many layers, from the last on, the backward must have left before they are all there.
+        size: The bytes of the gradients.
+        left: The number of layers that the backward must have finished for the bucket to be complete.
     """
 
     size: float
@@ -53,12 +53,12 @@ class SimulatedBucket(NamedTuple):
 
 
 def make_buckets(layers: Layers, bucket_bytes: float, *, only: Iterable[int] | None = None) -> list[SimulatedBucket]:
-    """Buckets in backward order: each is closed by the layer with which it has ``bucket_bytes`` or more.
+    """Group the layers' gradients into buckets, in backward order.
 
     Args:
-        layers: whose gradients; layers without any need no exchange.
-        bucket_bytes: 0 for a bucket a layer, infinity for one bucket.
-        only: layers that take part, counted from 0 in backward order; None for all.
+        layers: The model's costs. Layers without a gradient are left out.
+        bucket_bytes: The size at which a bucket is closed. Zero gives a bucket per layer, and infinity a single bucket.
+        only: The indexes of the layers to include, counted in backward order, or None for all layers.
     """
     chosen = range(layers.num_layers) if only is None else sorted(only)
     found: list[SimulatedBucket] = []
@@ -78,8 +78,8 @@ class Dag:
     """A growing list of tasks, with methods that add the steps common to all strategies.
 
     Args:
-        layers: one iteration of one rank.
-        cluster: what an exchange costs.
+        layers: The costs of one iteration on one rank.
+        cluster: The cluster, which determines the duration of each exchange.
     """
 
     def __init__(self, layers: Layers, cluster: Cluster) -> None:
@@ -87,12 +87,12 @@ class Dag:
         self.tasks: list[Task] = []
 
     def add(self, kind: TaskKind, iteration: int, lane: int, seconds: float, after: Iterable[int]) -> int:
-        """Add a task; gives its place in the list."""
+        """Add a task, and return its index."""
         self.tasks.append(Task(kind, iteration, lane, seconds, tuple(after)))
         return len(self.tasks) - 1
 
     def fetch(self, iteration: int, after: Iterable[int]) -> list[int]:
-        """Read a batch and copy it; gives what the forward waits for."""
+        """Add the tasks that read a batch and copy it to the device. Return the tasks that its forward waits for."""
         last = list(after)
         if self.layers.input or self.layers.copy:
             last = [self.add("input", iteration, INPUT, self.layers.input, last)]
@@ -100,20 +100,20 @@ class Dag:
         return last
 
     def forward(self, iteration: int, after: Iterable[int], *, lane: int = COMPUTE) -> int:
-        """The whole forward."""
+        """Add the forward through all layers as one task, and return its index."""
         return self.add("forward", iteration, lane, sum(self.layers.forward), after)
 
     def backward(
         self, iteration: int, after: int, ends: Iterable[int], *, lane: int = COMPUTE, share: float = 1.0
     ) -> dict[int, int]:
-        """The backward; gives for some i the task with whose end it has left the last i layers.
+        """Add a backward as a chain of tasks, and return their indexes by the number of layers finished so far.
 
         Args:
-            iteration: its number.
-            after: the forward.
-            ends: the numbers i, besides L.
-            lane: who does it.
-            share: of the batch that it takes.
+            iteration: The index of the iteration.
+            after: The index of the forward's task.
+            ends: The numbers of finished layers at which a task ends. The last task always ends after all layers.
+            lane: The lane that runs the backward.
+            share: The fraction of the batch that this backward covers.
         """
         left = [0.0, *self.layers.left()]
         found: dict[int, int] = {}
@@ -124,25 +124,28 @@ class Dag:
         return found
 
     def exchange(self, iteration: int, size: float, after: Iterable[int]) -> int:
-        """An all-reduce of ``size`` bytes."""
+        """Add an all-reduce of ``size`` bytes, and return its index."""
         seconds = self.cluster.all_reduce_seconds(size)
         self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), size))
         return len(self.tasks) - 1
 
     def send(self, iteration: int, size: float, others: int, after: Iterable[int], *, to_first: bool = False) -> int:
-        """Every rank sends ``size`` bytes to so many others; ``to_first``: to rank 0, which answers with as many."""
+        """Add an exchange in which each rank sends ``size`` bytes to ``others`` ranks, and return its index.
+
+        With ``to_first``, the ranks send to rank 0 instead, which answers each with the same number of bytes.
+        """
         cluster = self.cluster
         sent = cluster.sent_bytes(size) if to_first else others * size
-        counted = sent / cluster.sent_bytes(1) if sent else 0.0  # what an all-reduce sends as much for
+        counted = sent / cluster.sent_bytes(1) if sent else 0.0  # the size of an all-reduce with equal traffic
         seconds = others * cluster.ranks_per_host * cluster.inter.seconds(size) if sent else 0.0
         seconds = max(seconds, cluster.cpu_seconds(counted))
         self.tasks.append(Task("exchange", iteration, NETWORK, seconds, tuple(after), counted))
         return len(self.tasks) - 1
 
     def exchanges(self, iteration: int, buckets: Sequence[SimulatedBucket], backward_done: dict[int, int]) -> list[int]:
-        """One of each bucket, as the backward makes it; gives the last, before which the others end."""
+        """Add an all-reduce for each bucket once it is complete. Return a list with the last one's index, if any."""
         return [self.exchange(iteration, bucket.size, [backward_done[bucket.left]]) for bucket in buckets][-1:]
 
     def update(self, iteration: int, after: Iterable[int], *, lane: int = COMPUTE) -> int:
-        """The optimizer's step, which ends the iteration."""
+        """Add the optimizer step that ends the iteration, and return its index."""
         return self.add("update", iteration, lane, self.layers.update, after)

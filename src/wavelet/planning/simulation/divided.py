@@ -21,12 +21,12 @@ MICRO_BATCHES = 8
 
 
 class Stage(NamedTuple):
-    """Some layers, on one rank.
+    """A pipeline stage: consecutive layers on one rank.
 
     Args:
-        forward: seconds of a batch.
-        backward: seconds of a batch.
-        size: bytes of their gradients.
+        forward: The seconds of the stage's forward for one batch.
+        backward: The seconds of the stage's backward for one batch.
+        size: The bytes of the stage's gradients.
     """
 
     forward: float
@@ -35,7 +35,7 @@ class Stage(NamedTuple):
 
 
 def into_stages(layers: Layers, num_stages: int) -> list[Stage]:
-    """Neighbouring layers together, so that the slowest stage is as fast as it can be.
+    """Partition the layers into consecutive stages, so that the slowest stage is as fast as possible.
 
     Raises:
         ValueError: there are fewer layers than stages.
@@ -44,9 +44,9 @@ def into_stages(layers: Layers, num_stages: int) -> list[Stage]:
         raise ValueError(f"{layers.num_layers} layers cannot be divided in {num_stages} stages: give fewer stages")
 
     def stage(start: int, end: int) -> Stage:
-        return Stage(*(sum(each[start:end]) for each in (layers.forward, layers.backward, layers.bytes)))
+        return Stage(*(sum(costs[start:end]) for costs in (layers.forward, layers.backward, layers.bytes)))
 
-    best = {0: (0.0, list[Stage]())}  # for the first so many layers
+    best = {0: (0.0, list[Stage]())}  # by the number of layers covered: the slowest stage's time, and the stages
     for number in range(num_stages):
         best = {
             end: min(
@@ -60,12 +60,12 @@ def into_stages(layers: Layers, num_stages: int) -> list[Stage]:
 
 
 def pipeline_seconds(stages: Sequence[Stage], micro_batches: int, transfer: float) -> float:
-    """Of a batch by 1F1B, which with a single micro-batch is plain model parallelism.
+    """Return the duration of a batch under the pipeline schedule 1F1B, which alternates forwards and backwards.
 
     Args:
-        stages: with the seconds of a micro-batch.
-        micro_batches: how many.
-        transfer: seconds from one stage to the next.
+        stages: The stages, with their times for one microbatch.
+        micro_batches: The number of microbatches. One microbatch gives plain model parallelism.
+        transfer: The seconds of sending a microbatch from one stage to the next.
     """
     last = len(stages) - 1
     waiting = [_order(last - number, micro_batches) for number in range(len(stages))]
@@ -85,7 +85,7 @@ def pipeline_seconds(stages: Sequence[Stage], micro_batches: int, transfer: floa
 
 
 def _order(num_behind: int, micro_batches: int) -> list[tuple[str, int]]:
-    """What a stage does: as many forwards as there are stages behind it, then one of each, then what is left."""
+    """Return a stage's tasks: one forward for each later stage, then forwards and backwards in turn, then the rest."""
     ahead = min(num_behind, micro_batches)
     order = [("forward", micro) for micro in range(ahead)]
     for micro in range(micro_batches):
@@ -95,15 +95,15 @@ def _order(num_behind: int, micro_batches: int) -> list[tuple[str, int]]:
 
 
 def rates(layers: Layers, cluster: Cluster, num_stages: int) -> dict[str, float]:
-    """Samples a second of ways to train a model that must be divided, each rank bringing as many samples.
+    """Return the samples per second of each way to train a model that does not fit on one rank.
 
-    Pipelines of so many ranks stand side by side, and agree by an all-reduce at the end. Nothing that is sent is hidden
-    behind computing, as with gloo.
+    All ways have the same global batch. Several pipelines run in data parallel, and all-reduce their gradients at the
+    end. As with gloo, no communication overlaps with computation.
 
     Args:
-        layers: with a rank's batch.
-        cluster: a multiple of ``num_stages`` ranks.
-        num_stages: in which the model fits.
+        layers: The costs of one rank's batch.
+        cluster: A cluster whose number of ranks is a multiple of ``num_stages``.
+        num_stages: The number of ranks that one copy of the model needs.
     """
     num_ranks = cluster.num_ranks
     stages = into_stages(layers, num_stages)
@@ -128,17 +128,17 @@ def rates(layers: Layers, cluster: Cluster, num_stages: int) -> dict[str, float]
 
 
 def sharded_seconds(layers: Layers, cluster: Cluster, schedule: Schedule) -> float:
-    """Of a batch over FSDP2. Consecutive actions in one module share its gather and its reduce-scatter.
+    """Return the duration of a batch under FSDP2. Consecutive actions in a module share its collectives.
 
     The modules of the schedule, or its whole model, take equal parts of the layers' time and bytes.
     """
     once, forward, backward = sum(map(cluster.all_reduce_seconds, layers.bytes)) / 2, layers.forward, layers.backward
-    counts = Counter(each.module for each in schedule.actions if each.kind == "backward")
+    counts = Counter(action.module for action in schedule.actions if action.kind == "backward")
     first_pass = sum(count for module, count in counts.items() if module is not None)
     seconds = layers.update / cluster.num_ranks
     for actions in (schedule.actions[:first_pass], schedule.actions[first_pass:]):
-        for module, visit in groupby(actions, lambda each: each.module):
-            kinds = Counter(each.kind for each in visit)
+        for module, visit in groupby(actions, lambda action: action.module):
+            kinds = Counter(action.kind for action in visit)
             computing = (kinds["forward"] * sum(forward) + kinds["backward"] * sum(backward)) / counts[module]
             # The whole model gathers each unit for every forward and backward, and reduces it after the latter.
             times = kinds["forward"] + 2 * kinds["backward"] if module is None else 1 + bool(kinds["backward"])
@@ -149,7 +149,7 @@ def sharded_seconds(layers: Layers, cluster: Cluster, schedule: Schedule) -> flo
 def _batch_seconds(
     layers: Layers, cluster: Cluster, stages: Sequence[Stage], micro_batches: int, num_batches: int
 ) -> float:
-    """Of as many of a rank's batches at once, in one pipeline."""
+    """Return the duration of a pipeline's step on a batch that is ``num_batches`` times as large as one rank's."""
     share = num_batches / micro_batches
     micro = [Stage(stage.forward * share, stage.backward * share, stage.size) for stage in stages]
     transfer = cluster.inter.seconds(layers.activations * share)
@@ -159,17 +159,18 @@ def _batch_seconds(
 def epochs_to_pay(
     layers: Layers, cluster: Cluster, num_stages: int, all_efficient: float, few_efficient: float
 ) -> float:
-    """From how many times as many epochs on pipelines are sooner done than as much data parallelism.
+    """Return the factor by which data parallelism must need more epochs for pipelines to finish first.
 
-    N ranks of data parallelism learn from batches N times as large, and may need more epochs for that than N/M ranks.
-    Pipelines of M stages have the batches of N/M. By Pal et al. they pay from M · SE(N) / (SE(N/M) · SU(M)) on.
+    Data parallelism on N ranks has M times the global batch of N/M pipelines with M stages, and so may need more
+    epochs. Pal et al. give the break-even factor as M · SE(N) / (SE(N/M) · SU(M)), where SE is the scaling efficiency
+    of data parallelism, and SU the speedup of a pipeline.
 
     Args:
-        layers: with a rank's batch.
-        cluster: N ranks.
-        num_stages: M.
-        all_efficient: SE(N), the efficiency of data parallelism on all ranks.
-        few_efficient: SE(N/M).
+        layers: The costs of one rank's batch.
+        cluster: The cluster of N ranks.
+        num_stages: The number of stages in a pipeline, M.
+        all_efficient: The efficiency of data parallelism on all ranks, SE(N).
+        few_efficient: The efficiency of data parallelism on one rank per pipeline, SE(N/M).
     """
     alone = _batch_seconds(layers, cluster, into_stages(layers, num_stages), MICRO_BATCHES, 1)
     return num_stages * all_efficient * alone / (few_efficient * layers.compute)

@@ -1,6 +1,6 @@
 """Runs a discrete-event simulation of a task graph, with a separate clock for each rank.
 
-Ranks meet in exchanges alone, and exchanges happen one after the other. So nothing that a rank does until it is ready
+Ranks interact only in exchanges, which happen one after the other. So nothing that a rank does until it is ready
 for an exchange depends on that exchange, and the simulation goes from exchange to exchange: every rank moves, in steps
 of its own events, until it is ready; then the exchange starts when the last rank is ready and the links are free. Ranks
 that are as fast as each other in every iteration behave alike, and are simulated once.
@@ -24,14 +24,14 @@ Integers = NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Happened:
-    """The simulation's results, with one row per iteration and one column per kind of rank.
+    """The simulation's results. Ranks with equal speeds in every iteration form a group, which is simulated once.
 
     Args:
-        num_ranks: of each kind.
-        ends: when a rank's update of an iteration ended, in seconds from the beginning.
-        computed: for how much of that time the rank had been computing.
-        exposed: for how much of it it had not, while an exchange was going on.
-        exchanges: one row each: when it started, and when it ended.
+        num_ranks: The number of ranks in each group.
+        ends: The time at which each update ended, with a row per iteration and a column per group.
+        computed: The total compute time up to each update, by iteration and group.
+        exposed: The total idle time during exchanges up to each update, by iteration and group.
+        exchanges: The start and end times, with a row per exchange.
     """
 
     num_ranks: Integers
@@ -44,16 +44,16 @@ class Happened:
 def happen(
     tasks: Sequence[Task], cluster: Cluster, contention: Contention, variation: Sequence[float] = ()
 ) -> Happened:
-    """Simulate a graph.
+    """Simulate a task graph on a cluster.
 
-    The work of a rank's lanes that compute is slowed down beside each other, as in `wavelet.waves.memory.seconds`, and
-    while an exchange is going on by the share of the computing time that it takes.
+    A rank's compute lanes slow each other down, as in `wavelet.waves.memory.seconds`. An exchange also slows them down,
+    by the share of the processor that it takes.
 
     Args:
-        tasks: in an order in which each comes after those that it waits for; every iteration has an update.
-        cluster: how fast its ranks are in each iteration.
-        contention: of forwards, the first lane that computes, and of all other lanes.
-        variation: relative times of batches. Each rank goes through them again and again, in random orders.
+        tasks: The graph in topological order. Every iteration must have an update.
+        cluster: The cluster, which gives each rank's speed in each iteration.
+        contention: The slowdowns from concurrent work, for the lane of the forwards and for all other compute lanes.
+        variation: The relative compute times of some batches. Each rank cycles through them in random orders.
     """
     slowdowns = cluster.slowdowns(1 + max(task.iteration for task in tasks))
     if variation:
@@ -65,6 +65,8 @@ def happen(
 
 
 class _Events:
+    """The state of a running simulation. The last axis of a per-rank array has one entry for each group of ranks."""
+
     def __init__(
         self, tasks: Sequence[Task], cluster: Cluster, contention: Contention, slowdowns: Floats, num_ranks: Integers
     ) -> None:
@@ -90,7 +92,9 @@ class _Events:
         ]
         self._places = np.zeros((len(self._lanes), kinds), dtype=np.int64)  # in each queue, the task that is next
         self._runs = np.zeros((len(self._lanes), kinds), dtype=bool)
-        self._left = np.zeros((len(self._lanes), kinds))  # seconds of its task, alone
+        self._seconds_left = np.zeros(
+            (len(self._lanes), kinds)
+        )  # what each lane's task still needs, without contention
         self._computes = np.array([lane >= COMPUTE for lane in self._lanes])
         self._clock, self._computed, self._exposed = np.zeros(kinds), np.zeros(kinds), np.zeros(kinds)
         self._snapshots = np.zeros((3, slowdowns.shape[0], kinds))
@@ -100,37 +104,37 @@ class _Events:
             for number in self._exchanges
         ]
         self._takes_cpu = any(self._shares)
-        self._known = 0  # exchanges
-        # Moments at which an exchange starts or ends, how long the links were busy until then, and what they take from
-        # then on. Everything begins at 0, and so the first entry is there.
+        self._num_scheduled = 0  # the number of exchanges whose times are known
+        # The times at which an exchange starts or ends, the network's total busy time until each of them, and the
+        # share of the processor that communication takes from then on. The first entry stands for time 0.
         self._moments = np.zeros(2 * len(self._exchanges) + 1)
         self._busy = np.zeros_like(self._moments)
-        self._taken = np.zeros_like(self._moments)
+        self._cpu_taken = np.zeros_like(self._moments)
 
     def run(self) -> Happened:
         for exchange in self._exchanges:
             after = self._after[exchange]
             self._move_until(after)
-            self._hold(exchange, float(self._ends[after].max()))
+            self._schedule_exchange(exchange, float(self._ends[after].max()))
         self._move_until(np.array([queue[-2] for queue in self._queues]))
         ends, computed, exposed = self._snapshots
         moments = self._moments[1:].reshape(-1, 2)
         return Happened(self._num_ranks, ends, computed, exposed, moments)
 
-    def _hold(self, exchange: int, ready: float) -> None:
-        """An exchange happens, and every rank can know when."""
-        known = self._known
+    def _schedule_exchange(self, exchange: int, ready: float) -> None:
+        """Fix the start and the end of an exchange, given the time at which the last rank is ``ready``."""
+        known = self._num_scheduled
         last = 2 * known
         start = max(ready, self._moments[last])
         end = start + self._seconds[exchange]
         self._ends[exchange] = end
         self._moments[last + 1 : last + 3] = start, end
         self._busy[last + 1 : last + 3] = self._busy[last], self._busy[last] + (end - start)
-        self._taken[last + 1] = self._shares[known]
-        self._known += 1
+        self._cpu_taken[last + 1] = self._shares[known]
+        self._num_scheduled += 1
 
     def _move_until(self, after: Integers) -> None:
-        """Move every rank by its own events until these tasks have ended on it."""
+        """Advance each rank until the tasks in ``after`` have ended on that rank."""
         while True:
             moves = np.isposinf(self._ends[after].max(axis=0))
             if not moves.any():
@@ -138,25 +142,25 @@ class _Events:
             self._move(moves)
 
     def _move(self, moves: NDArray[np.bool_]) -> None:
-        """One event of each of these ranks."""
+        """Advance each rank in the mask ``moves`` to its next event."""
         event = np.full_like(self._clock, np.inf)
         for index in range(len(self._lanes)):
             self._start(index, moves, event)
-        slow = self._slow(event)
+        slow = self._lane_slowdowns(event)
         with np.errstate(invalid="ignore"):
-            takes = np.where(self._left > 0, self._left * slow, 0.0)
+            takes = np.where(self._seconds_left > 0, self._seconds_left * slow, 0.0)
         finish = np.where(self._runs, self._clock + takes, np.inf)
         event = np.where(moves, np.minimum(event, finish.min(axis=0)), self._clock)
         assert np.isfinite(event).all(), "a graph cannot deadlock"
         self._account(event)
         done = self._runs & (finish <= event) & moves
-        self._left -= (event - self._clock) / slow
+        self._seconds_left -= (event - self._clock) / slow
         self._clock = event
         for index in np.flatnonzero(done.any(axis=1)).tolist():
             self._finish(index, np.flatnonzero(done[index]))
 
     def _start(self, index: int, moves: NDArray[np.bool_], event: Floats) -> None:
-        """Let a lane begin its next task where that may begin; where it is known when it may, that is an event."""
+        """Start the next task of lane ``index`` where it is ready. Elsewhere, lower ``event`` to its start time."""
         ranks = np.flatnonzero(moves & ~self._runs[index])
         if not ranks.size:
             return
@@ -168,11 +172,11 @@ class _Events:
         seconds = self._seconds[tasks]
         if self._lanes[index] != INPUT:
             seconds = seconds * self._slowdowns[self._iteration[tasks], begins]
-        self._left[index, begins] = seconds
+        self._seconds_left[index, begins] = seconds
         self._runs[index, begins] = True
 
     def _ready(self, tasks: Integers, ranks: Integers) -> Floats:
-        """When each of these ranks can begin its task; mostly all have the same, which takes no look-up of each."""
+        """Return when each rank can start its task. Usually all have the same task, which needs only one look-up."""
         if (tasks == tasks[0]).all():
             alike: Floats = self._ends[self._after[tasks[0]]].max(axis=0)
             return alike if ranks.size == alike.size else alike[ranks]
@@ -181,28 +185,28 @@ class _Events:
             np.maximum(ready, self._ends[self._after[tasks, column], ranks], out=ready)
         return ready
 
-    def _slow(self, event: Floats) -> Any:
-        """How many times as long the work of each lane takes now; where exchanges take part of it, that can change."""
+    def _lane_slowdowns(self, event: Floats) -> Any:
+        """Return each lane's present slowdown, and lower ``event`` to the time at which an exchange changes that."""
         others = np.maximum(0, self._runs[self._computes].sum(axis=0) - 1)
-        forward, other = (1 + others * (each - 1) for each in self._contention)
+        forward, other = (1 + others * (factor - 1) for factor in self._contention)
         slow = np.stack([forward if lane == COMPUTE else other for lane in self._lanes])
         if self._takes_cpu:
-            known = 2 * self._known + 1
+            known = 2 * self._num_scheduled + 1
             place = np.searchsorted(self._moments[:known], self._clock, side="right") - 1
             with np.errstate(divide="ignore"):
-                slow = slow / (1 - self._taken[place])
+                slow = slow / (1 - self._cpu_taken[place])
             later = np.append(self._moments[:known], np.inf)[place + 1]
             np.minimum(event, later, out=event)
         slow[~self._computes] = 1.0
         return slow
 
     def _account(self, event: Floats) -> None:
-        """What the time until the events is spent on."""
+        """Count the time until each rank's next event as computation or as exposed communication, if it is either."""
         computes = self._runs[self._computes].any(axis=0)
         self._computed += np.where(computes, event - self._clock, 0.0)
         idle = np.flatnonzero(~computes & (event > self._clock))
         if idle.size:
-            known = slice(2 * self._known + 1)
+            known = slice(2 * self._num_scheduled + 1)
             before, after = (
                 np.interp(moments[idle], self._moments[known], self._busy[known]) for moments in (self._clock, event)
             )
@@ -214,6 +218,6 @@ class _Events:
         self._places[index, ranks] += 1
         self._runs[index, ranks] = False
         updates = self._is_update[tasks]
-        of, done = self._iteration[tasks[updates]], ranks[updates]
+        iterations, done = self._iteration[tasks[updates]], ranks[updates]
         for row, values in enumerate((self._clock, self._computed, self._exposed)):
-            self._snapshots[row, of, done] = values[done]
+            self._snapshots[row, iterations, done] = values[done]

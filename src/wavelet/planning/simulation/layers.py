@@ -10,27 +10,27 @@ from wavelet.waves.memory.interlock import Interlock
 from wavelet.waves.memory.profile import NO_CONTENTION, Contention, Profile
 
 SHARED = Contention(2.0, 2.0)
-"""Work beside work takes twice as long, so that waves gain nothing in compute: where nothing was measured."""
+"""The contention that is assumed without a measurement: concurrent work takes twice as long, so waves gain nothing."""
 
 
 @dataclass(frozen=True)
 class Layers:
-    """One batch of one rank, alone on its host.
+    """The costs of one batch on a rank that has its host to itself.
 
     Args:
-        forward: seconds of each layer, in forward order.
-        backward: seconds of each layer, in forward order.
-        bytes: of each layer's gradient, and of its weights, in forward order.
-        update: seconds of the optimizer's step.
-        input: seconds of reading a batch, beside the rest.
-        copy: seconds of its way to the device.
-        samples: in the batch.
-        contention: how much longer a wave's work takes beside another wave's.
-        activations: bytes that a layer hands on to the next.
-        variation: the times of some batches relative to these, of which each rank draws one in every iteration.
+        forward: The seconds of each layer's forward, in forward order.
+        backward: The seconds of each layer's backward, in forward order.
+        bytes: The size of each layer's gradient, which is also that of its weights, in forward order.
+        update: The seconds of the optimizer step.
+        input: The seconds of reading a batch, which can overlap with computation.
+        copy: The seconds of copying a batch to the device.
+        samples: The batch size.
+        contention: The factors by which a wave's work slows down while another wave computes.
+        activations: The bytes that a layer passes to the next layer.
+        variation: The relative compute times of some batches. Each rank draws one of them in every iteration.
 
     Raises:
-        ValueError: no layer, lists of different lengths, or a negative number.
+        ValueError: There is no layer, the lists differ in length, or a number is out of range.
     """
 
     forward: tuple[float, ...]
@@ -62,7 +62,7 @@ class Layers:
 
     @property
     def num_layers(self) -> int:
-        """L."""
+        """The number of layers."""
         return len(self.forward)
 
     @property
@@ -77,7 +77,7 @@ class Layers:
 
     @property
     def alone(self) -> float:
-        """Seconds of an iteration of one rank in the ordinary loop, the next batch being fetched meanwhile."""
+        """The seconds per iteration of the plain loop on one rank, with the next batch being prefetched."""
         return max(self.input + self.copy, self.compute)
 
     def scaled(self, factor: float, variation: tuple[float, ...] = ()) -> Layers:
@@ -86,11 +86,11 @@ class Layers:
         return replace(self, forward=forward, backward=backward, update=factor * self.update, variation=variation)
 
     def left(self) -> list[float]:
-        """Seconds of backward until it has left the last i layers, for i from 1 to L."""
+        """Return the seconds that the backward needs for the last layer, for the last two layers, and so on."""
         return list(accumulate(reversed(self.backward)))
 
     def cut(self, least_bytes: float) -> Layers:
-        """The same work with large layers cut into equal ones of ``least_bytes`` or little more.
+        """Return the same costs with each large layer cut into equal pieces of at least ``least_bytes``.
 
         The backward of a layer that is cut still gives all of its gradients at its end.
         """
@@ -108,14 +108,14 @@ class Layers:
 
 
 def layers_of(profile: Profile, waves: int = 1, interlock: Interlock | None = None) -> Layers:
-    """What a profile measured for so many waves, or for the nearest number; its blocks are the layers.
+    """Convert a profile into layer costs, with one layer for each of the profile's blocks.
 
-    Seconds of the caller's own between two forwards belong to the first forward.
+    The time that the user's loop spends between two forwards counts as part of the first layer's forward.
 
     Args:
-        profile: of a job's batch.
-        waves: K.
-        interlock: under which they run; None: freely.
+        profile: The profile of one batch of a job.
+        waves: The number of waves. The times are those of the nearest number that the profile has measured.
+        interlock: The points at which a forward waits for earlier backwards, or None if the waves run freely.
     """
     chain = chain_of(profile, waves)
     contention = profile.timing(waves).contention if interlock is None else contention_under(profile, interlock)

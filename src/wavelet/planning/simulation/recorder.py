@@ -134,10 +134,10 @@ class Recorder:
 
 
 class _Replay:
-    """Backwards that note when they finish each parameter.
+    """Runs backwards, and records when each parameter's gradient is complete.
 
     Attributes:
-        seconds: for each parameter, in the order of completion, the time since the one before it.
+        seconds: The time from the previous gradient to each parameter's gradient, in the order of completion.
     """
 
     def __init__(self, device: torch.device) -> None:

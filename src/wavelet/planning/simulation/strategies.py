@@ -30,15 +30,18 @@ from wavelet.waves.memory.interlock import Interlock
 
 Build = Callable[[Dag, int], None]
 Mix = Callable[[Dag, int, float, Iterable[int]], int]
-"""Adds an exchange of so many bytes of weights in an iteration, after some tasks; gives its place."""
+"""Adds an exchange of weights to a graph, given the iteration, the bytes and the tasks to wait for.
+
+It returns the index of the new task.
+"""
 
 DEFAULT = "Wavelet default"
 
 MAX_PERIOD = 1000
-"""Every iteration of two periods is simulated."""
+"""The longest synchronization period, which is limited because every iteration of two periods is simulated."""
 
 _NUM_PACKED = 2**16
-"""So many numbers are packed to find a compression's ratio, which its padding then hardly changes."""
+"""The number of values that are compressed to measure a compression ratio. It makes the padding negligible."""
 
 
 @dataclass(frozen=True)
@@ -46,12 +49,12 @@ class SimulatedStrategy:
     """A training strategy, as the simulator models it.
 
     Args:
-        name: as tables call it.
-        build: adds the tasks of so many iterations to a graph.
-        waves: batches that compute beside each other; 1: work never meets other work.
-        period: H, after which what an iteration exchanges begins anew.
-        of_weights: weights are exchanged instead of gradients, and ranks make local updates in between.
-        waits: ranks wait for an exchange; if not, the next exchange does, and a period becomes longer.
+        name: The strategy's name in tables.
+        build: A function that adds the tasks of a given number of iterations to a graph.
+        waves: The number of batches that a rank has in flight at once.
+        period: The number of iterations after which the pattern of exchanges repeats.
+        of_weights: Whether ranks exchange weights instead of gradients, and make local updates in between.
+        waits: Whether ranks wait for each exchange. Otherwise a slow exchange delays only the next exchange.
     """
 
     name: str
@@ -62,14 +65,14 @@ class SimulatedStrategy:
     waits: bool = True
 
     def tasks(self, layers: Layers, cluster: Cluster, num_iterations: int) -> list[Task]:
-        """The graph of so many iterations."""
+        """Return the task graph of ``num_iterations`` iterations."""
         dag = Dag(layers, cluster)
         self.build(dag, num_iterations)
         return dag.tasks
 
 
 def naive() -> SimulatedStrategy:
-    """Input, copy, forward, backward, one all-reduce of all gradients, update: nothing beside anything."""
+    """Model training without any overlap: input, copy, forward, backward, one all-reduce, and the update."""
 
     def build(dag: Dag, num_iterations: int) -> None:
         last: list[int] = []
@@ -86,16 +89,16 @@ def naive() -> SimulatedStrategy:
 
 
 def wait_free(bucket_bytes: float) -> SimulatedStrategy:
-    """DDP: buckets leave as the backward makes them; the update waits for all of them."""
+    """Model DDP, which all-reduces each bucket as soon as the backward has filled it, and then updates."""
 
     def build(dag: Dag, num_iterations: int) -> None:
         buckets = make_buckets(dag.layers, bucket_bytes)
-        ready = _Ready(dag)
+        prefetcher = _Prefetcher(dag)
         for number in range(num_iterations):
-            forward_done = ready.forward(number)
+            forward_done = prefetcher.forward(number)
             backward_done = dag.backward(number, forward_done, [bucket.left for bucket in buckets])
             arrived = dag.exchanges(number, buckets, backward_done)
-            ready.after = [dag.update(number, [backward_done[dag.layers.num_layers], *arrived])]
+            prefetcher.after = [dag.update(number, [backward_done[dag.layers.num_layers], *arrived])]
 
     return SimulatedStrategy("DDP", build)
 
@@ -103,25 +106,25 @@ def wait_free(bucket_bytes: float) -> SimulatedStrategy:
 def default(workload: Workload, bucket_bytes: float) -> SimulatedStrategy:
     """Model the synchronous runtime's schedule for a workload. Simulate it with that workload's layers.
 
-    Their seconds are wall time with all waves at work, so the actions take one lane. A layer's gradient is complete
+    The layers' times are wall time with all waves at work, so one lane runs them. A layer's gradient is complete
     when the backwards that follow the last forward have left it. Used embedding rows follow the last bucket.
     """
-    actions = [each for each in workload.schedule.actions if each.kind != "weights"]
-    shares = [sum(workload.shares[index] for index in (each.microbatch, *each.joins)) for each in actions]
-    tail = 1 + max(place for place, each in enumerate(actions) if each.kind == "forward")
+    actions = [action for action in workload.schedule.actions if action.kind != "weights"]
+    shares = [sum(workload.shares[index] for index in (action.microbatch, *action.joins)) for action in actions]
+    tail = 1 + max(place for place, action in enumerate(actions) if action.kind == "forward")
 
     def build(dag: Dag, num_iterations: int) -> None:
         layers, buckets = dag.layers, _dense_buckets(workload, bucket_bytes)
-        ready = _Ready(dag)
+        prefetcher = _Prefetcher(dag)
         for number in range(num_iterations):
-            last = [*ready.fetched(number), *ready.after]
+            last = [*prefetcher.fetched(number), *prefetcher.after]
             for action, share in zip(actions[:tail], shares, strict=False):
                 kind: TaskKind = "forward" if action.kind == "forward" else "backward"
                 last = [dag.add(kind, number, COMPUTE, share * sum(getattr(layers, kind)), last)]
-            ready.forwards += last
+            prefetcher.forwards += last
             backward_done = dag.backward(number, last[0], [bucket.left for bucket in buckets], share=sum(shares[tail:]))
             last = [backward_done[layers.num_layers], *dag.exchanges(number, buckets, backward_done)]
-            ready.after = [dag.update(number, _exchange_rows(dag, number, workload, last))]
+            prefetcher.after = [dag.update(number, _exchange_rows(dag, number, workload, last))]
 
     return SimulatedStrategy(DEFAULT, build)
 
@@ -132,25 +135,25 @@ def fast_waves(workload: Workload, num_waves: int, bucket_bytes: float, *, predi
     One wave computes at a time. It sends nothing before its backward has ended, and updates beside the next wave.
 
     Args:
-        workload: the default's.
-        num_waves: K.
-        bucket_bytes: as in `make_buckets`.
-        predicts: whether the waves divide each batch, and all but the last send a coarse gradient for a prediction.
+        workload: A batch as measured under the default, synchronous rule.
+        num_waves: The number of waves.
+        bucket_bytes: The size at which a bucket of gradients is closed.
+        predicts: Whether the waves divide each batch, and all but the last send a coarse gradient for a prediction.
             The time that packing it takes is left out.
     """
     num_parts = num_waves if predicts else 1
 
     def build(dag: Dag, num_iterations: int) -> None:
         buckets, coarse_share = _dense_buckets(workload, bucket_bytes), _coarse_share(dag.cluster.num_ranks)
-        ready = _Ready(dag)
+        prefetcher = _Prefetcher(dag)
         updates: list[int] = []
         for turn in range(num_iterations * num_parts):
             number, part = divmod(turn, num_parts)
-            fetched = ready.fetched(number) if part == 0 else []
+            fetched = prefetcher.fetched(number) if part == 0 else []
             free = [updates[turn - num_waves]] if turn >= num_waves else []
             forward_done = dag.add("forward", number, COMPUTE, sum(dag.layers.forward) / num_parts, [*fetched, *free])
             if part == 0:
-                ready.forwards.append(forward_done)
+                prefetcher.forwards.append(forward_done)
             last = list(dag.backward(number, forward_done, (), share=1 / num_parts).values())
             sent_share = coarse_share if part < num_parts - 1 else 1.0
             if predicts:  # the batch's sum is formed in the wave's turn
@@ -186,12 +189,14 @@ def _coarse_share(num_ranks: int) -> float:
 
 
 def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = None) -> SimulatedStrategy:
-    """The paper's schedule: forwards in program order, K batches in flight, exchanges and updates in batch order.
+    """Model the Wavelet paper's schedule, in which each forward runs beside the backwards of earlier batches.
+
+    Forwards, exchanges and updates each keep the order of the batches.
 
     Args:
-        num_waves: K.
-        bucket_bytes: as in `make_buckets`.
-        interlock: where a forward waits for the batches before it; None: nowhere. Its blocks are the layers.
+        num_waves: The number of batches in flight.
+        bucket_bytes: The size at which a bucket of gradients is closed.
+        interlock: The layers at which a forward waits for earlier batches, or None if it never waits.
     """
 
     def build(dag: Dag, num_iterations: int) -> None:
@@ -200,7 +205,7 @@ def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = Non
         gates = {1} if interlock is None else {1, *interlock.gates()}
         watched = {position for entry in interlock.entries for position in entry} if interlock else set()
         ends = {bucket.left for bucket in buckets} | {position for position in watched if 0 < position <= last}
-        ready = _Ready(dag)
+        prefetcher = _Prefetcher(dag)
         reached: list[dict[int, int]] = []  # for each batch, the task with which it reaches a position
         for number in range(num_iterations):
             free = [reached[number - num_waves][last + 1]] if number >= num_waves else []
@@ -210,10 +215,10 @@ def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = Non
                 before = [
                     reached[number - back][position] for back, position in enumerate(entry, start=1) if back <= number
                 ]
-                first = ready.fetched(number) + free if block == 1 else [forward_done]
+                first = prefetcher.fetched(number) + free if block == 1 else [forward_done]
                 seconds = sum(dag.layers.forward[block - 1 : end - 1])
                 forward_done = dag.add("forward", number, COMPUTE, seconds, [*first, *before])
-            ready.forwards.append(forward_done)
+            prefetcher.forwards.append(forward_done)
             lane = COMPUTE + 1 + number % num_waves
             backward_done = dag.backward(number, forward_done, ends, lane=lane)
             arrived = dag.exchanges(number, buckets, backward_done)
@@ -225,54 +230,54 @@ def waves(num_waves: int, bucket_bytes: float, interlock: Interlock | None = Non
 
 
 def local(period: int, name: str | None = None, mix: Mix = Dag.exchange, *, waits: bool = True) -> SimulatedStrategy:
-    """Local SGD: an update each iteration, and after every H-th an all-reduce of the weights, beside nothing.
+    """Model local SGD, in which each rank updates by itself, and the ranks periodically average their weights.
 
     Args:
-        period: H.
-        name: as tables call it.
-        mix: what takes the place of the all-reduce.
-        waits: whether the next iteration begins behind it.
+        period: The number of iterations between two exchanges.
+        name: The strategy's name in tables.
+        mix: A function that adds the exchange of weights, by default an all-reduce.
+        waits: Whether the next iteration waits for the exchange.
     """
 
     def build(dag: Dag, num_iterations: int) -> None:
-        ready = _Ready(dag)
+        prefetcher = _Prefetcher(dag)
         for number in range(num_iterations):
-            backward_done = dag.backward(number, ready.forward(number), ())
-            ready.after = [dag.update(number, backward_done.values())]
+            backward_done = dag.backward(number, prefetcher.forward(number), ())
+            prefetcher.after = [dag.update(number, backward_done.values())]
             if (number + 1) % period == 0 and dag.layers.size:
-                mixed = mix(dag, number, dag.layers.size, ready.after)
-                ready.after = [mixed] if waits else ready.after
+                mixed = mix(dag, number, dag.layers.size, prefetcher.after)
+                prefetcher.after = [mixed] if waits else prefetcher.after
 
     return SimulatedStrategy(name or f"local SGD (H={period})", build, period=period, of_weights=True, waits=waits)
 
 
 def dream(period: int, name: str | None = None, mix: Mix = Dag.exchange, *, fills: bool = True) -> SimulatedStrategy:
-    """DreamDDP: iteration h of a period sends its layers' weights, beside its forward and its backward.
+    """Model DreamDDP, in which each iteration of a period exchanges some layers' weights while it computes.
 
-    Which layers those are is planned with the cluster's own times, see `wavelet.exchange.partial_sync`. Each layer is
-    an exchange of its own. They begin with the iteration, as its update alone changes weights, and that comes when
-    backward and exchanges have ended. Large layers are cut, as the engine cuts them.
+    `wavelet.exchange.partial_sync` assigns the layers to iterations from the cluster's times, after large layers have
+    been cut as in the engine. Each layer has its own exchange, which can start with the iteration, since only the
+    update changes weights. The update waits for the backward and for those exchanges.
 
     Args:
-        period: H.
-        name: as tables call it.
-        mix: what takes the place of the all-reduce.
-        fills: whether layers go again where the link has time left, and communication takes no computing.
+        period: The number of iterations in which every layer is exchanged at least once.
+        name: The strategy's name in tables.
+        mix: A function that adds the exchange of weights, by default an all-reduce.
+        fills: Whether layers are sent again in the link's idle time, provided that sending costs no compute time.
     """
 
     def build(dag: Dag, num_iterations: int) -> None:
         dag.layers = layers = dag.layers.cut(least_bytes(int(dag.layers.size)))
         seconds = [MARGIN * dag.cluster.all_reduce_seconds(size) if size else 0.0 for size in reversed(layers.bytes)]
-        # As the engine, which lets no core send what nobody waits for.
+        # Like the engine, spend no compute time on optional exchanges.
         fill = fills and dag.cluster.cpu_seconds_per_byte == 0
         plan = partial_sync(sum(layers.forward) + sum(layers.backward), seconds, period, fill=fill)
         turns = [make_buckets(layers, 0, only=chosen) for chosen in plan.assignment]
-        ready = _Ready(dag)
+        prefetcher = _Prefetcher(dag)
         for number in range(num_iterations):
-            updated = ready.after
-            backward_done = dag.backward(number, ready.forward(number), ())
+            updated = prefetcher.after
+            backward_done = dag.backward(number, prefetcher.forward(number), ())
             arrived = [mix(dag, number, bucket.size, updated) for bucket in turns[number % period]]
-            ready.after = [dag.update(number, [backward_done[layers.num_layers], *arrived[-1:]])]
+            prefetcher.after = [dag.update(number, [backward_done[layers.num_layers], *arrived[-1:]])]
 
     return SimulatedStrategy(name or f"DreamDDP (H={period})", build, period=period, of_weights=True)
 
@@ -281,7 +286,7 @@ def of_exchange(chosen: exchange.Strategy, name: str) -> SimulatedStrategy:
     """Model a choice from `wavelet.exchange` by what it sends, when, and to which ranks.
 
     Raises:
-        ValueError: its period is no number, or ranks differ in theirs.
+        ValueError: The period is a function, differs between ranks, or is too long.
     """
     period = chosen.period
     if callable(period) or isinstance(chosen, exchange.BiasedLocalSGD):
@@ -306,8 +311,8 @@ def of_exchange(chosen: exchange.Strategy, name: str) -> SimulatedStrategy:
     return local(period, name, mix, waits=not chosen.asynchronous)
 
 
-class _Ready:
-    """Batches that are fetched beside the work on those before, two ahead at most."""
+class _Prefetcher:
+    """Adds the tasks of a data loader that prefetches at most two batches, and the forwards that wait for them."""
 
     def __init__(self, dag: Dag) -> None:
         self._dag = dag
@@ -315,11 +320,11 @@ class _Ready:
         self.after: list[int] = []  # what the next forward waits for
 
     def fetched(self, number: int) -> list[int]:
-        """What a forward waits for until its batch is there."""
+        """Add the tasks that fetch batch ``number``, and return those that its forward waits for."""
         return self._dag.fetch(number, self.forwards[number - 2 : number - 1] if number > 1 else ())
 
     def forward(self, number: int) -> int:
-        """The next forward."""
+        """Add the fetch and the forward of batch ``number``, and return the forward's index."""
         forward_done = self._dag.forward(number, [*self.fetched(number), *self.after])
         self.forwards.append(forward_done)
         return forward_done

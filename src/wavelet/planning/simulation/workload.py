@@ -16,10 +16,10 @@ class UsedRows(NamedTuple):
     """How much of an untied embedding has a gradient.
 
     Args:
-        layer: its index, in forward order.
-        num_rows: of the whole table.
-        share: of its rows that one batch uses.
-        growth: N batches together use N to this power times as many rows (Heaps' law).
+        layer: The embedding's index among the layers, in forward order.
+        num_rows: The number of rows in the whole table.
+        share: The fraction of the rows that one batch uses.
+        growth: The exponent of Heaps' law: N batches use ``N ** growth`` times as many rows as one batch.
     """
 
     layer: int
@@ -33,10 +33,10 @@ class Workload:
     """A typical batch of one rank, without communication.
 
     Args:
-        layers: seconds summed over the microbatches, after trimming. Frozen weights have no bytes.
-        schedule: what the engine runs on each of several ranks.
-        shares: of each microbatch in those seconds.
-        embeddings: those that send only some rows.
+        layers: The layer costs, summed over the trimmed microbatches. Frozen weights count as zero bytes.
+        schedule: The schedule that the engine runs on each rank of a distributed job.
+        shares: Each microbatch's fraction of the compute time.
+        embeddings: The embeddings of which only the used rows are sent.
     """
 
     layers: Layers
@@ -45,13 +45,13 @@ class Workload:
     embeddings: tuple[UsedRows, ...] = ()
 
     def __post_init__(self) -> None:
-        forwards = [each.microbatch for each in self.schedule.actions if each.kind == "forward"]
+        forwards = [action.microbatch for action in self.schedule.actions if action.kind == "forward"]
         if not forwards or forwards != list(range(len(self.shares))):
             raise ValueError("the schedule must have one forward for each share")
 
     def gradient_bytes(self, num_ranks: int) -> tuple[float, ...]:
-        """Return the bytes of each layer that have a gradient on any of so many ranks."""
-        used = {each.layer: min(1.0, each.share * num_ranks**each.growth) for each in self.embeddings}
+        """Return the bytes of each layer that have a gradient on any of ``num_ranks`` ranks."""
+        used = {table.layer: min(1.0, table.share * num_ranks**table.growth) for table in self.embeddings}
         return tuple(size * used.get(layer, 1.0) for layer, size in enumerate(self.layers.bytes))
 
     def to_json(self) -> dict[str, Any]:
