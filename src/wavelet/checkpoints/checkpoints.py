@@ -21,12 +21,12 @@ from wavelet.engine.common.fork import quiet_before_fork
 
 
 class Loaded(NamedTuple):
-    """What `Checkpoints.load` found.
+    """The result of `Checkpoints.load`.
 
     Args:
-        step: of the checkpoint.
-        values: the parts that were plain values.
-        num_ranks: how many ranks had saved it.
+        step: The step of the loaded checkpoint.
+        values: The entries that were saved as tensors or plain values, by name.
+        num_ranks: The number of ranks that saved the checkpoint.
     """
 
     step: int
@@ -59,7 +59,7 @@ class Checkpoints:
     def __init__(
         self, folder: str | os.PathLike[str], *, keep: int = 2, asynchronous: bool = True, group: Any = None
     ) -> None:
-        from wavelet.checkpoints import storage  # half a second, which no batch shall wait for
+        from wavelet.checkpoints import storage  # This takes half a second, which should not delay a save.
 
         if not isinstance(keep, int) or isinstance(keep, bool) or keep < 1:
             raise ValueError(f"keep={keep!r} is not possible: give a whole number from 1.")
@@ -94,7 +94,7 @@ class Checkpoints:
         if len(set(self._ranks.gather((step, contents.fingerprint)))) > 1:
             raise ValueError(f"{what}: the ranks passed different steps, entries or models; they must be the same.")
         done: Future[None] = Future()
-        with interrupts_later():  # or what is written might be published, and waited for, by nobody
+        with interrupts_later():  # Ctrl-C here would leave a write that is never published or awaited.
             upload = self._storage.write(self._folder.partial(step), contents.tensors, self._ranks)
             upload.add_done_callback(lambda upload: self._finish(step, upload, done))
             self._writing = done
@@ -102,7 +102,7 @@ class Checkpoints:
             try:
                 self.wait()
             except KeyboardInterrupt:
-                self.wait_until_idle()  # what is being written is the training's own memory
+                self.wait_until_idle()  # The writer is reading the live tensors, which must not change.
                 raise
 
     def latest(self) -> int | None:
@@ -113,7 +113,7 @@ class Checkpoints:
         """
         self._ranks.check()
         self.wait()
-        whole = self._ranks.of_first(self._whole)
+        whole = self._ranks.of_first(self._intact_steps)
         return whole[-1] if whole else None
 
     def load(self, step: int | None = None, **parts: Any) -> Loaded:
@@ -182,7 +182,7 @@ class Checkpoints:
             CheckpointError: The last save failed. Earlier checkpoints are intact.
         """
         if self._writing is not None:
-            self._writing.exception()  # here Ctrl-C may come, and leave all as it is
+            self._writing.exception()  # If Ctrl-C interrupts this wait, the write stays pending.
             done, self._writing = self._writing, None
             done.result()
 
@@ -205,11 +205,11 @@ class Checkpoints:
         except CheckpointError as failure:
             if kind is None:
                 raise
-            warn(str(failure), CheckpointWarning)  # what has happened first is what matters
+            warn(str(failure), CheckpointWarning)  # Raising would hide the earlier error.
 
     # On rank 0.
 
-    def _whole(self) -> list[int]:
+    def _intact_steps(self) -> list[int]:
         whole, torn = self._folder.split()
         for step, flaw in torn.items():
             if not whole:
@@ -224,7 +224,7 @@ class Checkpoints:
 
     def _candidates(self, step: int | None) -> list[int]:
         if step is None:
-            whole = self._whole()
+            whole = self._intact_steps()
             if not whole:
                 raise ValueError(f"{self._folder.path} holds no whole checkpoint: start afresh instead.")
             return whole[::-1]
@@ -245,7 +245,7 @@ class Checkpoints:
     # On all ranks.
 
     def _finish(self, step: int, upload: Future[Any], done: Future[None]) -> None:
-        """Called when all is written, or when that has failed on some rank; not on the caller's thread."""
+        """Publish or discard a checkpoint once its write has ended on all ranks, and report the result to ``done``."""
         error = upload.exception()
         try:
             failure = self._ranks.of_first(lambda: self._publish(step, error))
@@ -280,7 +280,7 @@ class Checkpoints:
                 return Loaded(step, found.values(), found.num_ranks), states, dropped
         except NewerFormatError as error:
             raise _NewerCheckpointError(f"{path}: {error}") from None
-        except Exception as error:  # damaged bytes raise whatever they like
+        except Exception as error:  # Damaged data can raise any kind of exception.
             raise CheckpointError(f"{path} cannot be read ({reason(error)}).") from error
         there = ", ".join(sorted(found.names)) or "none"
         raise ValueError(f"{path} holds no entry {lacking[0]!r} with a state_dict: it has {there}.")

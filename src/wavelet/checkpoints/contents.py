@@ -22,15 +22,15 @@ if TYPE_CHECKING:
 
 
 class Contents:
-    """The data that this rank writes: its part of the shared state, and its own state.
+    """The data that this rank writes: its portion of the state that all ranks share, and its own state.
 
     Args:
-        parts: by name; see `Checkpoints.save`.
-        ranks: those that save together.
-        copy: take copies on the CPU, so that training can go on while they are written.
+        parts: The objects that were passed to `Checkpoints.save`, by name.
+        ranks: The ranks that save together.
+        copy: Whether to copy the tensors to the CPU, so that training can go on while they are written.
 
     Raises:
-        ValueError: a part holds something that cannot be saved.
+        ValueError: An object holds something that cannot be saved.
     """
 
     def __init__(self, parts: Mapping[str, Any], ranks: SavingRanks, *, copy: bool) -> None:
@@ -40,18 +40,18 @@ class Contents:
         self._kinds: dict[str, str] = {}
         self._outlines: dict[str, dict[str, Any]] = {"shared": {}, "own": {}}
         for name, part in sorted(parts.items(), key=lambda named: not isinstance(named[1], Wavelet)):
-            # Engines first: until their waves are idle, others may still change.
+            # Engines come first, since other objects may change until the waves are idle.
             self._add(name, *kind_and_state(part, ranks.size))
         self._own |= share_of(self._shared, ranks.rank, ranks.size)
         if copy:
             self._own = {key: value.to("cpu", copy=True) for key, value in self._own.items()}
         entries = sorted((key, tuple(value.shape), str(value.dtype)) for key, value in self._shared.items())
         self.fingerprint = hashlib.sha256(repr((entries, self._kinds)).encode()).hexdigest()
-        """The same on all ranks whose checkpoints fit together."""
+        """A hash of the shared tensors' names, shapes and dtypes and of the entries, on which all ranks must agree."""
 
     def tensors(self) -> dict[str, Tensor]:
-        """All that is to be written, by name; once."""
-        outlines: dict[str, Any] = {_outline_of(self._ranks.rank): self._outlines["own"]}
+        """Hand over all tensors to write, by name. This object then drops them, so call it only once."""
+        outlines: dict[str, Any] = {_outline_key(self._ranks.rank): self._outlines["own"]}
         if self._ranks.rank == 0:
             outlines["outline"] = {
                 "version": CHECKPOINT_VERSION,
@@ -59,7 +59,7 @@ class Contents:
                 "kinds": self._kinds,
                 "shared": self._outlines["shared"],
             }
-        tensors, self._own, self._shared = self._own, {}, {}  # or the caller's thread would free them
+        tensors, self._own, self._shared = self._own, {}, {}  # The writer thread frees them.
         return tensors | {key: packed(outline) for key, outline in outlines.items()}
 
     def _add(self, name: str, kind: str, state: Any) -> None:
@@ -80,11 +80,11 @@ class Found:
     """The contents of an opened checkpoint for this rank.
 
     Args:
-        stored: the checkpoint.
-        ranks: those that load together.
+        stored: The reader of the checkpoint's tensors.
+        ranks: The ranks that load together.
 
     Raises:
-        CheckpointError: it cannot be read.
+        CheckpointError: The checkpoint cannot be read.
     """
 
     def __init__(self, stored: Stored, ranks: SavingRanks) -> None:
@@ -97,30 +97,30 @@ class Found:
                 f"it was written in version {self._outline['version']}, and this one reads {CHECKPOINT_VERSION}"
             )
         self.num_ranks: int = self._outline["num_ranks"]
-        self._same_number = self.num_ranks == ranks.size
+        self._has_same_world_size = self.num_ranks == ranks.size
         self.names = set(self._outline["kinds"])
 
     def values(self) -> dict[str, Any]:
-        """The parts that are plain values."""
+        """Return the entries that were saved as tensors or plain values, and not through ``state_dict``."""
         outlines, names = self._outline["shared"], self._outline["kinds"]
         return self._build({name: outlines[name] for name in names if self.kind(name) == "value"})
 
     def states(self, parts: Mapping[str, Any]) -> tuple[dict[str, Any], bool]:
-        """The states for ``parts``, which load themselves, on this rank; and whether gradients had to be dropped."""
-        first = self._unpack(_outline_of(0))
-        mine = self._unpack(_outline_of(self._rank)) if _outline_of(self._rank) in self._stored else None
+        """Return this rank's state dict for each of ``parts``, and whether accumulated gradients were dropped."""
+        first = self._unpack(_outline_key(0))
+        mine = self._unpack(_outline_key(self._rank)) if _outline_key(self._rank) in self._stored else None
         needed: dict[Any, Any] = {}
         for name in parts:
             needed[name, "shared"] = self._outline["shared"][name]
             needed[name, "own"] = (first if mine is None else mine)[name]
-            if not self._same_number:
+            if not self._has_same_world_size:
                 needed[name, "first"] = first[name]
         found, states, dropped = self._build(needed), {}, False
         for name, part in parts.items():
             own = found[name, "own"]
             if self._outline["kinds"][name] == "engine":
                 refuse_newer("the engine's state", found[name, "shared"]["version"], engine_state.VERSION)
-                if not self._same_number:
+                if not self._has_same_world_size:
                     before = own if mine is not None else None
                     own, drops = for_another_number(found[name, "first"], before, self._rank)
                     dropped = dropped or drops
@@ -130,7 +130,7 @@ class Found:
         return states, dropped
 
     def kind(self, name: str) -> str:
-        """Which kind of part it was."""
+        """Return whether an entry was saved as an ``"engine"``, a ``"stateful"`` object or a ``"value"``."""
         return str(self._outline["kinds"][name])
 
     def _unpack(self, key: str) -> Any:
@@ -141,28 +141,38 @@ class Found:
         return {name: rebuild(outline, tensors) for name, outline in outlines.items()}
 
 
-def _outline_of(rank: int) -> str:
+def _outline_key(rank: int) -> str:
     return f"rank{rank}/outline"
 
 
-_OWN = ("num_steps", "num_batches", "position", "unit", "buffers", "random", "exchange", "in_place", "verdicts")
-_OWN_KEPT = ("gradients", "total", "share", "num_folded")
-"""Of what a rule keeps: the sums of gradients that have not been exchanged between the ranks yet."""
+_PER_RANK_KEYS = (
+    "num_steps",
+    "num_batches",
+    "position",
+    "unit",
+    "buffers",
+    "random",
+    "exchange",
+    "in_place",
+    "verdicts",
+)
+_PER_RANK_RULE_KEYS = ("gradients", "total", "share", "num_folded")
+"""The per-rank keys in an update rule's state. They describe gradients that have not been exchanged yet."""
 
 
 def is_stateful(part: object) -> bool:
-    """Whether a part saves and loads itself; others are values."""
+    """Return whether an object has ``state_dict`` and ``load_state_dict``."""
     return all(callable(getattr(part, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
 def kind_and_state(part: Any, num_ranks: int) -> tuple[str, Any]:
     """Return an object's kind and the state to save, without copying it.
 
-    An ``engine``, of which all ranks have the weights in common; ``stateful``, saved once a rank; or a ``value``,
-    rank 0's. Ranks that train independently or make local updates share no engine state.
+    An ``"engine"`` has the same weights on all ranks, which are saved once. A ``"stateful"`` object is saved by each
+    rank, and so is an engine whose ranks train independently or make local updates. A ``"value"`` is saved by rank 0.
 
     Raises:
-        ValueError: the engine exchanges among other ranks than those that save.
+        ValueError: The engine's ranks are not the ranks that save.
     """
     if isinstance(part, Wavelet):
         state, num_exchanging = part.runtime.live_state(), part.runtime.exchange.num_ranks
@@ -178,15 +188,15 @@ def kind_and_state(part: Any, num_ranks: int) -> tuple[str, Any]:
 def split(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split an engine's state into the part that all ranks share and this rank's own part."""
     kept = state["kept"]
-    own: dict[str, Any] = {name: state[name] for name in _OWN if name in state}
-    own["kept"] = {name: kept[name] for name in _OWN_KEPT if name in kept}
+    own: dict[str, Any] = {name: state[name] for name in _PER_RANK_KEYS if name in state}
+    own["kept"] = {name: kept[name] for name in _PER_RANK_RULE_KEYS if name in kept}
     shared = {name: value for name, value in state.items() if name not in own}
     shared["kept"] = {name: value for name, value in kept.items() if name not in own["kept"]}
     return shared, own
 
 
 def joined(shared: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
-    """The reverse of `split`."""
+    """Merge the shared and the per-rank part of an engine's state, which `split` has separated."""
     return {**shared, **own, "kept": {**shared["kept"], **own["kept"]}}
 
 
@@ -194,9 +204,9 @@ def for_another_number(first: dict[str, Any], own: dict[str, Any] | None, rank: 
     """Adapt an engine's per-rank state to another world size, and also return whether gradients were dropped.
 
     Args:
-        first: that of the rank 0 that was saved, whose buffers all take.
-        own: that of this rank, whose random state it keeps; None if there was no such rank.
-        rank: this rank.
+        first: The saved state of rank 0, whose buffers all ranks get.
+        own: The saved state of this rank, which supplies the random state, or None for a new rank.
+        rank: The index of this rank.
     """
     kept = first["kept"]
     is_open = any(kept["num_folded"])
@@ -211,7 +221,7 @@ def for_another_number(first: dict[str, Any], own: dict[str, Any] | None, rank: 
 
 
 def for_a_new_rank(part: Any, state: Any, rank: int) -> Any:
-    """Rank 0's state of a part that ranks do not have in common, for a ``rank`` that has saved none.
+    """Adapt rank 0's ``state`` of a per-rank object for a ``rank`` that did not exist when it was saved.
 
     An engine must not draw the numbers that rank 0 draws.
     """
@@ -224,7 +234,7 @@ def _seeded(state: dict[str, Any], rank: int) -> dict[str, Any]:
     seed = int.from_bytes(digest[:4], "little")
     kind, keys, *rest = numpy.random.RandomState(seed).get_state(legacy=True)
     device: Tensor | None = state["device"]
-    if device is not None:  # CUDA's: a seed and an offset, eight bytes each
+    if device is not None:  # CUDA's state is a seed and an offset of eight bytes each.
         device = torch.frombuffer(bytearray(digest[:8] + bytes(len(device) - 8)), dtype=torch.uint8)
     return {
         "python": random.Random(seed).getstate(),
@@ -235,7 +245,7 @@ def _seeded(state: dict[str, Any], rank: int) -> dict[str, Any]:
 
 
 def share_of(tensors: dict[str, Tensor], rank: int, size: int) -> dict[str, Tensor]:
-    """Those of the tensors, which all ranks have, that ``rank`` of ``size`` is to write: each once, evenly by bytes."""
+    """Divide the shared tensors among ``size`` ranks, evenly by bytes, and return those that ``rank`` writes."""
     loads = [0] * size
     mine = {}
     for key in sorted(tensors, key=lambda key: (-tensors[key].nbytes, key)):

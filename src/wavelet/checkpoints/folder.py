@@ -27,38 +27,39 @@ _LOCKED_BYTE = 2**20
 
 
 class Folder:
-    """Checkpoints ``step-00000050``; what is being written is ``.step-00000050.partial``.
+    """A folder of checkpoints such as ``step-00000050``, each of which is written as ``.step-00000050.partial`` first.
 
-    One that another is to replace is set aside first, as ``.step-00000070.until-00000050``. It counts as there until
-    that other one is, so whenever the process is killed, all that were whole are found again.
+    A checkpoint that is about to be replaced is *set aside* by renaming it. For example,
+    ``.step-00000070.until-00000050`` counts as the checkpoint of step 70 until that of step 50 is in place. So killing
+    the process at any moment loses no complete checkpoint.
 
     Args:
-        path: made at the first save.
+        path: The folder, which the first save creates.
 
     Raises:
-        ValueError: there is a file of this name.
+        ValueError: ``path`` is a file.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path)
         self.unread: set[int] = set()
-        """Those that could not be read, though they look whole."""
+        """The steps whose checkpoints look complete, but have failed to load."""
         self._lock: Lock | None = None
-        self._before: int | None = None  # the step that the next save comes after; None in a new run
-        self._seen: set[int] = set()  # when that was chosen: those that have come since are of another run
+        self._previous_step: int | None = None  # the step that the next save comes after; None in a new run
+        self._known_steps: set[int] = set()  # the steps that existed at the last `go_on_from`
         if self.path.exists() and not self.path.is_dir():
             raise ValueError(f"{self.path} is a file: give a folder for the checkpoints.")
 
     def of(self, step: int) -> Path:
-        """The checkpoint of a step."""
+        """Return the path of a step's checkpoint."""
         return self._places().get(step, self._named(step))
 
     def partial(self, step: int) -> Path:
-        """Where that is written first."""
+        """Return the path that a step's checkpoint has while it is being written."""
         return self.path / f".step-{step:08d}.partial"
 
     def steps(self) -> list[int]:
-        """The steps of all checkpoints, torn ones too, in order."""
+        """Return the steps of all checkpoints in order, including damaged ones."""
         return sorted(self._places())
 
     def split(self) -> tuple[list[int], dict[int, str]]:
@@ -71,7 +72,7 @@ class Folder:
         """Make the folder, and keep other processes from saving in it until `release`.
 
         Raises:
-            ValueError: one does; says which.
+            ValueError: Another process saves in this folder. The message names that process.
         """
         self.path.mkdir(parents=True, exist_ok=True)
         self._lock = lock(self.path)
@@ -82,7 +83,7 @@ class Folder:
 
     def go_on_from(self, step: int | None) -> None:
         """Mark the checkpoints after ``step``, or all of them, to be replaced by the next one."""
-        self._before, self._seen = step, set(self.steps())
+        self._previous_step, self._known_steps = step, set(self.steps())
 
     def prepare(self, step: int) -> None:
         """Claim the folder, and clean up the renames and partial writes that a killed process left behind.
@@ -90,14 +91,14 @@ class Folder:
         Raises:
             ValueError: ``step`` is before the last one, or another run has checkpoints or saves here.
         """
-        others = [each for each in self.steps() if self._is_later(each) and each not in self._seen]
+        others = [saved for saved in self.steps() if self._is_later(saved) and saved not in self._known_steps]
         if others:
             raise ValueError(
                 f"{self.path} holds checkpoints of another run (the newest of step {others[-1]}): call load() to "
                 "resume, call start_over() to replace them, or use another folder."
             )
-        if self._before is not None and step < self._before:
-            raise ValueError(f"step={step} comes after step {self._before}: steps must grow.")
+        if self._previous_step is not None and step < self._previous_step:
+            raise ValueError(f"step={step} comes after step {self._previous_step}: steps must grow.")
         self.claim()
         self._settle()
         for left in self.path.glob(".step-*.partial"):
@@ -109,10 +110,10 @@ class Folder:
     def publish(self, step: int, keep: int) -> None:
         """Rename the written checkpoint into place, replace later ones, and keep only the last ``keep``.
 
-        Those that cannot be read stay under another name, unless a new run replaces all.
+        Unreadable checkpoints are kept under another name, unless a new run replaces all checkpoints.
 
         Raises:
-            OSError: it is not whole, or the system refuses. Whole ones are then where they were.
+            OSError: The new checkpoint is incomplete, or a rename has failed. Intact checkpoints stay in place.
         """
         found = flaw(self.partial(step))
         if found is not None:
@@ -121,14 +122,14 @@ class Folder:
         replaced = [old for old in self.steps() if self._is_later(old) or old == step]
         try:
             for old in sorted(replaced, key=lambda old: old != step):  # or the old one would be taken for the new
-                self._set_aside(old, step, spare=self._before is not None)
+                self._set_aside(old, step, spare=self._previous_step is not None)
             self.partial(step).rename(self._named(step))
         except OSError:
             self._settle()
             raise
         _sync(self.path)
         self.unread.discard(step)
-        self._before = step
+        self._previous_step = step
         with contextlib.suppress(OSError):  # what cannot be removed is in nobody's way, and the next save tries again
             steps = self.steps()
             whole = [old for old in steps if old == step or self._is_readable(old)]
@@ -151,14 +152,17 @@ class Folder:
             return []
 
     def _places(self) -> dict[int, Path]:
-        """Where each checkpoint is."""
+        """Return the path of each checkpoint by its step, including those that are set aside and still count."""
         names = self._names()
         there = {int(match[1]): self.path / match[0] for match in map(_NAME.fullmatch, names) if match}
         aside = [match for match in map(_ASIDE.fullmatch, names) if match and int(match[2]) not in there]
         return there | {int(match[1]): self.path / match[0] for match in aside}
 
     def _set_aside(self, step: int, until: int, *, spare: bool) -> None:
-        """Rename a checkpoint that goes when that of ``until`` is there; or, for good, one that cannot be read."""
+        """Rename a checkpoint so that it expires when the checkpoint of step ``until`` exists.
+
+        With ``spare``, an unreadable checkpoint is kept permanently instead, with the suffix ``.unreadable``.
+        """
         path = self._named(step)
         if not spare or self._is_readable(step):
             path.rename(self.path / f".step-{step:08d}.until-{until:08d}")
@@ -167,7 +171,7 @@ class Folder:
         path.rename(next(name for name in names if not os.path.lexists(name)))
 
     def _settle(self) -> None:
-        """Remove those set aside whose successor is there, and put the others back."""
+        """Remove each checkpoint that was set aside if its replacement exists, and otherwise rename it back."""
         there = self._places()
         aside = [match for match in map(_ASIDE.fullmatch, self._names()) if match]
         for match in sorted(aside, key=lambda match: match[1] == match[2]):  # while it is missing, the others count
@@ -178,14 +182,14 @@ class Folder:
                 _discard(path)
 
     def _is_later(self, step: int) -> bool:
-        return self._before is None or step > self._before
+        return self._previous_step is None or step > self._previous_step
 
     def _is_readable(self, step: int) -> bool:
         return step not in self.unread and flaw(self._named(step)) is None
 
 
 def flaw(path: Path) -> str | None:
-    """What is wrong with the checkpoint in ``path``; None if its index can be read, and every file is long enough."""
+    """Describe the defect of a checkpoint, or return None if its index is readable and every file is long enough."""
     from wavelet.checkpoints.index import read_index
 
     ends: dict[str, int] = {}
@@ -206,9 +210,9 @@ def flaw(path: Path) -> str | None:
 
 
 def _discard(path: Path) -> None:
-    """Windows removes no file that is read-only or that a virus scanner has open. It then gets out of the way.
+    """Remove a checkpoint, or rename it if that fails, as on Windows for a file that is read-only or open.
 
-    Under its own name, what is left of it would count as a checkpoint again once its successor is pruned.
+    Under its old name, the remainder would count as a checkpoint again once its replacement is pruned.
     """
     try:
         _remove(path)
@@ -221,11 +225,11 @@ def _remove(path: Path) -> None:
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:
-        path.unlink()  # of a link, what it leads to is not ours
+        path.unlink()  # The target of a symbolic link is left alone.
 
 
 def _sync(path: Path) -> None:
-    """Let the names in a folder reach the disk, where the system can do that."""
+    """Flush a folder's entries to the disk, on systems that support it."""
     if os.name == "posix":
         descriptor = os.open(path, os.O_RDONLY)
         try:
@@ -235,7 +239,7 @@ def _sync(path: Path) -> None:
 
 
 def _lock_file(descriptor: int) -> None:
-    """Raises `BlockingIOError` if another process has locked it, and another `OSError` if there are no locks."""
+    """Lock a file. Raise `BlockingIOError` if another process holds it, or `OSError` if locks are unsupported."""
     if sys.platform == "win32":
         os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
         try:
@@ -278,10 +282,10 @@ _held: weakref.WeakValueDictionary[tuple[int, int], Lock] = weakref.WeakValueDic
 
 
 def lock(folder: Path) -> Lock:
-    """The lock of ``folder``, the same for all who ask in this process.
+    """Lock ``folder``, and return the lock, which all callers in this process share.
 
     Raises:
-        ValueError: another process holds it; says which.
+        ValueError: Another process holds the lock. The message names that process.
     """
     found = folder.stat()
     held = _held.get((found.st_dev, found.st_ino))

@@ -27,20 +27,20 @@ from wavelet._utils._torch.serialization import PICKLED_NAMES, MemoryFormat, Sto
 
 _NAME = ".metadata"
 _MARK = b"crc32"
-"""Behind the pickle, where DCP does not look, come this and the checksum of the pickle, in four bytes."""
-_LENGTH = len(_MARK) + 4
+"""This marker and the pickle's four-byte checksum follow the pickle, where DCP ignores them."""
+_TRAILER_BYTES = len(_MARK) + 4
 
 
 class IndexEntry(NamedTuple):
-    """A tensor, and where it lies.
+    """The description and the location of one stored tensor.
 
     Args:
-        dtype: of the tensor.
-        size: of the tensor.
-        file: in the checkpoint's folder.
-        offset: in the file, in bytes.
-        length: in bytes.
-        checksum: of these bytes; None in what an earlier version has written.
+        dtype: The tensor's dtype.
+        size: The tensor's shape.
+        file: The name of a file in the checkpoint's folder.
+        offset: The position of the serialized tensor in the file, in bytes.
+        length: The length of the serialized tensor, in bytes.
+        checksum: The CRC-32 of the serialized tensor, or None if an early release has written it.
     """
 
     dtype: torch.dtype
@@ -56,7 +56,7 @@ def write_index(path: Path, entries: Mapping[str, IndexEntry]) -> None:
     described: dict[str, Any] = {}
     stored = {}
     for key, entry in entries.items():
-        described[key] = _described(entry.dtype, entry.size)
+        described[key] = _tensor_metadata(entry.dtype, entry.size)
         place = MetadataIndex(key, described[key].chunks[0].offsets, 0)
         stored[place] = StorageInfo(entry.file, entry.offset, entry.length)
     index = new_index(described, stored)
@@ -68,13 +68,9 @@ def write_index(path: Path, entries: Mapping[str, IndexEntry]) -> None:
 
 
 def read_index(path: Path) -> dict[str, IndexEntry]:
-    """The tensors of the checkpoint in ``path``, by name.
-
-    Raises:
-        Exception: of any kind, where it cannot be read.
-    """
+    """Return the index of the checkpoint in ``path``, by tensor name. A damaged index may raise any exception."""
     data = (path / _NAME).read_bytes()
-    pickled, last = data[:-_LENGTH], data[-_LENGTH:]
+    pickled, last = data[:-_TRAILER_BYTES], data[-_TRAILER_BYTES:]
     is_marked = last.startswith(_MARK)
     if is_marked and last != _checksum(pickled):
         raise ValueError("its checksum is another")
@@ -95,10 +91,10 @@ def flush_to_disk(stream: Any) -> None:
     """Return when what was written is on the disk."""
     stream.flush()
     os.fsync(stream.fileno())
-    if sys.platform == "darwin":  # where that leaves the data in the drive's own cache
+    if sys.platform == "darwin":  # There, fsync leaves the data in the drive's own cache.
         import fcntl
 
-        with suppress(OSError):  # which not every file system can flush
+        with suppress(OSError):  # Not every file system supports a full flush.
             fcntl.fcntl(stream.fileno(), fcntl.F_FULLFSYNC)
 
 
@@ -107,20 +103,20 @@ def _checksum(pickled: bytes) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _described(dtype: torch.dtype, size: tuple[int, ...]) -> TensorStorageMetadata:
-    """One for all such tensors, so that it is pickled once."""
+def _tensor_metadata(dtype: torch.dtype, size: tuple[int, ...]) -> TensorStorageMetadata:
+    """Return DCP's metadata. Tensors of equal dtype and shape share one object, which is pickled only once."""
     whole = ChunkStorageMetadata(torch.Size([0] * len(size)), torch.Size(size))
     return TensorStorageMetadata(TensorProperties(dtype=dtype), torch.Size(size), [whole])
 
 
-def _member(kind: Any, name: str) -> Any:
+def _enum_member(kind: Any, name: str) -> Any:
     if kind is not MemoryFormat:
         raise pickle.UnpicklingError(f"it asks for {name!r} of {kind!r}, which no index has")
     return kind[name]
 
 
 class _Unpickler(pickle.Unpickler):
-    """Knows the classes of an index alone: any other pickle could run code of its writer."""
+    """Loads only the classes that an index consists of, since an arbitrary pickle could run code."""
 
     _KNOWN: Iterable[tuple[str, str]] = {
         *((Metadata.__module__, name) for name in ("Metadata", "MetadataIndex", "StorageMeta")),
@@ -131,7 +127,7 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("builtins", "getattr"):  # with which Python 3.11.0 to 3.11.3 write members of an Enum
-            return _member
+            return _enum_member
         if (module, name) in self._KNOWN or (module == "torch" and isinstance(vars(torch).get(name), torch.dtype)):
             return super().find_class(module, name)
         raise pickle.UnpicklingError(f"it asks for {module}.{name}, which no index has")

@@ -15,10 +15,13 @@ from wavelet._utils._torch.tensors import sparse_parts
 
 
 def flatten(value: Any, key: str, tensors: dict[str, Tensor]) -> list[Any]:
-    """The outline of ``value``, whose tensors (not copied) go into ``tensors`` under names that begin with ``key``.
+    """Return the outline of ``value``: its nested structure, with a name in the place of each tensor.
+
+    The tensors are added to ``tensors`` without a copy, under names that begin with ``key``. For example, ``{"w":
+    weight}`` with the key ``"model"`` gives ``["dict", [["w", ["tensor", "model/w"]]]]``.
 
     Raises:
-        ValueError: a tensor of a layout that cannot be saved.
+        ValueError: A tensor has a layout that cannot be saved.
     """
     if isinstance(value, Tensor):
         return _flat_tensor(value.detach(), key, tensors)
@@ -40,7 +43,7 @@ def flatten(value: Any, key: str, tensors: dict[str, Tensor]) -> list[Any]:
 
 
 def _flat_tensor(tensor: Tensor, key: str, tensors: dict[str, Tensor]) -> list[Any]:
-    while key in tensors or f"{key}/indices" in tensors:  # as of the entries 1 and "1"
+    while key in tensors or f"{key}/indices" in tensors:  # The dict keys 1 and "1" would get the same name.
         key += "'"
     if tensor.layout is torch.sparse_coo:
         tensors[f"{key}/indices"], tensors[f"{key}/values"] = sparse_parts(tensor)
@@ -65,7 +68,7 @@ def keys_in(outline: list[Any]) -> Iterator[str]:
 
 
 def rebuild(outline: list[Any], tensors: Mapping[str, Tensor]) -> Any:
-    """What was flattened; mappings come back as dicts."""
+    """Return the value that `flatten` has turned into an outline and tensors. Any mapping becomes a dict."""
     kind, *rest = outline
     if kind == "tensor":
         return tensors[rest[0]]
@@ -82,12 +85,12 @@ def rebuild(outline: list[Any], tensors: Mapping[str, Tensor]) -> Any:
 
 
 def check(outline: Any, what: str) -> None:
-    """Refuse an outline that `unpacked` could not give back.
+    """Verify that an outline can be loaded with ``weights_only=True``. ``what`` names the outline in the error.
 
     Raises:
-        ValueError: ``what`` holds something else than tensors and plain values.
+        ValueError: The outline holds something other than tensors and plain values.
     """
-    if _is_plain(outline):  # nearly all are, and trying takes longer than all else that a save does
+    if _is_plain(outline):  # A trial load would take longer than the rest of the save.
         return
     stream = io.BytesIO()
     try:
@@ -96,13 +99,13 @@ def check(outline: Any, what: str) -> None:
         torch.load(stream, weights_only=True)
     except Exception as error:
         stream.seek(0)
-        unsafe = _unsafe(stream)
+        unsafe = _unsafe_globals(stream)
         found = f"objects of {' and '.join(unsafe)}" if unsafe else f"something that cannot be saved ({error})"
         raise ValueError(f"{what} holds {found}: give tensors and plain values only.") from error
 
 
 def packed(outline: Any) -> Tensor:
-    """An outline that was checked, as a tensor of bytes, so that nothing but tensors is stored."""
+    """Serialize a checked outline into a tensor of bytes, so that a checkpoint stores only tensors."""
     stream = io.BytesIO()
     torch.save(outline, stream)
     return torch.frombuffer(stream.getbuffer(), dtype=torch.uint8)
@@ -117,13 +120,13 @@ def _is_plain(value: Any) -> bool:
     return kind in (str, float, bool, NoneType) or (kind is int and value.bit_length() < 64)
 
 
-def _unsafe(stream: io.BytesIO) -> list[str]:
+def _unsafe_globals(stream: io.BytesIO) -> list[str]:
     try:
         return sorted(torch.serialization.get_unsafe_globals_in_checkpoint(stream))
-    except Exception:  # not even written
+    except Exception:  # The outline could not be serialized at all.
         return []
 
 
 def unpacked(data: Tensor) -> Any:
-    """What `packed` took."""
+    """Return the outline that `packed` has serialized."""
     return torch.load(io.BytesIO(data.numpy().tobytes()), weights_only=True)

@@ -17,7 +17,7 @@ class CheckpointError(RuntimeError):
 
 
 def reason(error: BaseException) -> str:
-    """Why something failed, in a few words: the system's own, if one of its errors has led to this one."""
+    """Describe an error in a few words. If an `OSError` has caused it, use the operating system's message."""
     seen: list[BaseException] = []
     link: BaseException | None = error
     while link is not None and link not in seen:
@@ -35,12 +35,8 @@ T = TypeVar("T")
 
 
 @contextmanager
-def _others() -> Iterator[None]:
-    """Around what all ranks do together, which fails when another rank does.
-
-    Raises:
-        CheckpointError: it has failed.
-    """
+def _reporting_lost_ranks() -> Iterator[None]:
+    """Surround a collective, and turn its failure into a `CheckpointError` that says that a rank was lost."""
     try:
         yield
     except RuntimeError as error:
@@ -49,30 +45,29 @@ def _others() -> Iterator[None]:
 
 
 class SavingRanks:
-    """The ranks of ``group``, on a gloo group of their own; one alone where torch.distributed is not initialised.
+    """The ranks that save or load together, or a single rank if torch.distributed is not initialized.
 
-    A group of their own, because checkpoints are written beside collectives of the training, and those of one group
-    must come in the same order on all ranks.
+    They get their own gloo group, because checkpoints are written during the training's collectives, and the
+    collectives of one group must have the same order on all ranks.
 
     Args:
-        group: the ranks, as a ProcessGroup or a DeviceMesh of one dimension; None for all.
+        group: The ranks, as a ProcessGroup or a one-dimensional DeviceMesh, or None for all ranks.
     """
 
     def __init__(self, group: Any = None) -> None:
         self.group: Any = None
         self.rank, self.size = 0, 1
         if dist.is_available() and dist.is_initialized():
-            with _others():
+            with _reporting_lost_ranks():
                 self.group = private_group(group_of(group), "gloo")
             self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         elif group is not None:
             raise ValueError("group was given, and torch.distributed is not initialised: initialise it first.")
 
     def check(self) -> None:
-        """Refuse to be alone where ranks have met since, which would all write the same files.
+        """Raise a ValueError if torch.distributed is initialized, but this object has no process group.
 
-        Raises:
-            ValueError: torch.distributed was initialised meanwhile.
+        Each rank would then act as rank 0, and all would write the same files.
         """
         if self.group is None and dist.is_available() and dist.is_initialized():
             raise ValueError(
@@ -83,12 +78,12 @@ class SavingRanks:
         """The values of all ranks, on every rank."""
         values: list[Any] = [value] * self.size
         if self.size > 1:
-            with _others():
+            with _reporting_lost_ranks():
                 dist.all_gather_object(values, value, group=self.group)
         return values
 
     def of_first(self, function: Callable[[], T]) -> T:
-        """What ``function`` gives on rank 0, on every rank; what it raises there is raised on every rank."""
+        """Call ``function`` on rank 0, and return its result or raise its error on every rank."""
         found: list[Any] = [None, None]
         if self.rank == 0:
             try:
@@ -96,28 +91,29 @@ class SavingRanks:
             except Exception as error:
                 found[1] = error
         if self.size > 1:
-            with _others():
+            with _reporting_lost_ranks():
                 dist.broadcast_object_list(found, src=dist.get_global_rank(self.group, 0), group=self.group)
         if found[1] is not None:
             raise found[1]
         return found[0]  # type: ignore[no-any-return]
 
     def together(self, function: Callable[[], T], what: str) -> T:
-        """Run ``function`` on every rank, and go on only if it raised on none.
+        """Call ``function`` on every rank, and return its result only if no rank has failed.
+
+        A rank that fails raises its own error. The other ranks raise an error whose message begins with ``what``.
 
         Raises:
-            Exception: what it raised here, if it did.
-            ValueError: it raised one on another rank; begins with ``what``.
-            CheckpointError: it raised something else there.
+            ValueError: The function has raised a ValueError on another rank.
+            CheckpointError: The function has raised any other error on another rank.
         """
-        value, mine = None, None
+        value, own_error = None, None
         try:
             value = function()
         except Exception as error:
-            mine = error
-        errors = self.gather(None if mine is None else (isinstance(mine, ValueError), str(mine)))
-        if mine is not None:
-            raise mine
+            own_error = error
+        errors = self.gather(None if own_error is None else (isinstance(own_error, ValueError), str(own_error)))
+        if own_error is not None:
+            raise own_error
         for rank, raised in enumerate(errors):
             if raised is not None:
                 kind = ValueError if raised[0] else CheckpointError
@@ -125,7 +121,7 @@ class SavingRanks:
         return value  # type: ignore[return-value]
 
     def close(self) -> None:
-        """Give the group up."""
+        """Destroy the process group."""
         if self.group is not None and dist.is_initialized():
             dist.destroy_process_group(self.group)
         self.group = None

@@ -35,14 +35,13 @@ _CHUNK_BYTES = 2**20
 
 
 def write(path: Path, tensors: Callable[[], dict[str, Tensor]], ranks: SavingRanks) -> Future[None]:
-    """Begin to write this rank's tensors into the folder ``path``; the names must differ between ranks.
-
-    They are on the disk, and so are those of all ranks, when the future is done.
+    """Start writing this rank's tensors. The returned future is done when all ranks' tensors are on the disk.
 
     Args:
-        path: made if it is not there.
-        tensors: called in the thread that writes; may wait.
-        ranks: those that save together.
+        path: The checkpoint's folder, which is created if necessary.
+        tensors: A function that returns the tensors, by names that no other rank uses. The writer thread calls it, so
+            it may block.
+        ranks: The ranks that save together.
     """
     executor = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
     try:
@@ -56,7 +55,7 @@ def _write(path: Path, tensors: Callable[[], dict[str, Tensor]], ranks: SavingRa
     error = None
     try:
         path.mkdir(parents=True, exist_ok=True)
-        entries = _write_file(path / _name_of(ranks.rank), tensors())
+        entries = _write_file(path / _file_name(ranks.rank), tensors())
     except Exception as refused:
         error = refused
     found = ranks.gather((entries, None if error is None else reason(error)))
@@ -74,10 +73,10 @@ def _write_file(path: Path, tensors: dict[str, Tensor]) -> dict[str, IndexEntry]
     pieces: list[bytes | memoryview] = []
     offset = 0
     for key, tensor in tensors.items():
-        header, elements = _saved(_dense(tensor))
+        header, elements = _serialized(_dense(tensor))
         pieces += [header, elements]
         length = len(header) + len(elements)
-        checksum = zlib.crc32(elements, zlib.crc32(header))  # beside the waves: it lets go of the interpreter's lock
+        checksum = zlib.crc32(elements, zlib.crc32(header))  # This releases the GIL, so training goes on.
         entries[key] = IndexEntry(tensor.dtype, tuple(tensor.shape), path.name, offset, length, checksum)
         offset += length
     with FileSystem().create_stream(path, "wb") as stream:
@@ -87,13 +86,13 @@ def _write_file(path: Path, tensors: dict[str, Tensor]) -> dict[str, IndexEntry]
 
 
 def _write_pieces(file: int, pieces: list[bytes | memoryview]) -> None:
-    """Write them in few calls, and past the system's cache where it lets us.
+    """Write the pieces with few system calls, and bypass the page cache where the file system allows that.
 
-    Behind each call this thread waits for the interpreter's lock, and the waves for it. The cache would take a new page
-    for every 4 KiB, and nobody reads a checkpoint soon.
+    After each call this thread competes with the training for the GIL. The page cache would allocate a page for every 4
+    KiB, although a checkpoint is rarely read soon.
     """
     _set_direct(file, True)
-    chunk = memoryview(mmap.mmap(-1, _CHUNK_BYTES))  # which begins with a page, as direct writing asks
+    chunk = memoryview(mmap.mmap(-1, _CHUNK_BYTES))  # Direct I/O needs page-aligned memory.
     filled = 0
     for piece in pieces:
         left = memoryview(piece)
@@ -104,7 +103,7 @@ def _write_pieces(file: int, pieces: list[bytes | memoryview]) -> None:
             if filled == _CHUNK_BYTES:
                 _write_all(file, chunk)
                 filled = 0
-    _set_direct(file, False)  # it takes whole blocks alone
+    _set_direct(file, False)  # Direct I/O cannot write the last, partial block.
     _write_all(file, chunk[:filled])
 
 
@@ -118,7 +117,7 @@ def _write_all(file: int, data: memoryview) -> None:
 
 
 def _set_direct(file: int, wanted: bool) -> bool:
-    """Whether that changed anything; not every file system can."""
+    """Turn direct I/O on or off if the file system supports it, and return whether the setting has changed."""
     if sys.platform != "linux":
         return False
     flags = fcntl.fcntl(file, fcntl.F_GETFL)
@@ -129,17 +128,17 @@ def _set_direct(file: int, wanted: bool) -> bool:
     return False
 
 
-def _name_of(rank: int) -> str:
+def _file_name(rank: int) -> str:
     return f"__{rank}_0.distcp"
 
 
 def _dense(tensor: Tensor) -> Tensor:
-    """A tensor on the CPU that has a memory of its own, as large as its elements."""
+    """Return the tensor on the CPU, in a storage that is exactly as large as its elements."""
     tensor = tensor.cpu().resolve_conj().resolve_neg()
     return tensor if tensor.untyped_storage().nbytes() == tensor.nbytes else tensor.clone()
 
 
-def _saved(tensor: Tensor) -> tuple[bytes, memoryview]:
+def _serialized(tensor: Tensor) -> tuple[bytes, memoryview]:
     """Return what `torch.load` reads as this dense tensor, in two pieces.
 
     In the legacy format they are a header and the tensor's own memory, which is not copied. Where torch cannot load
@@ -162,13 +161,13 @@ def _elements(tensor: Tensor) -> memoryview:
 def _header(dtype: torch.dtype, size: torch.Size, stride: tuple[int, ...]) -> bytes:
     """What `torch.save` writes before the elements of such a tensor, in the format in which they come last."""
     tensor = torch.empty_strided(size, stride, dtype=dtype, device="cpu")
-    beginning = _Beginning()
+    beginning = _HeaderStream()
     save_legacy(tensor, cast(IO[bytes], beginning))
     return bytes(beginning.kept[: beginning.length - tensor.nbytes])
 
 
-class _Beginning(io.RawIOBase):
-    """A stream that keeps of each piece the beginning alone: headers come in small pieces, elements in large ones."""
+class _HeaderStream(io.RawIOBase):
+    """A stream that keeps only the start of each write. That preserves a header, but drops most of a large tensor."""
 
     def __init__(self) -> None:
         self.kept = bytearray()
@@ -181,13 +180,9 @@ class _Beginning(io.RawIOBase):
 
 
 class Stored:
-    """The tensors of a checkpoint that was written.
+    """Reads the tensors of the checkpoint in the folder ``path``.
 
-    Args:
-        path: its folder.
-
-    Raises:
-        Exception: of any kind, where it cannot be read; `read` likewise.
+    For a damaged checkpoint, the constructor and `read` may raise any kind of exception.
     """
 
     def __init__(self, path: Path) -> None:
@@ -195,7 +190,7 @@ class Stored:
         self._entries = read_index(path)
 
     def read(self, keys: Iterable[str]) -> dict[str, Tensor]:
-        """The tensors of these names, on the CPU, as they lay in memory."""
+        """Return the named tensors on the CPU, with the strides that they were saved with."""
         return {key: self._read(key) for key in keys}
 
     def __contains__(self, key: str) -> bool:
