@@ -90,3 +90,17 @@ def test_a_device_such_as_mps_gets_complete_batches_and_its_loss_is_read_only_on
 def test_the_pool_is_compiled_to_the_standard_of_torchs_own_extensions():
     standards = re.findall(r"-std=c\+\+\d+", Path(torch.utils.cpp_extension.__file__).read_text("utf-8"))
     assert max(standards) in allocator._flags()
+
+
+@pytest.mark.parametrize("holders", [["conda"], ["torch", "conda"]], ids=["conda", "pip beside conda"])
+def test_the_pool_is_compiled_with_the_headers_of_the_imported_torch(holders, tmp_path):
+    (tmp_path / "torch/include").mkdir(parents=True)  # Conda keeps only the headers of other libraries there.
+    for holder in holders:
+        (tmp_path / holder / "include/c10/core").mkdir(parents=True)
+        (tmp_path / holder / "include/c10/core/Allocator.h").touch()
+    with (
+        mock.patch("torch.__file__", str(tmp_path / "torch/__init__.py")),
+        mock.patch.multiple("sys", prefix=str(tmp_path / "venv"), base_prefix=str(tmp_path / "conda")),
+    ):
+        flags = allocator._flags()
+    assert flags[flags.index("-isystem") + 1] == str(tmp_path / holders[0] / "include")

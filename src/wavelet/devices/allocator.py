@@ -247,15 +247,21 @@ def _load(path: Path) -> ctypes.CDLL:
 
 
 def _flags() -> list[str]:
-    # torch.utils.cpp_extension would say the same, but needs setuptools.
+    """Return the compiler's flags for the pool, without ``torch.utils.cpp_extension``, which needs setuptools."""
     torch_folder = Path(torch.__file__).parent
     return [
         *(f"-std=c++{17 if torch.__version__ < '2.12' else 20}", "-O2", "-fno-fast-math"),
         f"-D_GLIBCXX_USE_CXX11_ABI={int(torch.compiled_with_cxx11_abi())}",
         f'-DWAVELET_TORCH="{_torch_version()}"',
-        *("-isystem", str(torch_folder / "include")),
+        *("-isystem", str(_header_folder(torch_folder))),
         *(f"-L{torch_folder / 'lib'}", "-lc10"),
     ]
+
+
+def _header_folder(torch_folder: Path) -> Path:
+    """Find torch's headers. Pip installs them inside the package, and conda in the environment's ``include``."""
+    folders = [Path(root, "include") for root in (torch_folder, sys.prefix, sys.base_prefix)]
+    return next((folder for folder in folders if (folder / "c10/core/Allocator.h").exists()), folders[0])
 
 
 def _torch_version() -> str:
