@@ -1,6 +1,10 @@
-"""What is known of the processor's units for 16 bits."""
+"""What is known of the processor's units for 16 bits, and which OpenMP runtime has the threads of torch."""
 
+import os
 import platform
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -16,3 +20,18 @@ def test_an_arm_processor_lacks_them_if_torch_says_so(machine, capabilities, lac
     if capabilities is None:  # as in older versions
         monkeypatch.delattr(torch.cpu, "get_capabilities")
     assert lacks_16_bit_units.__wrapped__() == lacks
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")
+def test_the_kernels_use_a_preloaded_openmp_runtime_as_torch_does(tmp_path):
+    own = next(Path(torch.__file__).parent.glob("lib/libgomp*"), None)
+    if own is None:
+        pytest.skip("this torch brings no OpenMP runtime to copy")
+    preloaded = tmp_path / "libxomp.so"
+    preloaded.write_bytes(own.read_bytes().replace(b"libgomp", b"libxomp"))
+    code = f"""if True:
+        import ctypes
+        from wavelet._utils._torch.processor import openmp_entry
+        assert openmp_entry() == ctypes.cast(ctypes.CDLL("{preloaded}").GOMP_parallel, ctypes.c_void_p).value
+    """
+    subprocess.run([sys.executable, "-c", code], env=os.environ | {"LD_PRELOAD": str(preloaded)}, check=True)
