@@ -6,7 +6,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
@@ -29,6 +29,18 @@ _lent: dict[int, tuple[int, weakref.WeakSet[Cpu]]] = {}
 def _callers_threads() -> int:
     lent = _lent.get(threading.get_ident())
     return lent[0] if lent is not None and lent[1] else torch.get_num_threads()
+
+
+def threads_to_restore() -> Callable[[], int]:
+    """Return a function that gives the number of intra-op threads to which this thread should go back later.
+
+    That is the present number, unless an asynchronous engine drains meanwhile and returns the threads of its waves.
+    """
+    present = torch.get_num_threads()
+    all_threads, running = _lent.get(threading.get_ident(), (present, None))
+    if not running:
+        return lambda: present
+    return lambda: present if running else all_threads
 
 
 def _keep_freed_memory() -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from wavelet._utils._torch.profiler import profiler_range
 from wavelet.devices import flushes_denormals
+from wavelet.devices.cpu import threads_to_restore
 from wavelet.waves.backward import Accumulation, Backward
 from wavelet.waves.graph import Graph, interleave
 from wavelet.waves.progress_events import Watcher
@@ -82,6 +83,7 @@ class Executor:
             The obstacle that made the batch run serially in spite of ``schedule``, or None.
         """
         turns, threads = self._turns, torch.get_num_threads()
+        threads_afterwards = threads_to_restore()
         accumulation = Accumulation(turns, postpones=not work.is_bounded)
         try:
             obstacle = self._run(schedule, work, accumulation, threads)
@@ -96,7 +98,7 @@ class Executor:
                 raise
         finally:
             accumulation.release()
-            use_threads(threads)
+            use_threads(threads_afterwards())
         assert turns.failure is not None
         raise turns.failure
 

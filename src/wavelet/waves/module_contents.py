@@ -13,8 +13,9 @@ from __future__ import annotations
 import operator
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain
-from typing import Any, Literal, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -30,10 +31,13 @@ _MAX_NESTED_ITEMS = 2**16
 
 
 class Withheld:
-    """Marks the class of a tensor that raises at any use during a batch, and that a forward therefore cannot change.
+    """Marks the class of a tensor whose values cannot be read or written until its engine has drained.
 
-    Those of the user's model have it while an asynchronous rule trains its replicas.
+    Attributes:
+        drain_engine: Drains that engine, which gives the tensor its own class back. It raises in the engine's own loss.
     """
+
+    drain_engine: ClassVar[Any]
 
 
 class Change(NamedTuple):
@@ -122,6 +126,23 @@ class ModuleContents:
         for table in self._buffer_tables:
             yield from (change for change in _changes_in(table) if change.is_buffer)
 
+    @contextmanager
+    def accepting_new_buffers(self) -> Iterator[None]:
+        """Treat the buffers that are replaced inside this context as if they had been there from the start."""
+        unchanged = [
+            (table, key, buffer)
+            for table in self._buffer_tables
+            if table.holds == "members"
+            for key, buffer in table.copy.items()
+            if table.live.get(key) is buffer
+        ]
+        yield
+        for table, key, old in unchanged:
+            new = table.live.get(key)
+            if new is not old:
+                table.copy[key] = new
+                self.buffers = [(name, new if buffer is old else buffer) for name, buffer in self.buffers]
+
     def restore(self) -> None:
         """Undo the changes. Containers keep their identity, since other objects may hold them too."""
         for module, kind in zip(self._instances, self._classes, strict=True):
@@ -158,7 +179,7 @@ class ModuleContents:
                 self.holders.setdefault(type(value), []).append((path, module))
         for found, table in ((self.parameters, parameter_table(module)), (self.buffers, buffer_table(module))):
             for name, tensor in table.items():
-                if tensor is not None and not isinstance(tensor, Withheld):
+                if tensor is not None:
                     found.append((f"{path}.{name}", tensor))
 
     def _capture_items(self, name: str, container: Any) -> set[type]:

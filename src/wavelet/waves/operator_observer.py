@@ -39,6 +39,7 @@ from wavelet.waves.checks.arrangements import KIND_OF_FUNCTION
 from wavelet.waves.checks.loss_state import LossState
 from wavelet.waves.checks.module_changes import ModuleChanges
 from wavelet.waves.checks.sandbox import OWN_BACKWARD
+from wavelet.waves.module_contents import Withheld
 from wavelet.waves.program import Call, Program, describe_call, passes_calls_on
 from wavelet.waves.refusal import Refusal, Refused
 from wavelet.waves.snapshot import WriteLog
@@ -76,6 +77,7 @@ _GET_GRADIENT = Tensor.grad.__get__  # type: ignore[union-attr]
 _TO_NUMPY = frozenset({Tensor.numpy, Tensor.__array__})
 _LOOKED_INTO = WRITERS | BACKWARDS | _ALIASES | _TO_NUMPY | {*KIND_OF_FUNCTION, Tensor.__getitem__, _GET_GRADIENT}
 """The functions whose arguments matter, beside any call with ``out=`` or ``inplace=True``."""
+_LEAD_TO_WRITES = WRITERS | _ALIASES | _TO_NUMPY | {_ASSIGN_DATA}
 
 
 def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
@@ -85,6 +87,8 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
         return
     if observer.before_call is not None:
         observer.ask(func, args, kwargs)
+    if func in _LEAD_TO_WRITES or "out" in kwargs or kwargs.get("inplace"):
+        _drain_engines_of([*args[:1], *kwargs.values()])
     frame = sys._getframe(1).f_back
     site = frame and (func, id(frame.f_code), frame.f_lasti, torch.is_grad_enabled())
     if site not in observer.settled_sites:  # each layer repeats the calls of the first
@@ -92,6 +96,14 @@ def report(func: Any, args: Any, kwargs: dict[str, Any]) -> None:
     if func in _LOOKED_INTO or "out" in kwargs or kwargs.get("inplace"):
         with without_modes():
             observer.see(func, args, kwargs)
+
+
+def _drain_engines_of(arguments: list[Any]) -> None:
+    """Start the drains that a call is about to trigger, since a withheld tensor has no values to save for undoing."""
+    for argument in arguments:
+        for tensor in _listed(argument):
+            if isinstance(tensor, Withheld):
+                delegate(tensor.drain_engine)
 
 
 def is_write(func: Any, kwargs: dict[str, Any]) -> bool:

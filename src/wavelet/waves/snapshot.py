@@ -7,6 +7,8 @@ What is captured:
 3. Of parameters and large tensors only the memory, the number of writes and ``requires_grad``. Copies would cost too
    much, so a write to them is noticed, but cannot be undone.
 
+A tensor that an asynchronous engine withholds is captured when that engine drains; see `wavelet.waves.drains`.
+
 For example, after ``self.steps += 1; self.queue[0] = keys`` in ``model.head``, `Snapshot.changes` yields ``head.queue``
 and ``head.steps``, and `Snapshot.restore` writes both back.
 """
@@ -29,7 +31,8 @@ from wavelet._utils._torch.modules import hook_tables
 from wavelet._utils._torch.tensors import noticing_resizes, storage_id, version_of
 from wavelet._utils.attributes import replaced_attributes
 from wavelet.waves.buffers_and_attributes import ABSENT, OF_EVERY_MODULE, Slot, cloned, is_simple
-from wavelet.waves.module_contents import CONTAINERS, Change, ModuleContents, has_same_items
+from wavelet.waves.drains import follow_drains
+from wavelet.waves.module_contents import CONTAINERS, Change, ModuleContents, Withheld, has_same_items
 
 _GROWN_BY_SETUP = (dict, OrderedDict, list, set)
 """The containers whose growth shows that a forward has set something up, such as hooks or a table."""
@@ -96,6 +99,7 @@ class Snapshot:
         self._attributes = contents.attributes
         self._copied: list[_CapturedTensor] = []
         self._uncopied: list[_CapturedTensor] = []
+        self._withheld: dict[str, bool] = {}  # the ``requires_grad`` of each withheld tensor, by its name
         if not tensors:
             return
         for name, buffer in contents.buffers:
@@ -104,6 +108,19 @@ class Snapshot:
             self._capture(name, tensor, copies=_is_small(tensor))
         for name, parameter in contents.parameters:
             self._capture(name, parameter, copies=False)
+        if self._withheld:
+            follow_drains(self)
+
+    @contextmanager
+    def keeping_drain(self) -> Iterator[None]:
+        """Surround the drain of an asynchronous engine, and then capture the tensors that it has released."""
+        with self._contents.accepting_new_buffers():
+            yield
+        for tensors, is_buffer in ((self._contents.buffers, True), (self._contents.parameters, False)):
+            for name, tensor in tensors:
+                if name in self._withheld:
+                    self._capture(name, tensor, copies=is_buffer, is_buffer=is_buffer)
+        vars(self).pop("_copies", None)
 
     def changes(self, *, by_value: bool, waits: bool = True) -> Iterator[Change]:
         """Yield what has changed.
@@ -126,7 +143,7 @@ class Snapshot:
         for captured in self._copied:
             if captured.values is not None and captured.alias.is_cuda:
                 differs = (_as_bytes(captured.alias) != _as_bytes(captured.values)).any()
-                yield Change(captured.name, captured.is_buffer), differs
+                yield Change(captured.name, captured.is_buffer, new=captured.tensor), differs
 
     def small_attributes(self) -> Iterator[Tensor]:
         """Yield the tensors in plain attributes of which it has a copy."""
@@ -214,13 +231,18 @@ class Snapshot:
         return self._copied + self._uncopied
 
     def _capture(self, name: str, tensor: Tensor, *, copies: bool, is_buffer: bool = False) -> None:
+        # The loss may have frozen a withheld parameter before its first use.
+        requires_grad = self._withheld.pop(name, tensor.requires_grad)
+        if isinstance(tensor, Withheld):
+            self._withheld[name] = requires_grad
+            return
         if tensor.layout != torch.strided or tensor.is_nested:
             return
         alias = tensor.data
         values = alias.clone() if copies and not tensor.is_meta else None
         storage = storage_id(tensor)  # the alias of a quantized weight may have another
         version = version_of(tensor)
-        captured = _CapturedTensor(name, tensor, alias, storage, version, tensor.requires_grad, values, is_buffer)
+        captured = _CapturedTensor(name, tensor, alias, storage, version, requires_grad, values, is_buffer)
         (self._uncopied if values is None else self._copied).append(captured)
 
     @cached_property

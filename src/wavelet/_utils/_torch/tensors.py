@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -38,6 +38,17 @@ class EagerDispatchMode(TorchDispatchMode):
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False
+
+
+@contextmanager
+def outside_all_modes() -> Iterator[None]:
+    """Suspend this thread's function and dispatch modes. The overrides of tensor subclasses stay in effect."""
+    with ExitStack() as stack:
+        for _ in range(torch._C._len_torch_function_stack()):
+            stack.enter_context(torch.overrides._pop_mode_temporarily())
+        if torch._C._len_torch_dispatch_stack():
+            stack.enter_context(without_dispatch_modes())
+        yield
 
 
 def sparse_parts(tensor: Tensor) -> list[Tensor]:

@@ -6,7 +6,7 @@ import copy
 import functools
 import math
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -27,8 +27,6 @@ _OF_SPREAD = ("full_tensor", "redistribute", "to_local")
 class _Guarded(Withheld):
     """A mixin for the subclass that replaces a tensor's class while the waves train."""
 
-    _newest: ClassVar[Any]  # () -> None
-
     @classmethod
     def __torch_function__(
         cls, function: Any, types: Any, arguments: tuple[Any, ...] = (), named: dict[str, Any] | None = None
@@ -36,15 +34,15 @@ class _Guarded(Withheld):
         if _leaves_elements(function):
             with without_subclass_overrides():
                 return function(*arguments, **(named or {}))
-        cls._newest()
+        cls.drain_engine()
         return function(*arguments, **(named or {}))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        self._newest()
+        self.drain_engine()
         return copy.deepcopy(self, memo)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        self._newest()
+        self.drain_engine()
         return self.__reduce_ex__(protocol)
 
 
@@ -92,7 +90,7 @@ class Guard:
             self.leave(tensor)
 
     def _guarded(self, kind: type) -> type:
-        name, content = kind.__name__, {"_newest": staticmethod(self._newest), "__module__": kind.__module__}
+        name, content = kind.__name__, {"drain_engine": staticmethod(self._newest), "__module__": kind.__module__}
         content |= {method: _after_newest(method) for method in _OF_SPREAD if hasattr(kind, method)}
         self._classes[kind] = type(kind)(name, (_Guarded, kind), content)
         return self._classes[kind]
@@ -100,7 +98,7 @@ class Guard:
 
 def _after_newest(method: str) -> Callable[..., Any]:
     def call(tensor: Any, *arguments: Any, **named: Any) -> Any:
-        tensor._newest()
+        tensor.drain_engine()
         return getattr(tensor, method)(*arguments, **named)  # its class has been restored by now
 
     return call

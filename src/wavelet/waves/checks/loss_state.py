@@ -21,6 +21,7 @@ import io
 import weakref
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy
@@ -33,7 +34,8 @@ from wavelet._utils._torch.tensors import storage_id
 from wavelet.waves.checks import places
 from wavelet.waves.checks.places import Place
 from wavelet.waves.checks.reach import FLAT_ARRAYS, UNSET, Named, Owner, Reach, own_attributes
-from wavelet.waves.module_contents import are_identical, is_same
+from wavelet.waves.drains import follow_drains
+from wavelet.waves.module_contents import Withheld, are_identical, is_same
 from wavelet.waves.module_tree import ModuleTree
 
 MAX_BYTES = 2**24
@@ -64,6 +66,8 @@ class LossState:
             tensors = [named for named in reach.values if places.is_plain_tensor(named.value)]
             self._tensors = {storage_id(named.value): named for named in tensors}
             self._saved = [(place, place.read()) for place in _places_in(reach, arrays, tensors)]
+        self._withheld = [named for named in reach.values if issubclass(type(named.value), Withheld)]
+        follow_drains(self)
 
     def __enter__(self) -> LossState:
         return self
@@ -76,6 +80,21 @@ class LossState:
         """Those of which it restores only the end."""
         shards = [Named(name, shard) for name, group in self._shards for shard in group]
         return [*self._large_containers, *shards]
+
+    @contextmanager
+    def keeping_drain(self) -> Iterator[None]:
+        """Surround the drain of an asynchronous engine, which writes to its optimizer's groups and releases tensors."""
+        with without_modes():
+            is_unchanged = [place.are_same(place.read(), saved) for place, saved in self._saved]
+        yield
+        with without_modes():
+            for index, (place, _) in enumerate(self._saved):
+                if is_unchanged[index]:
+                    self._saved[index] = place, place.read()
+            for named in self._withheld:
+                if places.is_plain_tensor(named.value) and not self.holds(storage_id(named.value)):
+                    self._tensors[storage_id(named.value)] = named
+                    self._saved += [(place, place.read()) for place in places.of_tensor(*named)]
 
     def holds(self, storage: int | None) -> bool:
         """Whether the storage with this id is that of a reached tensor."""
