@@ -8,37 +8,40 @@ import shutil
 import sys
 import zipfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
+from packaging.tags import mac_platforms
 
+import wavelet
 from tests.support.compilers import hide_compilers, use_empty_cache
 from wavelet._utils.native import recipe
-from wavelet._utils.native.compilers import BuildFailed
+from wavelet._utils.native.compilers import BuildFailed, Compiler
 from wavelet.devices.products.native import NativeProduct
 from wavelet.tools.cli import diagnoses
 
 pytestmark = pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
 ROOT = Path(__file__).parents[2]
-INFO = "wavelet_train-1.dist-info"
+NAME = f"wavelet_train-{wavelet.__version__}"
+INFO = f"{NAME}.dist-info"
 
 
 @pytest.fixture
-def backend(monkeypatch):
-    """Setuptools' own part is a wheel with one file."""
-
-    def build_pure(folder, *_):
-        with zipfile.ZipFile(Path(folder, "wavelet_train-1-py3-none-any.whl"), "w") as wheel:
-            wheel.writestr("wavelet/__init__.py", "")
-            wheel.writestr(f"{INFO}/WHEEL", "Root-Is-Purelib: true\nTag: py3-none-any\n")
-            wheel.writestr(f"{INFO}/RECORD", "")
-        return Path(wheel.filename).name
-
+def backend(monkeypatch, tmp_path_factory):
+    """Setuptools builds a project with Wavelet's settings and one Python file."""
+    project = tmp_path_factory.mktemp("project")
+    (project / "src/wavelet").mkdir(parents=True)
+    (project / "src/wavelet/__init__.py").touch()
+    for name in ("pyproject.toml", "LICENSE"):
+        shutil.copy(ROOT / name, project)
+    monkeypatch.chdir(project)
+    monkeypatch.setattr("setuptools.logging.configure", lambda: None)  # It would change the root logger for good.
+    monkeypatch.setattr(sys, "argv", [*sys.argv])
     monkeypatch.setattr(sys, "path", [*sys.path])
     spec = importlib.util.spec_from_file_location("backend", ROOT / "wheels" / "backend.py")
     spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
-    monkeypatch.setattr(module.build_meta, "build_wheel", build_pure)
-    monkeypatch.setattr(module.build_meta, "get_requires_for_build_wheel", lambda _: [])
+    monkeypatch.setitem(sys.modules, "backend", module)
     monkeypatch.setattr(recipe, "kernel_sources", lambda: [recipe.SOURCES / "products" / "products.cpp"])
     return module
 
@@ -65,11 +68,11 @@ def test_a_wheel_for_another_platform(backend, tmp_path, name, tag, libraries, m
     pytest.importorskip("ziglang")
     assert backend.get_requires_for_build_wheel({"platform": name}) == ["ziglang>=0.16"]
     built = backend.build_wheel(str(tmp_path), {"platform": name})
-    assert [path.name for path in tmp_path.iterdir()] == [built] == [f"wavelet_train-1-py3-none-{tag}.whl"]
+    assert [path.name for path in tmp_path.iterdir()] == [built] == [f"{NAME}-py3-none-{tag}.whl"]
     with zipfile.ZipFile(tmp_path / built) as wheel:
         files = {name: wheel.read(name) for name in wheel.namelist()}
     assert all(files[f"wavelet/devices/lib/{library}"].startswith(magic) for library in libraries)
-    assert files[f"{INFO}/WHEEL"] == f"Root-Is-Purelib: false\nTag: py3-none-{tag}\n".encode()
+    assert f"Root-Is-Purelib: false\nTag: py3-none-{tag}\n" in files[f"{INFO}/WHEEL"].decode()
     recorded = {name: digest for name, digest, _ in csv.reader(files.pop(f"{INFO}/RECORD").decode().splitlines())}
     for path, data in files.items():
         assert base64.urlsafe_b64decode(recorded[path].removeprefix("sha256=") + "=") == hashlib.sha256(data).digest()
@@ -112,3 +115,45 @@ def test_a_build_that_fails_installs_all_the_same_and_says_why(backend, monkeypa
     with pytest.raises(BuildFailed, match=rf"{cause}, and there is no C\+\+ compiler"):
         NativeProduct()
     assert diagnoses._kernels().status == "advice"
+
+
+@pytest.fixture
+def time_limits(monkeypatch):
+    """Replace each build by an empty library, and collect the time limits of the compilers."""
+    limits = []
+    monkeypatch.setattr(Compiler, "build", lambda compiler, *_: limits.append(compiler.time_limit) or bytes(64))
+    return limits
+
+
+def test_a_mac_accepts_the_tag_of_its_own_build(backend, time_limits, monkeypatch, tmp_path):
+    monkeypatch.setattr(recipe, "this_platform", lambda: recipe.PLATFORMS["macos-arm64"])
+    monkeypatch.setenv("_PYTHON_HOST_PLATFORM", "macosx-14.6-arm64")
+    tag = Path(backend.build_wheel(str(tmp_path))).stem.removeprefix(f"{NAME}-py3-none-")
+    assert tag in mac_platforms((14, 6), "arm64")
+
+
+def test_the_files_have_the_usual_mode_and_a_reproducible_date(backend, time_limits, monkeypatch, tmp_path):
+    monkeypatch.setenv("SOURCE_DATE_EPOCH", "946684800")
+    usual_mode = Path("src/wavelet/__init__.py").stat().st_mode
+    with zipfile.ZipFile(tmp_path / backend.build_wheel(str(tmp_path))) as wheel:
+        for name in ("wavelet/__init__.py", "wavelet/devices/lib/DEFAULT/products.so"):
+            entry = wheel.getinfo(name)
+            assert (entry.external_attr >> 16, entry.date_time) == (usual_mode, (2000, 1, 1, 0, 0, 0))
+
+
+def test_a_pure_or_editable_wheel_has_no_kernels_of_an_earlier_build(backend, time_limits, tmp_path):
+    backend.build_wheel(str(tmp_path))
+    for built in (backend.build_wheel(str(tmp_path), {"platform": "none"}), backend.build_editable(str(tmp_path))):
+        assert built.endswith("-py3-none-any.whl")
+        with zipfile.ZipFile(tmp_path / built) as wheel:
+            assert not [name for name in wheel.namelist() if "devices/lib" in name]
+
+
+@pytest.mark.parametrize(("num_cores", "num_compilers"), [(1, 1), (64, 4)])
+def test_few_compilers_run_at_once(backend, time_limits, monkeypatch, tmp_path, num_cores, num_compilers):
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(num_cores)), raising=False)
+    with mock.patch.object(backend, "ThreadPoolExecutor", wraps=backend.ThreadPoolExecutor) as pool:
+        backend.build_wheel(str(tmp_path))
+    pool.assert_called_once_with(num_compilers)
+    assert min(time_limits) > 4 * Compiler("g++").time_limit

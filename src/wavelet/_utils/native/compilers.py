@@ -37,10 +37,11 @@ class BuildFailed(Exception):
 
 @dataclass(frozen=True)
 class Compiler:
-    """A program that takes the flags of GCC, and the user's options for it."""
+    """A program that takes the flags of GCC, the user's options for it, and the seconds that one call may take."""
 
     program: str
     options: tuple[str, ...] = ()
+    time_limit: float = _TIME_LIMIT
 
     @property
     def is_installed(self) -> bool:
@@ -74,7 +75,7 @@ class Compiler:
             env=os.environ | variables,
             capture_output=True,
             errors="replace",
-            timeout=_TIME_LIMIT,
+            timeout=self.time_limit,
             check=False,
         )
         if done.returncode != 0:
