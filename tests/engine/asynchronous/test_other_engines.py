@@ -7,7 +7,9 @@ from torch.nn import functional as F
 
 from tests.support import oracle
 from tests.support.logs import Log
-from tests.support.texts import Text, classify, pooled, texts
+from tests.support.texts import Text, classify, path_of, pooled, texts
+from wavelet._utils._torch.tensors import storage_id
+from wavelet.waves.checks.loss_state import LossState
 
 from .test_fast_path import assert_same_updates, classify_images, convolutional, images, make, sgd
 
@@ -65,6 +67,7 @@ def test_mutual_distillation_trains_as_without_checks_and_keeps_its_threads(seco
 
 def test_a_student_skips_padding_and_leaves_its_briefly_frozen_teacher_trainable():
     teacher, student, reference = Text(depth=1), Text(depth=1), Text(depth=1)
+    teacher.register_buffer("written_by_drains", torch.zeros(3))
     optimizer = sgd(reference.parameters())
 
     def loss(model, batch):
@@ -77,7 +80,7 @@ def test_a_student_skips_padding_and_leaves_its_briefly_frozen_teacher_trainable
         for batch in map(texts, range(NUM_ROUNDS)):
             teaching.step(batch)
             learning.step(batch)
-            assert learning.schedule.computed < 1, learning.schedule
+            assert path_of(learning.schedule) == "split skipping", learning.schedule
             assert all(parameter.requires_grad for parameter in teacher.parameters())
             loss(reference, batch).backward()
             optimizer.step()
@@ -129,7 +132,7 @@ def test_an_undone_attempt_takes_back_its_own_writes_and_not_the_drain(use, opti
             calls.append(engine.checking)
             with torch.no_grad():
                 write()
-        return classify(model, batch) * optimizer.param_groups[0]["lr"]
+        return classify(model, batch)
 
     calls = Log()
     with (
@@ -144,6 +147,23 @@ def test_an_undone_attempt_takes_back_its_own_writes_and_not_the_drain(use, opti
     assert len(calls) > 1 and not calls[0], "the first use was in an attempt, which was repeated"
     assert optimizer.param_groups[0]["steps"] == len(other.marks) - 1 == 5
     assert (count.item(), bias.item()) == ((5, -4.5) if use == "parameter" else (6, -5))
+
+
+def test_the_saved_variables_of_a_loss_follow_a_drain():
+    other = Counting()
+    optimizer, count, calls = CountingSGD(other.parameters()), other.count, []
+    (group,) = optimizer.param_groups
+
+    def loss():
+        calls.append(group["lr"])
+        return count.item()
+
+    with make(other, Counting.__call__, lambda _: optimizer, update="delayed") as engine:
+        engine.step(torch.ones(1))
+        with LossState(loss, nn.Identity()) as saved:
+            assert loss() == 1
+            assert saved.holds(storage_id(count)), "so that a write to it is logged"
+        assert (group["steps"], calls) == (1, [])
 
 
 def test_an_engine_whose_tensors_the_loss_does_not_use_is_not_drained():
