@@ -13,6 +13,8 @@ import numpy
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.draws import GlobalGenerator, used_by_other_threads
+
 
 class HostValue(ABC):
     """A scalar on its way to the host."""
@@ -157,6 +159,19 @@ def _numpy_state() -> Any:
     return state
 
 
+def _comparable(numpy_state: Any) -> Any:
+    """The state is a tuple with an array, or a nested dict for a bit generator other than NumPy's default."""
+    if isinstance(numpy_state, dict):
+        return {name: _comparable(value) for name, value in numpy_state.items()}
+    if isinstance(numpy_state, tuple):
+        return tuple(map(_comparable, numpy_state))
+    return numpy_state.tobytes() if isinstance(numpy_state, numpy.ndarray) else numpy_state
+
+
+def _are_equal(first: Tensor | None, second: Tensor | None) -> bool:
+    return first is second if first is None or second is None else torch.equal(first, second)
+
+
 class RandomState:
     """The random states at the moment of construction.
 
@@ -171,30 +186,39 @@ class RandomState:
         self._torch = torch.get_rng_state()
         self._on_device = None if device is None else device.random_state()
 
-    def restore(self) -> None:
-        """Make them current again."""
-        random.setstate(self._python)
-        numpy.random.set_state(self._numpy)
-        _known_states.clear()
-        torch.set_rng_state(self._torch)
-        if self._device is not None:
-            self._device.set_random_state(self._on_device)
+    def restore(self, *, replays_dropout: bool = False) -> None:
+        """Make the states current again, except for a generator that another thread is noticed to draw from.
+
+        Args:
+            replays_dropout: Rewinds torch's generators in any case, since a recomputation needs its forward's masks.
+        """
+        advanced = self.advanced()
+        if GlobalGenerator.PYTHON in advanced:
+            random.setstate(self._python)
+        if GlobalGenerator.NUMPY in advanced:
+            numpy.random.set_state(self._numpy)
+            _known_states.clear()
+        if GlobalGenerator.TORCH in advanced or replays_dropout:
+            torch.set_rng_state(self._torch)
+            if self._device is not None:
+                self._device.set_random_state(self._on_device)
+
+    def advanced(self) -> set[GlobalGenerator]:
+        """Return the generators that have another state now, apart from those that other threads draw from."""
+        _known_states.clear()  # ``set_state`` can add a stored normal draw without a change of the memory
+        now = RandomState(self._device)
+        changed = set()
+        if now._python != self._python:
+            changed.add(GlobalGenerator.PYTHON)
+        if _comparable(now._numpy) != _comparable(self._numpy):
+            changed.add(GlobalGenerator.NUMPY)
+        if not (_are_equal(now._torch, self._torch) and _are_equal(now._on_device, self._on_device)):
+            changed.add(GlobalGenerator.TORCH)
+        return changed - used_by_other_threads()
 
     def is_current(self) -> bool:
-        """Whether nobody has drawn since."""
-        now = RandomState(self._device)
-        on_device = self._on_device is None or torch.equal(self._on_device, now._on_device_state())
-        return on_device and torch.equal(self._torch, now._torch) and now.others == self.others
-
-    def _on_device_state(self) -> Tensor:
-        assert self._on_device is not None
-        return self._on_device
-
-    @property
-    def others(self) -> tuple[Any, ...]:
-        """Python's and NumPy's states, comparable."""
-        kind, keys, *rest = self._numpy
-        return (self._python, kind, keys.tobytes(), *rest)
+        """Whether the training has drawn nothing since."""
+        return not self.advanced()
 
     def state_dict(self) -> dict[str, Any]:
         """Tensors and plain numbers only, so that it loads with ``weights_only=True``."""

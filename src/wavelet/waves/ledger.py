@@ -23,6 +23,8 @@ CHUNKS = Feature.CHUNKS
 PACKED_ATTENTION = Feature.PACKED_ATTENTION
 DROPOUT = Feature.DROPOUT
 CHANNELS_LAST = Feature.CHANNELS_LAST
+IMAGE_KERNELS = frozenset({CHANNELS_LAST, Feature.FAST_CONVOLUTIONS})
+"""An audit compares each of their calls, and goes on with torch's values; see `wavelet.waves.kernels.own_results`."""
 
 NEEDS_SKIPPED = "the result needs activations that would be skipped"
 """That need not be a dependence on the padding's tokens. A model may put zeros there, which a convolution reads."""
@@ -64,6 +66,7 @@ class Ledger:
     Attributes:
         is_measuring: whether a budget measures the forwards, which then take each way that depends on the values.
         used: the parts that have changed an operator.
+        declined: for each part that has left a call to torch, the reason that `decline` has kept.
         products: of all forwards so far.
         has_padding: whether any padding was skipped.
         has_arranged: whether any tensor has stayed packed on its way to attention, even if it never got there.
@@ -100,6 +103,7 @@ class Ledger:
         self.has_dropout = has_dropout
         self.is_measuring = False
         self.used: set[Feature] = set()
+        self.declined: dict[Feature, Refusal] = {}
         self.products = Products()
         self.has_padding = False
         self.has_arranged = False
@@ -195,6 +199,15 @@ class Ledger:
         """Record one that fails the audit."""
         self.wrong_results.setdefault(kernel, (name, error))
 
+    def decline(self, part: Feature, reason: Refusal) -> None:
+        """Record why a part leaves a call to torch, which is no failure. The schedule shows it if the part never runs.
+
+        Most models have a few calls that are too small, so any other reason takes the place of that one.
+        """
+        earlier = self.declined.get(part)
+        if earlier is None or earlier.code is Code.TOO_LITTLE_TO_SKIP:
+            self.declined[part] = reason
+
     def note(self, code: Code, text: str, part: Feature = TOKENS) -> None:
         """Record a failure, and let the forward run to its end, so that the loss function can clean up after itself.
 
@@ -222,6 +235,7 @@ class Ledger:
         """Do without a part from now on, which is a failure if it has been used. A trial then keeps it."""
         if part not in self.used:
             self.parts = {*self.parts} - {part}
+            self.decline(part, Refusal(code, text))
         elif not self.is_trial:
             self.note(code, text, part)
 

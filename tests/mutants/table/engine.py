@@ -116,10 +116,10 @@ MUTANTS = [
         "[subclasses_have_their_own_apply-intercept custom autograd functions-split trimmed]",
     ),
     Mutant(
-        "fast-paths-batch-norm",
-        FAST_PATHS,
-        "return self._model.batch_norm()",
-        "return None",
+        "reads-batch-norm",
+        "waves/skipping/reads.py",
+        'if kwargs["training"] and descent',
+        "if False and descent",
         f"{SKIPPING_GUARDS}::test_batch_norm_keeps_all_tokens_even_before_it_is_used",
     ),
     Mutant(

@@ -20,7 +20,7 @@ SIZES = "engine/synchronous/inside/sizes.py"
 EXEMPTIONS = [
     Exemption("engine/synchronous/overlap/overlapper.py", "raise error", "only the tests ask for a fault to be raised"),
     Exemption(SKIPPER, "raise Refused(Code.TOO_SMALL", SAVES_TIME),
-    Exemption(SKIPPER, "raise Refused(Code.TOO_LITTLE_TO_SKIP", SAVES_TIME),
+    Exemption(SKIPPER, "raise Refused(*_why_too_little", SAVES_TIME),
     Exemption(
         "waves/skipping/operators.py",
         "self.ledger.stop(Code.READS_PADDING, NEEDS_SKIPPED)",
@@ -81,8 +81,8 @@ EXEMPTIONS = [
     Exemption(SHARDED, "Split.whole(self._context.batch, self._unsplit)", REPORTS),
     Exemption("engine/synchronous/budget/plain_loop.py", "Split.whole(context.batch, FITS)", BOUNDS_MEMORY),
     Exemption(PLANNER, "raise Refused(*(FITS", REPORTS),
-    Exemption("engine/synchronous/audit/comparison.py", "_require_room_for_kernels(self._baseline", BOUNDS_MEMORY),
-    Exemption("engine/synchronous/audit/comparison.py", "_require_room_for_kernels(baseline, choice)", BOUNDS_MEMORY),
+    Exemption("engine/synchronous/audit/comparison.py", "model, self._baseline, choice)", BOUNDS_MEMORY),
+    Exemption("engine/synchronous/audit/comparison.py", "model, baseline, choice)", BOUNDS_MEMORY),
     Exemption("engine/synchronous/budget/gating.py", "raise Refused(Code.NEW_PATH", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(Code.MORE_MEMORY", BOUNDS_MEMORY),
     Exemption(INDEPENDENCE, "raise Refused(*TWO_DO_NOT_FIT)", BOUNDS_MEMORY),

@@ -214,7 +214,7 @@ MUTANTS = [
     Mutant(
         "passes-dropout-masks",
         PASSES,
-        "first_run.random.restore()",
+        "first_run.random.restore(replays_dropout=True)",
         "pass",
         f"{INSIDE_GUARDS}::test_a_recomputation_has_the_masks_and_attributes_of_its_call",
     ),

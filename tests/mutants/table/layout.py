@@ -24,7 +24,11 @@ MUTANTS = [
         f"{USE}[a sum in a slice]",
     ),
     Mutant(
-        "layout-of-operand", KERNEL, " and all(map(has_usual_order, public))", "", f"{USE}[an operand in that layout]"
+        "layout-of-operand",
+        KERNEL,
+        "not all(map(has_usual_order, public))",
+        "False",
+        f"{USE}[an operand in that layout]",
     ),
     Mutant(
         "layout-asked-for",
@@ -34,7 +38,9 @@ MUTANTS = [
         f"{USE}[a layout of the user's]",
     ),
     Mutant("layout-out-of-reach", KERNEL, " and is_in_reach and ", " and ", f"{USE}[an alias of its apply]"),
-    Mutant("layout-tangents", KERNEL, " or has_forward_derivatives()", "", f"{USE}[a forward derivative]"),
+    Mutant(
+        "layout-tangents", KERNEL, "reason = against_image_kernels()", "reason = None", f"{USE}[a forward derivative]"
+    ),
     Mutant("layout-dropout", KERNEL, "self._private.restore(args)", "pass", f"{USE}[dropout]"),
     Mutant(
         "layout-script",

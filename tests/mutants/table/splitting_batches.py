@@ -41,7 +41,7 @@ MUTANTS = [
     Mutant(
         "verification-changed-values-on-gpu",
         VERIFICATION,
-        "partial(_refuse_change, name)",
+        "partial(_refuse_change, change.name)",
         "lambda: None",
         f"{ENGINE_GUARDS}::test_microbatches_notice_a_write_that_only_the_gpu_sees",
     ),
@@ -69,14 +69,14 @@ MUTANTS = [
     Mutant(
         "verification-changed-buffer",
         VERIFICATION,
-        "changed := self._state.changed_buffer(waits=False)",
+        "changed := self._state.changed_buffer(waits=False, counts_statistics=False)",
         'changed := ""',
         f"{SKIPPING_GUARDS}::test_a_change_between_two_checks_is_repeated_with_all_tokens[buffer's data]",
     ),
     Mutant(
         "verification-changed-buffer-on-gpu",
         VERIFICATION,
-        "partial(fail_later, Code.CHANGES_STATE, _describe_change(name))",
+        "partial(fail_later, Code.CHANGES_STATE, _describe_change(change.name))",
         "lambda: None",
         f"{GPU_TESTS}::test_a_write_that_only_the_gpu_sees_is_noticed[buffer]",
     ),

@@ -30,6 +30,11 @@ class Patch:
         self._num_users = 0
         self._undo = ExitStack()
 
+    @property
+    def is_installed(self) -> bool:
+        """Whether any thread is inside `applied`."""
+        return self._num_users > 0
+
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Surround code that needs the patch. If installing it raises, torch is left as it was."""

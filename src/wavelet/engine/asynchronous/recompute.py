@@ -8,17 +8,17 @@ lock already, and there it is only noted that the model recomputes.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-import numpy
 import torch
 from torch import nn
 
 from wavelet._utils._torch.autograd import StopRecomputationError
+from wavelet._utils._torch.draws import GlobalGenerator
 from wavelet._utils._torch.recomputation import guarding_recomputation
+from wavelet.devices.device import RandomState
 from wavelet.engine.asynchronous.ordering import OrderedTurns
 
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
@@ -72,26 +72,24 @@ def blocks_of(model: nn.Module) -> list[nn.Module]:
 @contextmanager
 def _guarded(recompute_lock: Callable[[], AbstractContextManager[None]], plain: Any, *, forks: bool) -> Iterator[None]:
     with recompute_lock():
-        others = (random.getstate(), numpy.random.get_state(legacy=True))
-        drawn = None if forks else torch.get_rng_state()
+        before = RandomState()
         try:
             with guarding_recomputation(None), plain:  # the lock is held, so not again inside
                 yield
         except StopRecomputationError:  # the checkpoint has all that it needs
-            _refuse_draws(others, drawn)
+            _refuse_draws(before, forks=forks)
             raise
-        _refuse_draws(others, drawn)
+        _refuse_draws(before, forks=forks)
 
 
-def _refuse_draws(others: tuple[Any, Any], drawn: torch.Tensor | None) -> None:
-    python, numpys = others
-    now: Any = numpy.random.get_state(legacy=True)
-    if random.getstate() != python or now[2:] != numpys[2:] or (now[1] != numpys[1]).any():
+def _refuse_draws(before: RandomState, *, forks: bool) -> None:
+    advanced = before.advanced()
+    if advanced - {GlobalGenerator.TORCH}:
         raise RuntimeError(
             "a checkpointed block of the model draws from Python's or NumPy's random numbers, which a checkpoint "
             "does not replay in backward: draw them from torch, or outside the checkpoint."
         )
-    if drawn is not None and not torch.equal(drawn, torch.get_rng_state()):
+    if GlobalGenerator.TORCH in advanced and not forks:
         raise RuntimeError(
             "a checkpoint with preserve_rng_state=False draws random numbers, which are not replayed in backward: "
             "leave preserve_rng_state at True."

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet._utils._torch.modules import BatchNorm
 from wavelet._utils.fabric import check_fabric
 from wavelet._utils.text.warnings import ScheduleWarning, warn
@@ -82,7 +83,7 @@ class ReplicaRuntime(Runtime):
             NoProgressError: nothing has moved for ``timeout`` seconds.
             Exception: whatever was raised in a wave since the last call; all threads have ended then.
         """
-        with self._lifecycle.call():
+        with self._lifecycle.call(), noticing_other_threads():
             if self._is_undecided():
                 assert callable(self._choose)
                 self._decide(self._choose(self, batch))

@@ -22,6 +22,7 @@ from wavelet._utils._torch.wrappers import gathered, is_fsdp_module, is_plain_dd
 from wavelet._utils.attributes import replaced_attributes
 from wavelet._utils.blame import delegate
 from wavelet.devices.products.widened import HALVES
+from wavelet.engine.synchronous.interference import Interference
 from wavelet.exchange.tensor_parallel import is_tensor_parallel
 from wavelet.exchange.transport.fsdp import is_sharded, reshard
 from wavelet.waves.compiling import are_any_compiled, compiled_forward
@@ -48,6 +49,7 @@ class Model:
         has_16_bit_weights: whether any parameter is in bfloat16 or float16.
         others: the modules outside it that checks have seen the loss call, by their ids.
         need_for_one_call: why the loss must run once for each batch, if an audit or a forward has shown that.
+        interference: watches each batch for other threads and processes that give such a reason.
 
     Raises:
         ValueError: there is nothing to train.
@@ -60,6 +62,7 @@ class Model:
         self.ever_trained: set[int] = set()
         self.others: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
         self.need_for_one_call: NeedForOneCall | None = None
+        self.interference = Interference()
         self.is_sharded = is_sharded(module)
         self.is_tensor_parallel = is_tensor_parallel(module)
         self.tree = ModuleTree(module)
@@ -127,6 +130,13 @@ class Model:
         """Remember that a call of the loss cannot be undone, or cannot be given what the plain loop's gets."""
         self.need_for_one_call = need
 
+    def note_interference(self, *, replays_dropout: bool = False) -> bool:
+        """Do the same if another thread or process has interfered with this batch. Return whether that is new."""
+        if self.need_for_one_call is not None:
+            return False
+        self.need_for_one_call = self.interference.cause(replays_dropout=replays_dropout)
+        return self.need_for_one_call is not None
+
     def sharded_modules(self) -> list[nn.Module]:
         """Return the modules whose weights FSDP gathers during a forward."""
         return list(filter(is_fsdp_module, self.modules)) if self._is_gathering else []
@@ -145,6 +155,11 @@ class Model:
     def training_bytes(self) -> int:
         """Estimate the memory of the weights, their gradients and the optimizer's state."""
         return sum(weight.nbytes * (_COPIES_IF_TRAINED if weight.requires_grad else 1) for weight in self._with_values)
+
+    def largest_filter_bytes(self) -> int:
+        """Return the size of the largest weight of a 2-D convolution, of which the image kernels make copies."""
+        outside = (weight for module in self.others.values() for weight in module.parameters() if not is_lazy(weight))
+        return max((weight.nbytes for weight in (*self._with_values, *outside) if weight.dim() == 4), default=0)
 
     def is_compiled(self) -> bool:
         """Whether any part of the forward is compiled."""

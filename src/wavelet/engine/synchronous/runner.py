@@ -23,6 +23,7 @@ from wavelet.engine.synchronous.attempts.recovery import Recovery
 from wavelet.engine.synchronous.attempts.rollback import Rollback
 from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.audit.auditor import Auditor, BatchAudit
+from wavelet.engine.synchronous.audit.comparison import AuditAgain
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.choosing.chooser import Chooser
 from wavelet.engine.synchronous.choosing.listing import Listing, described
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("wavelet")
 _MAX_ATTEMPTS = 100
 """Enough to give up each of about twenty features after several tries. A batch that needs more is going in circles."""
+_REPLAYING = frozenset({Feature.RECOMPUTATION, Feature.INSIDE})
+"""The features that rewind torch's random generator in every batch, to draw the same dropout masks again."""
 
 
 class Runner:
@@ -122,7 +125,7 @@ class Runner:
         audit = BatchAudit(self.auditor, context, request)
         recovery = self._recovery_for(self._model, self._device, request, peers, audit.standing)
         retry = recovery.retry
-        with peers.batch(retry):
+        with self._model.interference, peers.batch(retry):
             choice, attempt = self._try(
                 lambda: self._choose(context, recovery.peers, retry),
                 audit,
@@ -131,9 +134,11 @@ class Runner:
                 declines_plain=declines_plain,
             )
             awaits_audit = any(refusal.code is Code.NOT_AUDITED for refusal in retry.refusals.values())
-            schedule = choice.conclude(attempt.obstacle, awaits_audit=awaits_audit)
+            schedule = choice.conclude(attempt.obstacle, awaits_audit=awaits_audit or audit.waits_for_room)
             if self.planner is not None:
                 self.planner.end_batch(choice)
+                if not _REPLAYING.isdisjoint(choice.parts()):
+                    self._model.note_interference(replays_dropout=True)
             if attempt.obstacle is not None:
                 choice = choice._replace(refusals={**choice.refusals, Feature.SECOND_WAVE: attempt.obstacle})
             self.report(self.listing.complete(audit.end(choice, schedule, retry), choice, context, retry))
@@ -148,7 +153,8 @@ class Runner:
         self.point_at(context)
         audit = BatchAudit(self.auditor, context, request)
         recovery = self._recovery_for(self._model, self._device, request, Peers(), audit.standing)
-        choice, attempt = self._try(partial(choose, recovery.retry), audit, recovery, trains=False)
+        with self._model.interference:
+            choice, attempt = self._try(partial(choose, recovery.retry), audit, recovery, trains=False)
         recovery.retry.warn_of_fault()
         schedule = replace(choice.schedule, reason=choice.split.reason)
         return attempt.choice, audit.end(choice, schedule, recovery.retry)
@@ -279,6 +285,7 @@ class Runner:
         """Choose the next attempt, which may run checks and measure memory."""
         imposed = peers.imposed_choice(retry)
         if imposed is not None and self.planner is None:
+            self._model.interference.begin(self._model.parameters)
             return imposed
         released = None
         if self.released is not None and not (retry.must_stay_whole or self._model.calls_outside_ddp()):
@@ -288,6 +295,19 @@ class Runner:
 
         self._model.refresh()
         self.keep_freed_memory()
+        self._model.interference.begin(self._model.parameters)
+        num_checks = self._num_checks()
+        choice = self._choose_by_checks(context, retry, imposed, released)
+        if self._num_checks() > num_checks and self._model.note_interference():
+            raise AuditAgain  # the check has shown nothing, and the next choice warns of the cause
+        return choice
+
+    def _num_checks(self) -> int:
+        return sum(checker.num_checks for checker in self.checkers)
+
+    def _choose_by_checks(
+        self, context: BatchContext, retry: Retry, imposed: BatchChoice | None, released: BatchChoice | None
+    ) -> BatchChoice:
         if self.planner is None:
             return released or self.chooser.choose(context, retry)
         choice = self.planner.choose(context, retry, given=imposed or released)

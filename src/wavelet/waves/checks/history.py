@@ -22,6 +22,8 @@ GROWTH = 8
 FIRST_REGULAR_AUDIT = 64
 """The batch of the first audit that no change has caused. An audit takes up to six steps, so with those of the first
 batch and of the first update, that is all that a run of a few hundred steps can afford."""
+_FIRST_LOOK, _LONGEST_WITHOUT_LOOK = 4, 64
+"""Batch numbers for `next_look`. A look in vain costs at most a step, so a long run loses less than 2%."""
 _RETRY_GROWTH = 4
 _NEVER = sys.maxsize
 _RESHAPING = (
@@ -118,6 +120,17 @@ class CheckSchedule(StoredRecord):
         while due_at <= self.num_batches:
             due_at *= GROWTH
         return due_at
+
+
+def next_look(batch_number: int) -> int:
+    """Return the number of the batch at which a finding that there is nothing to gain expires.
+
+    The model or the loss may change meanwhile, as when layers are unfrozen or images are resized in stages. The looks
+    come at the batches 4, 8, 16, 32 and 64, and then at every 64th.
+    """
+    if batch_number >= _LONGEST_WITHOUT_LOOK:
+        return (batch_number // _LONGEST_WITHOUT_LOOK + 1) * _LONGEST_WITHOUT_LOOK
+    return max(_FIRST_LOOK, 1 << batch_number.bit_length())
 
 
 def operators_of(graph: Graph) -> set[str]:

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from wavelet._utils._torch.autograd import next_hook_number, remove_users_hooks
-from wavelet._utils._torch.modules import watching_modules
+from wavelet._utils._torch.modules import BatchNorm, watching_modules
 from wavelet._utils._torch.tensors import storage_id
 from wavelet._utils._torch.wrappers import involves_other_ranks
 from wavelet.exchange.transport.fsdp import is_sharded
@@ -31,6 +31,7 @@ from wavelet.waves.snapshot import Snapshot
 
 CALLS_DDP = Refusal(Code.COMMUNICATES, "the loss calls a DistributedDataParallel module outside the model")
 _SIMPLE = int, float, str, NoneType, torch.dtype, torch.device
+_RUNNING_STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 _NUMERIC_KINDS = "biuf"
 """NumPy's letters for booleans, integers and floats."""
 
@@ -131,20 +132,34 @@ class ModuleChanges:
         attributes = (attribute for snapshot in self._snapshots for attribute in snapshot.small_attributes())
         return storage_id(tensor) in map(storage_id, attributes)
 
-    def changed_buffer(self, *, waits: bool = True) -> str:
-        """Return the name of a buffer that has changed, or an empty string."""
-        for snapshot in self._snapshots:
-            for change in snapshot.changed_buffers(waits=waits):
-                return change.name.strip(".")
-        return ""
+    def running_statistics(self) -> set[int]:
+        """Return the ids of the buffers that BatchNorm layers in training mode update.
 
-    def changed_on_gpu(self, *, only_buffers: bool) -> Iterator[tuple[str, Tensor]]:
-        """Yield what a call that has not waited left out: each name, and on the GPU whether its values have changed."""
+        A forward that skips tokens may change these, since it fails by itself if a BatchNorm gets skipped tokens.
+        """
+        layers = [module for module in self.modules if isinstance(module, BatchNorm) and module.training]
+        buffers = (getattr(layer, name, None) for layer in layers for name in _RUNNING_STATISTICS)
+        return {id(buffer) for buffer in buffers if buffer is not None}
+
+    def without_running_statistics(self, changes: Iterable[Change]) -> list[Change]:
+        """Return the changes of anything but the `running_statistics`."""
+        changes = list(changes)
+        statistics = self.running_statistics() if changes else set()
+        return [change for change in changes if not (change.is_buffer and id(change.new) in statistics)]
+
+    def changed_buffer(self, *, waits: bool = True, counts_statistics: bool = True) -> str:
+        """Return the name of a buffer that has changed, or an empty string."""
+        changes = (change for snapshot in self._snapshots for change in snapshot.changed_buffers(waits=waits))
+        counted = changes if counts_statistics else self.without_running_statistics(changes)
+        return next((change.name.strip(".") for change in counted), "")
+
+    def changed_on_gpu(self, *, only_buffers: bool) -> Iterator[tuple[Change, Tensor]]:
+        """Yield what a call that has not waited left out: each tensor, and a flag on the GPU if it has changed."""
         for index, snapshot in enumerate(self._snapshots):
             counts_attributes = not only_buffers and index < self._num_known
             for change, differs in snapshot.changes_on_gpu():
                 if change.is_buffer or counts_attributes:
-                    yield change.name.strip("."), differs
+                    yield change._replace(name=change.name.strip(".")), differs
 
     def restore(self, *, only_known: bool = False) -> None:
         """Undo the changes, except for writes to parameters and to large tensors that are no buffers.

@@ -19,6 +19,7 @@ import numpy
 import torch
 from torch import Tensor
 
+from wavelet._utils._torch.draws import is_used_by_other_threads
 from wavelet._utils._torch.tensors import base_of, has_storage, storage_id
 from wavelet._utils.text.warnings import ScheduleWarning, warn
 from wavelet.waves.checks.reach import CONTAINERS, FLAT_ARRAYS, UNSET, contents_of, dict_of, own_attributes
@@ -98,6 +99,18 @@ def of_array(name: str, array: Any) -> Place:
 
 def of_generator(name: str, value: Any) -> Place | None:
     """Return that of a random generator's state; None for any other value."""
+    place = _of_generator(name, value)
+    if place is None:
+        return None
+
+    def are_same(first: Any, second: Any) -> bool:
+        """A loss that names ``random.choice`` holds a global generator, which another thread may have advanced."""
+        return is_used_by_other_threads(value) or place.are_same(first, second)
+
+    return place._replace(are_same=are_same)
+
+
+def _of_generator(name: str, value: Any) -> Place | None:
     kind = type(value)
     if kind is random.Random:
         return Place(name, value.getstate, value.setstate, operator.eq)

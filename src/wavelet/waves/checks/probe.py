@@ -13,7 +13,8 @@ The rules:
 1. Each forward and backward runs in a `Sandbox`, uncompiled, and with the gradients set aside.
 2. A forward is refused if it has a side effect, changes a module, or reaches a graph that is older than itself.
    Comparing it would mean nothing, since the second run would not start where the first did. Only the check for
-   skipping lets a forward keep values on its modules, and takes those back before the next one.
+   skipping lets a forward keep values on its modules and update BatchNorm's running statistics, and takes those back
+   before the next one.
 3. A gradient is kept as a projection: a weight of shape (3072, 768) becomes 3,072 numbers.
 4. Autocast is off, since 16 bits would hide small errors, unless the loss raises without it. The tolerance follows the
    precision in which the forwards have computed. Above it, `MeasuredRounding` decides.
@@ -157,7 +158,7 @@ class Probe:
         sandbox = Sandbox(
             self._model,
             lets_fsdp_work=self._is_sharded,
-            may_write=lambda tensor: may_keep_values and self.state.is_small_attribute(tensor),
+            may_write=self._may_write,
             may_widen=self._may_widen,
         )
         first_node = next_node_number()
@@ -167,9 +168,11 @@ class Probe:
         sandbox.end_forward()
 
         if may_keep_values:
-            changed = first_other_change(self.state.changes())
+            changed = first_other_change(self.state.without_running_statistics(self.state.changes()))
+        elif self._is_sharded:
+            changed = self.state.changed_buffer(counts_statistics=self._start is None)
         else:
-            changed = self.state.changed_buffer() if self._is_sharded else self.state.changed()
+            changed = self.state.changed()
         if changed:  # perhaps only at the first call, which sets something up
             raise Refused(Code.CHANGES_STATE, f"the forward changes {changed!r}", scope=Scope.UNTIL_RETRY)
         if self._start is None and sandbox.random_branches.is_found:
@@ -186,6 +189,14 @@ class Probe:
         if sandbox.has_rounded:
             self.output_tolerance = TOLERANCE_IN_16_BITS
         return Probed(loss, extra, graph, sandbox)
+
+    def _may_write(self, tensor: Tensor) -> bool:
+        """Whether rule 2 allows a forward to write to a tensor that it has not allocated."""
+        if self._start is None:
+            return False
+        if id(tensor) in self.state.running_statistics():
+            return True
+        return not self._is_sharded and self.state.is_small_attribute(tensor)
 
     def trained_graph(self, probed: Probed[Any]) -> Graph:
         """Return the graph without the leaves that the forward has made, as checkpointing does for frozen inputs."""

@@ -35,8 +35,12 @@ _PER_PARAMETER = 10
 _OF_WHOLE = 1e-3
 """A gradient that is only rounding, such as that of the bias of attention's keys, is measured against this part of the
 whole gradient's norm."""
+_OF_WHOLE_FOR_CHANNELS = 0.1
+"""Takes that place for a parameter with one number for each channel, if the image kernels have run. A later BatchNorm
+can cancel such a scale or shift. Its gradient is then the rounding error of a sum over all pixels, which the kernels
+add in another order, and reaches about 1e-6 of the whole."""
 _WEIGHT_TO_BIAS = 10
-"""For the same reason, a bias is measured against at least its layer's weight divided by this."""
+"""A bias's gradient may be only rounding too. It is measured against at least its layer's weight divided by this."""
 _NEARLY_ZERO = 1e-300
 """Stands in for the norm when all gradients are zero."""
 
@@ -97,9 +101,18 @@ class Comparison:
         model: the one that they belong to.
         whole, parts: the gradients.
         least: the smallest norm that differences are measured against.
+        has_image_kernels: whether the parts have used those kernels, which an audit also compares call by call.
     """
 
-    def __init__(self, model: nn.Module, whole: Projection, parts: Sequence[Projection], least: float) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        whole: Projection,
+        parts: Sequence[Projection],
+        least: float,
+        *,
+        has_image_kernels: bool = False,
+    ) -> None:
         # A parameter that one backward has not reached counts as zero there.
         zeros = {
             leaf_id: torch.zeros_like(values)
@@ -113,6 +126,8 @@ class Comparison:
         self._leaf_ids = list(zeros)
         self._least = least
         self._weight_indexes = _weight_indexes(model, self._leaf_ids)
+        per_channel = _per_channel_parameters(model) if has_image_kernels else set()
+        self._floors = numpy.array([_OF_WHOLE_FOR_CHANNELS if key in per_channel else _OF_WHOLE for key in zeros])
         self._starts = numpy.cumsum([0, *map(len, zeros.values())])[:-1]  # of each parameter, once concatenated
         self._whole = concatenated(whole)
         self._parts = [concatenated(part) for part in parts]
@@ -130,9 +145,14 @@ class Comparison:
 
         parameter_norms = numpy.sqrt(squares[1:].max(0))
         parameter_norms = numpy.maximum(parameter_norms, parameter_norms[self._weight_indexes] / _WEIGHT_TO_BIAS)
-        parameter_errors = numpy.sqrt(squares[0]) / (_PER_PARAMETER * parameter_norms + _OF_WHOLE * scale)
+        parameter_errors = numpy.sqrt(squares[0]) / (_PER_PARAMETER * parameter_norms + self._floors * scale)
         worst_id = self._leaf_ids[int(parameter_errors.argmax())]
         return float(error / scale), float(parameter_errors.max()), worst_id
+
+
+def _per_channel_parameters(model: nn.Module) -> set[int]:
+    """Return the ids of the parameters with at most one dimension longer than 1, such as a normalization's scale."""
+    return {id(parameter) for parameter in model.parameters() if parameter.numel() == max(parameter.shape, default=1)}
 
 
 def _weight_indexes(model: nn.Module, leaf_ids: Sequence[int]) -> Any:

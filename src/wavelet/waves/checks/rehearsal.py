@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from wavelet._utils._torch.autograd import clear_cached_weights
+from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet._utils._torch.parametrizations import without_setting_to_itself
 from wavelet._utils.phases import Phase, in_phase
 from wavelet._utils.text.warnings import without_recurring_warnings
@@ -37,7 +38,7 @@ def rehearsal(
     """
     parameters = list(model.parameters())
     loss_state = LossState(loss, model)
-    with reporting_writes(loss_state, model), loss_state:
+    with noticing_other_threads(), reporting_writes(loss_state, model), loss_state:
         modules = ModuleChanges(model, list(others))
         random_state = RandomState(device)
         gradients = take_gradients(parameters)

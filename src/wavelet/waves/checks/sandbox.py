@@ -308,7 +308,8 @@ class Sandbox(EagerDispatchMode):
             self.has_own_generator = True
         written = operator.written
         if _updates_running_statistics(operator, arguments):
-            self._refuse_at_end(Code.BATCH_STATISTICS, "the forward updates running statistics")
+            if not self._may_write(arguments["running_mean"]):
+                self._refuse_at_end(Code.BATCH_STATISTICS, "the forward updates running statistics")
             written = ["running_mean", "running_var"]
         for name in written:
             for tensor in _tensors_in(arguments.get(name)):

@@ -33,8 +33,9 @@ from wavelet.waves.batch.layouts import Layout
 from wavelet.waves.checks.stand_ins import write_stand_ins
 from wavelet.waves.kernels.dropout import Mask
 from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.kernels.reasons import NOT_COMPILED
 from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, Ledger
-from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.refusal import Code, Feature, Refusal
 
 _MIN_QUERIES = 8
 """The kernel computes a vector of queries at a time, so with fewer most of its work would be in vain."""
@@ -51,6 +52,16 @@ _LARGE_HEAD, _MANY_KEY_NUMBERS = 128, 2**19
 """From so many features and numbers in a head's keys, torch's causal kernel is 1.06 to 1.3 times as fast on Intel."""
 _WORK_PER_SCORE_AND_FEATURE = 4
 """A forward has two products, each with a multiplication and an addition."""
+_TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the attention is too small to pay for its host time")
+_NOT_FASTER = Refusal(
+    Code.TOO_LITTLE_TO_SKIP, "no call of scaled_dot_product_attention would have been faster than torch's"
+)
+_UNSUPPORTED = Refusal(
+    Code.NOT_FASTER,
+    "it supports scaled_dot_product_attention only for (samples, heads, tokens, features) in at most 32 bits, with "
+    "the usual masks and options",
+)
+_TORCHS_DROPOUT = Refusal(Code.NOT_FASTER, "attention with dropout needs the fast dropout, which is off")
 
 
 class _KnownMask(NamedTuple):
@@ -78,7 +89,7 @@ class FastAttention(Kernel):
 
     feature = Feature.FAST_ATTENTION
     option = "fast_attention"
-    nothing_to_do = "no call of scaled_dot_product_attention would have been faster than torch's"
+    nothing_to_do = "the forward does not call scaled_dot_product_attention"
     added_operators = frozenset({"RangedAttentionBackward"})
 
     def __init__(self, ledger: Ledger) -> None:
@@ -109,13 +120,17 @@ class FastAttention(Kernel):
             is_bounded: whether there is a budget.
         """
         call = Arguments.if_supported(args, kwargs)
-        if call is None or not self._may_take(call, is_bounded=is_bounded):
+        if call is None:
+            self._decline(_UNSUPPORTED)
+            return None
+        if not self._may_take(call, is_bounded=is_bounded):
             return None
         mask, ranges = self._mask_and_ranges(call)
         skipping = _layout_to_skip(call, layout)
         if skipping is not None:
             ranges = ranges.only_for(skipping.real.view(skipping.grid).numpy())
         if not is_bounded and not _is_faster(call, ranges):
+            self._decline(_NOT_FASTER)
             return None
         if ranges.is_exact and not is_bounded:  # a budget must count the mask, which a later batch may need to keep
             mask = None
@@ -139,7 +154,10 @@ class FastAttention(Kernel):
             draw: as for `attend`.
         """
         call = Arguments.if_supported(args, kwargs, is_packed=True)
-        if call is None or not self._may_take(call, is_bounded=False) or native_attention() is None:
+        if call is None or not self._may_take(call, is_bounded=False):
+            return None
+        if native_attention() is None:
+            self._ledger.decline(PACKED_ATTENTION, NOT_COMPILED)
             return None
         mask, of_mask = self._mask_and_ranges(call)
         _, _, ranges, mean_size = self._packed_ranges(of_mask, layouts)
@@ -163,8 +181,16 @@ class FastAttention(Kernel):
 
     def _may_take(self, call: Arguments, *, is_bounded: bool) -> bool:
         if call.dropout_p and DROPOUT not in self._ledger.parts:  # the masks must be torch's own
+            self._decline(_TORCHS_DROPOUT)
             return False
-        return is_bounded or _is_large(call, is_trial=self._ledger.is_trial)
+        is_large = is_bounded or _is_large(call, is_trial=self._ledger.is_trial)
+        if not is_large:
+            self._decline(_TOO_SMALL)
+        return is_large
+
+    def _decline(self, reason: Refusal) -> None:
+        self._ledger.decline(self.feature, reason)
+        self._ledger.decline(PACKED_ATTENTION, reason)
 
     def _run(
         self,

@@ -30,7 +30,6 @@ from torch.nn import functional as F
 
 from wavelet._utils._torch import self_tests
 from wavelet._utils._torch.autograd import next_node_number
-from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks
 from wavelet._utils._torch.scripts import noticing_scripts
 from wavelet._utils._torch.tensors import base_of, is_operator
 from wavelet._utils.blame import delegate
@@ -42,8 +41,9 @@ from wavelet.waves.kernels.layout.safe import COMBINING, SPLITS, SUMS, is_safe_c
 from wavelet.waves.kernels.layout.strides import has_usual_order, is_channels_last, with_usual_strides
 from wavelet.waves.kernels.layout.tensors import PrivateTensors
 from wavelet.waves.kernels.own_results import OwnResults
+from wavelet.waves.kernels.reasons import NOT_FLOAT32, against_image_kernels
 from wavelet.waves.ledger import CHANNELS_LAST, Ledger
-from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 
 GET_NODE = Tensor.grad_fn.__get__  # type: ignore[union-attr]
@@ -63,6 +63,9 @@ MIN_CHANNELS = 32
 """A model needs two convolutions with so many output channels. Narrower ones would only be rounded worse."""
 _MIN_CONVERTED_CHANNELS = 16
 """In such a model, a layer with so many is converted. Its small input costs less to copy than a later one would."""
+_TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "no convolution has had enough channels and work for so many threads")
+_OWN_LAYOUT = Refusal(Code.NOT_FASTER, "the images or the weights are channels-last already, or are permuted")
+_UNSAFE_CALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "torch's own kernel for its convolutions is not safe in that layout")
 
 
 class ChannelsLast(Kernel):
@@ -70,7 +73,7 @@ class ChannelsLast(Kernel):
 
     feature = CHANNELS_LAST
     option = "channels_last"
-    nothing_to_do = "no convolution has had float32 images in the usual layout and enough work for so many threads"
+    nothing_to_do = "the forward has called no 2-D convolution on a batch of images"
     interfaces = self_tests.CHANNELS_LAST
     changes_layout = True
 
@@ -95,7 +98,7 @@ class ChannelsLast(Kernel):
         operands = _tensors_in((*args, *kwargs.values()))
         public = self._private.others_among(operands)
         may_have_layout = len(public) < len(operands) or func in _CONVERTING
-        if may_have_layout and is_in_reach and args and _is_safe(func, kwargs, public):
+        if may_have_layout and is_in_reach and args and self._is_safe(func, args, kwargs, public):
             first_node = next_node_number()
             if func in _CONVERTING and self._gains_from_conversion(func, operands):
                 args = self._converted(args[0]), *args[1:]
@@ -139,6 +142,21 @@ class ChannelsLast(Kernel):
             self._ledger.stop(Code.HIDDEN_CODE, _UNSEEN.format(f"its node is {name}"), CHANNELS_LAST)
         self._nodes.enclose(graph())
 
+    def _is_safe(self, func: Any, args: Any, kwargs: dict[str, Any], public: list[Tensor]) -> bool:
+        """Whether a call shows our layout to no other code, and its result has the usual strides in the plain loop."""
+        reason = against_image_kernels()
+        if reason is None and not is_safe_call(func, args, kwargs):
+            reason = _UNSAFE_CALL
+        if reason is None and not all(map(has_usual_order, public)):
+            reason = _OWN_LAYOUT
+        if reason is not None:
+            self._decline(func, reason)
+        return reason is None
+
+    def _decline(self, func: Any, reason: Refusal) -> None:
+        if func is torch.conv2d:  # the layout gains nothing in the other operators alone
+            self._ledger.decline(CHANNELS_LAST, reason)
+
     def _note_unseen_code(self, sign: str) -> None:
         self._ledger.note(Code.HIDDEN_CODE, _UNSEEN.format(sign), CHANNELS_LAST)
 
@@ -165,7 +183,10 @@ class ChannelsLast(Kernel):
 
     def _gains_from_conversion(self, func: Any, operands: list[Tensor]) -> bool:
         images = operands[0]
-        if images.dim() != 4 or is_channels_last(images) or images.dtype != torch.float32 or not images.numel():
+        if images.dim() != 4 or is_channels_last(images) or not images.numel():
+            return False
+        if images.dtype != torch.float32:
+            self._decline(func, NOT_FLOAT32)
             return False
         if func is torch.conv2d:
             weight_shape = operands[1].shape
@@ -177,7 +198,10 @@ class ChannelsLast(Kernel):
         num_pixels = images.numel() // images.size(1)
         work = 2 * num_pixels * weight_shape.numel()  # a multiplication and an addition for each pixel and weight
         is_large = self._ledger.is_bounded or work >= _least_work()  # a budget measures one size for all others
-        return len(weight_shape) == 4 and weight_shape[0] >= _MIN_CONVERTED_CHANNELS and is_large
+        gains = len(weight_shape) == 4 and weight_shape[0] >= _MIN_CONVERTED_CHANNELS and is_large
+        if not gains:
+            self._decline(func, _TOO_SMALL)
+        return gains
 
     def _converted(self, images: Tensor) -> Tensor:
         self._ledger.used.add(CHANNELS_LAST)
@@ -235,13 +259,6 @@ class ChannelsLast(Kernel):
 def _least_work() -> float:
     """Return that of a convolution which is converted, with this thread's number of intra-op threads."""
     return max(_MIN_WORK, _MIN_WORK_PER_THREAD * torch.get_num_threads()) * cost.MIN_WORK
-
-
-def _is_safe(func: Any, kwargs: dict[str, Any], public: list[Tensor]) -> bool:
-    """Whether a call shows our layout to no other code, and has a result with the usual strides in the plain loop."""
-    if has_users_saved_tensor_hooks() or has_forward_derivatives():
-        return False
-    return is_safe_call(func, kwargs) and all(map(has_usual_order, public))
 
 
 def _is_in_dispatch_mode() -> bool:

@@ -22,12 +22,13 @@ class Kernel(ABC):
     """Replaces operators in one forward. `wavelet.waves.kernels.registry.KERNELS` lists the subclasses.
 
     A handler gets ordinary tensors, and adds `feature` to ``ledger.used`` when it changes an operator. If it finds
-    that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without it.
+    that its result cannot be used, it calls ``ledger.note``, and the batch is repeated without it. If it leaves
+    a call to torch, it gives the reason to ``ledger.decline``.
 
     Attributes:
         feature: names it in ``engine.schedule.rewritten`` and in refusals.
         option: the engine's argument that switches it. With None it is on unless the options ask for the plain bits.
-        nothing_to_do: a clause that says why it has changed no operator in a forward that had it.
+        nothing_to_do: a clause that says why it has changed no operator, for a forward in which it has declined none.
         interfaces: the private ones of torch that it needs, beyond those of the whole fast path.
         changes_layout: whether it works on images in a layout of its own, which tokens never get.
         needs_16_bits: whether only a forward that computes in 16 bits can gain from it.

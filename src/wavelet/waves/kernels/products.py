@@ -23,8 +23,9 @@ from wavelet.devices.products import native
 from wavelet.devices.products.function import FastProduct
 from wavelet.devices.products.widened import HALVES, WidenedProduct
 from wavelet.waves.kernels.interface import Handler, Kernel
+from wavelet.waves.kernels.reasons import NOT_COMPILED
 from wavelet.waves.ledger import Ledger
-from wavelet.waves.refusal import Feature
+from wavelet.waves.refusal import Code, Feature, Refusal
 
 MIN_FEATURES = 192
 """Of a weight's inputs and outputs. A smaller product does not pay for the Python code around it."""
@@ -37,6 +38,7 @@ MIN_WEIGHTS = 4096
 _ROUNDED: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 """The copies that a backward has yet to read, by the ids of their weights. Equal ones share their memory, as they do in
 autocast's cache, so that a layer in a loop keeps only one."""
+_UNMEASURED = Refusal(Code.OVER_BUDGET, "the budget has no room to spare for the workspace of a trained layer")
 
 
 class LinearCall(NamedTuple):
@@ -93,7 +95,10 @@ class FastProducts(Kernel):
     @staticmethod
     def multiply(ledger: Ledger, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
         call = LinearCall.of(func, args, kwargs)
-        if call is None or not _is_supported(call) or native.native_product() is None:
+        if call is None or not _is_supported(call):
+            return None
+        if native.native_product() is None:
+            ledger.decline(FastProducts.feature, NOT_COMPILED)
             return None
         if call.weight.requires_grad and not _suits_training(ledger, call.inputs, call.weight):
             return None
@@ -103,6 +108,7 @@ class FastProducts(Kernel):
 
 def _suits_training(ledger: Ledger, inputs: Tensor, weight: Tensor) -> bool:
     if ledger.is_bounded:  # the few tokens of a measurement would not show the workspace of the weight's gradient
+        ledger.decline(FastProducts.feature, _UNMEASURED)
         return False
     return inputs.shape[:-1].numel() * weight.numel() >= MIN_TRAINED_WORK
 

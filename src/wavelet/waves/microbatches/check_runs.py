@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from wavelet._utils._torch.draws import GlobalGenerator, used_by_both
 from wavelet._utils.blame import delegate
 from wavelet.devices import move
 from wavelet.devices.device import Device, RandomState
@@ -126,7 +127,7 @@ class CheckRuns:
 
         random_state = RandomState(self._device)
         probed = self.probe.forward(call_loss)
-        if RandomState().others != random_state.others:
+        if (random_state.advanced() | used_by_both()) - {GlobalGenerator.TORCH}:
             raise Refused(Code.RANDOM_NUMBERS, "the loss draws random numbers from Python or NumPy")
         loss, graph = probed.loss, probed.graph
         terms = read_terms(loss, graph)

@@ -116,8 +116,8 @@ class ForwardVerification:
             _refuse_change(changed)
         if is_last:  # the last backward may send the gradient, so this cannot wait until after it
             changes = Alarms()
-            for name, differs in self._state.changed_on_gpu(only_buffers=False):
-                changes.add(differs, partial(_refuse_change, name))
+            for change, differs in self._state.changed_on_gpu(only_buffers=False):
+                changes.add(differs, partial(_refuse_change, change.name))
             changes.read()
 
         require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
@@ -159,10 +159,13 @@ class ForwardVerification:
 
         A change that only the values on a GPU show is reported to ``fail_later`` when the alarms are read.
         """
-        if changed := self._state.changed_buffer(waits=False):
+        if changed := self._state.changed_buffer(waits=False, counts_statistics=False):
             _refuse_change(changed)
-        for name, differs in self._state.changed_on_gpu(only_buffers=True):
-            self._alarms.add(differs, partial(fail_later, Code.CHANGES_STATE, _describe_change(name)))
+        on_gpu = list(self._state.changed_on_gpu(only_buffers=True))
+        statistics = self._state.running_statistics() if on_gpu else set()
+        for change, differs in on_gpu:
+            if id(change.new) not in statistics:
+                self._alarms.add(differs, partial(fail_later, Code.CHANGES_STATE, _describe_change(change.name)))
 
     def changed_buffer(self) -> str:
         """Return the name of one that the forwards have changed, or an empty string."""
@@ -170,7 +173,7 @@ class ForwardVerification:
 
     def places_of_kept_values(self) -> set[str]:
         """Return where a forward of the whole batch has kept values, and verify that it has changed nothing else."""
-        changes = list(self._state.changes(by_value=False, strictly=False))
+        changes = self._state.without_running_statistics(self._state.changes(by_value=False, strictly=False))
         if name := first_other_change(changes):
             _refuse_change(name)
         return {change.place.strip(".") for change in changes}

@@ -50,9 +50,10 @@ from wavelet.waves.kernels.channels_last import ChannelsLast
 from wavelet.waves.kernels.dropout import Mask, attention
 from wavelet.waves.kernels.interface import Handler
 from wavelet.waves.kernels.layout.subclasses import InsideSubclass, may_gain_inside_subclass
+from wavelet.waves.kernels.reasons import OUT_OF_REACH, SAVED_TENSOR_HOOKS, TENSOR_SUBCLASS, decline_call
 from wavelet.waves.kernels.registry import KERNELS, prepare_backward
 from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS, Ledger
-from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.skipping.arranged import LAZY_TYPES, Arranged
 from wavelet.waves.skipping.deferred import METADATA, BlockScope, Deferred, Lazy, computed
 from wavelet.waves.skipping.lineage import Descent, Lineage, at_start
@@ -73,6 +74,9 @@ _POSITIONS_IN_ATTENTION = 2
 """The dimension in which the fast attention takes them, behind the samples and the heads."""
 _DROPOUT_P_POSITION = 4
 """Where ``dropout_p`` is among the arguments of ``scaled_dot_product_attention``."""
+_MULTIHEAD_ATTENTION = Refusal(
+    Code.NOT_FASTER, "it does not support nn.MultiheadAttention, but only direct calls of scaled_dot_product_attention"
+)
 
 
 class Rewriting(TorchFunctionMode):
@@ -95,6 +99,7 @@ class Rewriting(TorchFunctionMode):
         self._handlers: dict[Any, Handler] = {
             F.dropout: self._dropout,
             F.scaled_dot_product_attention: self._attention,
+            F.multi_head_attention_forward: self._multihead_attention,
             Tensor.backward: self._own_backward,
             torch.autograd.backward: self._own_backward,
         }
@@ -133,6 +138,8 @@ class Rewriting(TorchFunctionMode):
                 with InsideSubclass(self._in_usual_layout):
                     return delegate(func, *args, **kwargs)
             is_in_reach = False
+        if func is torch.conv2d and not is_in_reach:
+            self._decline_unreachable(types, func)
         return self._channels_last.call(partial(self._dispatch, types), func, args, kwargs, is_in_reach=is_in_reach)
 
     def _in_usual_layout(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -148,6 +155,7 @@ class Rewriting(TorchFunctionMode):
         if not _KNOWN_TYPES.issuperset(types):  # another subclass, such as a sharded weight
             if is_quantized_operator(func, args):
                 return self._quantized_operator(func, args, kwargs)
+            self._decline_unreachable(types, func)
             return self._dense(func, args, kwargs, has_deferred=not LAZY_TYPES.isdisjoint(types))
         if func in METADATA:
             if Arranged in types and not args[0].step.is_waiting:  # an operator may have reshaped it in place
@@ -174,6 +182,8 @@ class Rewriting(TorchFunctionMode):
                 result = self._handle(handler, func, args, kwargs, has_deferred=has_deferred)
                 if result is not None:
                     return result
+            elif handler and has_usual_form:
+                self._decline_unreachable(types, func)
             return self._dense(func, args, kwargs, has_deferred=has_deferred)
 
     def checkpoint(self, start: Callable[..., Any], function: Any, args: Any, kwargs: Any) -> Iterator[None]:
@@ -368,6 +378,15 @@ class Rewriting(TorchFunctionMode):
         """Whether operators may be rewritten here. Code that may be run again without this mode needs torch's own."""
         return not is_out_of_reach() and saved_tensor_hooks() == self._scope.hooks
 
+    def _decline_unreachable(self, types: Any, func: Any) -> None:
+        """Record why no part of the fast path is offered this call."""
+        if not _KNOWN_TYPES.issuperset(types):
+            decline_call(self.ledger, func, TENSOR_SUBCLASS)
+        elif is_out_of_reach():
+            decline_call(self.ledger, func, OUT_OF_REACH)
+        elif saved_tensor_hooks() != self._scope.hooks:
+            decline_call(self.ledger, func, SAVED_TENSOR_HOOKS)
+
     def _plain(self, value: Any) -> Any:
         """Return ``value`` with ordinary tensors in the place of lazy ones. They keep their descent."""
         with without_modes():
@@ -479,6 +498,10 @@ class Rewriting(TorchFunctionMode):
 
     def _dropped(self, values: Tensor, mask: Mask) -> Any:
         return mask.apply(values)
+
+    def _multihead_attention(self, func: Any, args: Any, kwargs: Any) -> None:
+        """Leave the call to torch, which turns this mode off for the operators inside it."""
+        decline_call(self.ledger, F.scaled_dot_product_attention, _MULTIHEAD_ATTENTION)
 
     def _attention(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Handle ``scaled_dot_product_attention`` with its kernel, or else for the sake of its dropout."""

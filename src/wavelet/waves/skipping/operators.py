@@ -101,6 +101,7 @@ class Skipping(TokenWise):
             **dict.fromkeys(_GATHERS, self._reads.verify_gather),
             **dict.fromkeys(_CUTS, self._cut),
             GROUPED_PRODUCT: self._grouped_product,
+            F.batch_norm: self._reads.verify_batch_norm,
             F.embedding: self._lookup,
             F.cross_entropy: self._cross_entropy,
             Tensor.__getitem__: self._select,

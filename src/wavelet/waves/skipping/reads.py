@@ -72,6 +72,15 @@ class PaddingReads:
         reads = _attends_to_padding(mask, real_queries, keys.real.view(keys.grid), is_causal=is_causal)
         self._ledger.alarms.add(reads, partial(self._fail, keys))
 
+    def verify_batch_norm(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Verify that the statistics of ``F.batch_norm`` include no padding. As a handler, this leaves it to torch.
+
+        An input that has lost the positions of its tokens, as a pooled one has, is left to the backward and the audit.
+        """
+        descent = self._lineage.descent(args[0])
+        if kwargs["training"] and descent is not None and descent.placement is not None and descent.layout.num_skipped:
+            self._ledger.note(Code.BATCH_STATISTICS, "the statistics of a BatchNorm include the padding")
+
     def verify_index(self, values: Tensor, index: tuple[Any, ...]) -> None:
         """Verify that ``values[index]`` selects no skipped token. Whole samples and ranges may keep their padding."""
         names_positions = len(index) > 1 and not isinstance(index[1], slice)

@@ -10,7 +10,7 @@ linear layers compute 76 rows in the first forward, and at most 50 in the second
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -23,26 +23,27 @@ from wavelet._utils.blame import delegate
 from wavelet.devices import move
 from wavelet.waves.batch import cost
 from wavelet.waves.batch.cost import elements_of
-from wavelet.waves.batch.layouts import Padding
-from wavelet.waves.batch.rows import Rows, fields_of
+from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.history import FIRST_REGULAR_AUDIT, operators_of
 from wavelet.waves.checks.probe import Checker, Probe, Probed
 from wavelet.waves.checks.sampling import at_quantiles, narrowed, shortest_first, with_labels
 from wavelet.waves.checks.sandbox import DroppedActivations
 from wavelet.waves.faults import is_due_to_the_loss, is_own_fault
 from wavelet.waves.kernels.registry import KERNELS
-from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, SELECTION
+from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, SELECTION, TOKENS
 from wavelet.waves.loss import split_result
 from wavelet.waves.outputs import is_same_output, without_caches
 from wavelet.waves.refusal import Code, Feature, Refusal, Refused, Scope, refusal_for
 from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.skipping.gain import MAX_COMPUTED, SkippingGain
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
 from wavelet.waves.skipping.verdict import GUESSES
 
-_MAX_COMPUTED = 0.95
-"""The share of the linear layers' work above which packing and unpacking cost more than skipping saves."""
+TOO_FEW_TOKENS = Refusal(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", TOKENS, Scope.UNTIL_RETRY)
+_NO_PADDING = "too few tokens can be skipped, as the batch shows no padding in the shape (samples, tokens)"
+_OUT_OF_ORDER = "no linear layer gets the padded tokens in their order and with the samples first"
 _MAX_REPEATED = 0.03
-"""The share of that work which selecting tokens may waste, where all of them are needed later."""
+"""The share of the linear layers' work which selecting tokens may waste, where all of them are needed later."""
 _WITH_DROPOUT = 0.93
 """The time that is left when dropout is ours, and draws no masks for the padding."""
 _ALWAYS_ADDED = {
@@ -60,14 +61,14 @@ class SkipRequest(NamedTuple):
 
     Args:
         batch, rows: the batch, and its samples or why they cannot be told apart.
-        padding: returns that of the batch, for which the host may have to wait for a GPU.
+        gain: predicts what the batch saves.
         path: with the parts that the options allow.
         batch_number: at which a check would pass.
     """
 
     batch: Any
     rows: Rows | Refusal
-    padding: Callable[[], Padding]
+    gain: SkippingGain
     path: FastPath
     batch_number: int
 
@@ -76,33 +77,9 @@ class SkipRequest(NamedTuple):
         """The parts that the options allow and that have not failed."""
         return self.path.verdict.allowed(self.path.parts)
 
-    @property
-    def has_matrices(self) -> bool:
-        """Whether the batch shows its lengths, unlike one whose texts the loss tokenizes."""
-        return any(field.dim() > 1 for field in fields_of(self.batch).values())
-
-    def is_large(self) -> bool:
-        """Whether it has enough work to gain if it has much padding, as far as that is known."""
-        forward = self.path.verdict.forward
-        if forward is None:
-            return True
-        if self.path.is_on_gpu or self.path.is_bounded:
-            return cost.is_large(forward.per_element * elements_of(self.batch), 1)
-        return self.gains(cost.LEAST_COMPUTED)
-
-    def gains(self, computed: float) -> bool:
-        """Whether computing only this share of a checked forward pays for the host's time on a CPU."""
-        forward = self.path.verdict.forward
-        assert forward is not None
-        return forward.pays_to_skip(elements_of(self.batch), computed, cost.wave_threads(is_on_gpu=False))
-
-    def real_share(self) -> float:
-        """Return the share of its tokens that are not known to be padding."""
-        return self.padding().real_share()
-
     def sharing_rows(self) -> list[int]:
         """Return two rows with a common prefix, if the batch has enough to share; otherwise none."""
-        return self.padding().sharing_rows() if PREFIXES in self.allowed else []
+        return self.gain.padding().sharing_rows() if PREFIXES in self.allowed else []
 
 
 class _Forward(NamedTuple):
@@ -118,14 +95,20 @@ class Skipper(Checker):
 
     def is_due(self, request: SkipRequest) -> bool:
         """Whether the batch needs a check."""
-        verdict = request.path.verdict
+        verdict, gain = request.path.verdict, request.gain
         if verdict.refusal is None:
             return verdict.checks.is_due or (PREFIXES not in verdict.confirmed and bool(request.sharing_rows()))
         if verdict.refusal.code is Code.TOO_SMALL:
-            return request.is_large()
-        if not verdict.checks.is_due or verdict.refusal.code is not Code.TOO_LITTLE_TO_SKIP:
+            return gain.is_large()
+        if verdict.refusal.code is not Code.TOO_LITTLE_TO_SKIP:
             return verdict.checks.is_due
-        may_have_more = not request.has_matrices or request.real_share() < _MAX_COMPUTED or request.sharing_rows()
+        # The checked batch had too little to skip, which says nothing about this one.
+        may_read_padding = verdict.checks.is_due or not request.path.is_on_gpu
+        if may_read_padding and gain.is_large() and gain.is_enough():
+            return True
+        if not verdict.checks.is_due:
+            return False
+        may_have_more = not gain.shows_lengths or gain.real_share() < MAX_COMPUTED or request.sharing_rows()
         return bool(may_have_more) or verdict.checks.num_batches >= FIRST_REGULAR_AUDIT
 
     def check(self, request: SkipRequest) -> cost.Cost | None:
@@ -159,7 +142,7 @@ class Skipper(Checker):
     def _try_skipping(self, probe: Probe, request: SkipRequest, plain: _Forward) -> None:
         """Raise `Refused` unless the samples can skip, and gain enough."""
         request.path.verdict.note_work(plain.cost, _workload_of(plain) if request.path.is_on_gpu else None)
-        if not request.is_large():
+        if not request.gain.is_large():
             raise Refused(Code.TOO_SMALL, "the model and the batch are too small to gain from skipping")
         for name, output in without_caches(plain.probed.extra).items():
             if not is_same_output(output, output, 0):  # it is of an unknown type, or NaN
@@ -170,7 +153,7 @@ class Skipper(Checker):
         parts = request.allowed if has_prefixes else request.allowed - {PREFIXES}
         path, skipped = self._first_that_runs(probe, plain.samples, request, parts)
         products = path.ledger.products
-        real_share = request.real_share()
+        real_share = request.gain.real_share()
         # The cost model takes padding that the loss makes for real tokens, so skipping it must make those cheaper.
         at_known_padding = products.at_padding if real_share < 1 else 0
         not_shared = products.at_prefixes if PREFIXES in path.verdict.refused else 0
@@ -179,13 +162,12 @@ class Skipper(Checker):
         weights = self._model.named_parameters()
         path.verdict.note_early({name for name, weight in weights if products.waiting.get(id(weight)) == 0})
 
-        # A budget gains memory from the parts that come with skipping, and a GPU has a cost model of its own.
-        is_any_padding_enough = path.is_bounded or path.is_on_gpu
         skips_padding = path.ledger.has_padding or at_known_padding > 0  # which need never be unpacked
-        computed = per_token * (real_share if skips_padding else 1) if products.total else 1
-        is_enough = computed < _MAX_COMPUTED and (is_any_padding_enough or request.gains(computed))
-        if not (is_enough or (is_any_padding_enough and path.ledger.has_padding)):
-            raise Refused(Code.TOO_LITTLE_TO_SKIP, "too few tokens can be skipped", scope=Scope.UNTIL_RETRY)
+        ignores_padding = real_share < 1 and not skips_padding
+        path.verdict.note_products(per_token if products.total else 1.0, ignores_padding=ignores_padding)
+        is_any_padding_enough = not request.gain.counts_host_time
+        if not (request.gain.is_enough() or (is_any_padding_enough and path.ledger.has_padding)):
+            raise Refused(*_why_too_little(path, request.gain))
 
     def _first_that_runs(
         self, probe: Probe, samples: Any, request: SkipRequest, parts: Collection[Feature]
@@ -236,6 +218,16 @@ class Skipper(Checker):
                 stack.callback(abandon_forward, self._model)
             probed = probe.forward(call_loss)
         return _Forward(samples, probed.cost(elements_of(samples), dropped.bytes), probed)
+
+
+def _why_too_little(path: FastPath, gain: SkippingGain) -> Refusal:
+    """Return the refusal for a check whose forward has skipped too little."""
+    if path.verdict.ignores_padding:
+        declined = path.ledger.declined.get(TOKENS)
+        return TOO_FEW_TOKENS._replace(text=_OUT_OF_ORDER if declined is None else declined.text)
+    if gain.real_share() == 1 and not path.ledger.has_padding:
+        return TOO_FEW_TOKENS._replace(text=_NO_PADDING)
+    return TOO_FEW_TOKENS
 
 
 def _note_parts(

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, Any
 
 from wavelet.waves.batch.cost import Cost
-from wavelet.waves.checks.history import CheckSchedule
+from wavelet.waves.checks.history import CheckSchedule, next_look
 from wavelet.waves.kernels.registry import parts_without_skipping
-from wavelet.waves.ledger import FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, TOKENS
+from wavelet.waves.ledger import CHUNKS, FUSED_HEADS, PACKED_ATTENTION, PREFIXES, QUANTIZED, TOKENS, Ledger
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.gpu_cost import GpuWorkload
-from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, StoredRecord
+from wavelet.waves.stored import NAMES, REFUSAL, Conversion, Key, StoredRecord, arguments_of
 
 GUESSES = frozenset({PREFIXES, FUSED_HEADS, QUANTIZED})
 """The parts that are used only after a check has seen them at work."""
@@ -20,8 +20,8 @@ _MAX_FAILURES = 3
 """After so many failed batches in a row, skipping waits for its regular check, since each failure wastes an attempt."""
 _LARGER_THAN_IDLE = 2
 """How many times as large as a batch in which nothing was rewritten a batch must be for another try at once."""
-_IDLE_BATCHES = 64
-"""After so many batches a smaller one tries too. A vain try costs at most a step, so this loses less than 2%."""
+_BATCHES_BEFORE_RETRY = 64
+"""After so many batches a kernel that has failed tries again. A vain try costs a step, so this loses less than 2%."""
 _SEEN_IN_EACH_FORWARD = frozenset({Code.HOOK, Code.OWN_BACKWARD, Code.WRITES_IN_PLACE, Code.BATCH_STATISTICS})
 """If such a cause is still there, the next try finds it again. Hidden code may be noticed only by an audit."""
 
@@ -42,7 +42,7 @@ class SkipVerdict(StoredRecord):
         refusal: why they skip nothing, if the last check or batch has failed.
         num_failures: how many batches in a row have.
         refused: the parts that have failed. Only `end_refusals` lets any be tried again.
-        confirmed: the `GUESSES` that a check has seen at work, and the packed attention likewise.
+        confirmed: the `GUESSES` that a check has seen at work, and likewise the packed attention and the chunked loss.
         operators: the kinds of autograd node that the checked loss had, with and without skipping.
         added: those among them that skipping has added.
         early: the names of the weights whose layers have computed all real tokens in the check, and so need not wait.
@@ -51,13 +51,16 @@ class SkipVerdict(StoredRecord):
         casts_weights: whether a check has seen the forward make 16-bit copies of weights.
         is_compared: whether skipping has matched the plain loop since the last check.
         idle: the elements of the last batch in which no operator was large enough to rewrite.
-        busy: the fewest elements of a batch in which one was, although it has skipped nothing; 0 before any.
+        declined: why each kernel has left the calls of that batch to torch.
+        busy: the fewest elements of a batch that has skipped nothing and has used a kernel; 0 before any.
         tried_at: the number of the last batch that was given the kernels without skipping.
         retry_at: the number of the batch at which `end_refusals` will; 0 while there is none to end.
         num_retries: how often it has.
         per_token: the time of a real token relative to that without skipping; 0 until a check has estimated it.
         workload: of a forward, on a GPU.
-        forward: its cost without skipping, once a check has counted it. It only saves checks, and so is not stored.
+        forward: the cost of a forward without skipping, once a check has counted it.
+        products_per_token: the share of a real token's products that skipping computes.
+        ignores_padding: whether the last check had a padded batch, and no layer has skipped that padding.
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
@@ -73,13 +76,18 @@ class SkipVerdict(StoredRecord):
     casts_weights: Annotated[bool, Key("casts_weights", is_optional=True)] = False
     is_compared: Annotated[bool, Key("norm", Conversion(float, bool))] = False
     idle: Annotated[int, Key("idle")] = 0
+    declined: Annotated[dict[Feature, Refusal], Key("declined", _BY_PART, is_optional=True)] = field(
+        default_factory=dict
+    )
     busy: Annotated[int, Key("busy", is_optional=True)] = 0
     tried_at: Annotated[int, Key("tried_at", is_optional=True)] = 0
     retry_at: Annotated[int, Key("retry_at", is_optional=True)] = 0
     num_retries: Annotated[int, Key("retries", is_optional=True)] = 0
     per_token: Annotated[float, Key("per_token")] = 0.0
     workload: Annotated[GpuWorkload | None, Key("workload", _WORKLOAD)] = None
-    forward: Cost | None = None
+    forward: Annotated[Cost | None, Key("forward", arguments_of(Cost), is_optional=True)] = None
+    products_per_token: Annotated[float, Key("products_per_token", is_optional=True)] = 1.0
+    ignores_padding: Annotated[bool, Key("ignores_padding", is_optional=True)] = False
 
     def allowed(self, parts: Collection[Feature]) -> set[Feature]:
         """Return the parts that have not failed."""
@@ -90,9 +98,17 @@ class SkipVerdict(StoredRecord):
 
         A batch may be idle for its data, as when the loss returns early for want of labels.
         """
-        has_worked = 0 < self.busy <= elements
-        is_recent = 0 < batch_number - self.tried_at < _IDLE_BATCHES  # a try may take several attempts
-        return elements < _LARGER_THAN_IDLE * self.idle and is_recent and not has_worked
+        is_like_idle = elements < _LARGER_THAN_IDLE * self.idle
+        return is_like_idle and not self.has_used_kernels(elements) and not self.is_time_to_try(batch_number)
+
+    def has_used_kernels(self, elements: int) -> bool:
+        """Whether a kernel has worked in a batch of at most this size."""
+        return 0 < self.busy <= elements
+
+    def is_time_to_try(self, batch_number: int) -> bool:
+        """Whether this batch gets the kernels even if earlier batches suggest that they have nothing to do."""
+        is_being_tried = 0 < batch_number == self.tried_at  # a try may take several attempts
+        return is_being_tried or batch_number >= next_look(self.tried_at)
 
     def refuse_parts(self, refusals: Iterable[Refusal]) -> None:
         """Do without these parts in later batches too."""
@@ -104,7 +120,7 @@ class SkipVerdict(StoredRecord):
         passing = [part for part, refusal in self.refused.items() if refusal.code in _SEEN_IN_EACH_FORWARD]
         passing = [part for part in passing if part in parts_without_skipping()]
         if passing and not self.retry_at:
-            self.retry_at = batch_number + _IDLE_BATCHES * 2**self.num_retries
+            self.retry_at = batch_number + _BATCHES_BEFORE_RETRY * 2**self.num_retries
         elif passing and batch_number >= self.retry_at:
             for part in passing:
                 del self.refused[part]
@@ -121,10 +137,15 @@ class SkipVerdict(StoredRecord):
 
     def note_parts(self, used: set[Feature], per_token: float, operators: set[str], added: set[str]) -> None:
         """Keep what the forward with skipping has shown."""
-        self.confirmed |= used & (GUESSES | {PACKED_ATTENTION})
+        self.confirmed |= used & (GUESSES | {PACKED_ATTENTION, CHUNKS})
         self.per_token = per_token
         self.added |= added
         self.operators |= operators | added
+
+    def note_products(self, per_token: float, *, ignores_padding: bool) -> None:
+        """Keep what the linear layers of that forward have saved."""
+        self.products_per_token = per_token
+        self.ignores_padding = ignores_padding
 
     def note_early(self, names: set[str]) -> None:
         """Keep which weights that forward has needed for all real tokens."""
@@ -175,10 +196,11 @@ class SkipVerdict(StoredRecord):
         """Remember a batch that gets the kernels without skipping."""
         self.tried_at = batch_number
 
-    def note_size(self, elements: int, *, has_rewritten: bool) -> None:
-        """Remember the size of such a batch once it has run. It is 0 for one of which some part awaits an audit."""
-        if not has_rewritten:
+    def note_kernels(self, elements: int, ledger: Ledger) -> None:
+        """Remember whether such a batch has used any kernel. Its size is given as 0 if some part awaits an audit."""
+        if not ledger.used:
             self.idle = elements
+            self.declined = {part: reason.of(part) for part, reason in ledger.declined.items()}
         elif elements:
             self.busy = min(self.busy or elements, elements)
 

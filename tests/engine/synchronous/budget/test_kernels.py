@@ -117,3 +117,16 @@ def test_the_audit_of_a_few_large_images_stays_within_the_budget(peak, count, me
     (schedule,) = train(network(depth=1), [batch], peak, mebibytes * MIB)
     assert ("fast convolutions" in schedule.rewritten) == has_kernels
     assert ("no room to compare the image kernels" in schedule.reason) != has_kernels
+
+
+@pytest.mark.parametrize(("mebibytes", "has_kernels"), [(48, False), (64, False), (96, False), (125, True)])
+def test_so_does_the_audit_of_a_wide_layer(peak, mebibytes, has_kernels):  # noqa: F811
+    torch.manual_seed(0)
+    layers = nn.Conv2d(3, 512, 1), nn.BatchNorm2d(512), nn.SiLU(), nn.Conv2d(512, 512, 3, padding=1)
+    model = nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 2))
+    with wavelet.Wavelet(model, None, loss, budget=mebibytes * MIB) as engine:
+        engine.backward((torch.randn(4, 3, 8, 8), torch.arange(4) % 2))
+    assert peak() <= mebibytes * MIB
+    entry = engine.schedule.optimizations[-1]
+    assert (entry.name, entry.is_on) == ("channels-last", has_kernels)
+    assert entry.remedy == ("" if has_kernels else "Raise the budget.")

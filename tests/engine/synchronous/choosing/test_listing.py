@@ -11,7 +11,7 @@ from torch import nn
 
 import wavelet
 from tests.exchange import ranks
-from tests.support.texts import Text, assert_close, gradients, next_token, schedule_as_large, texts
+from tests.support.texts import WORDS, Text, assert_close, gradients, logits, next_token, schedule_as_large, texts
 from tests.waves.kernels.convolutional.networks import WITH_KERNELS, Network, classify, images
 from wavelet.engine.synchronous.choosing import remedies
 from wavelet.waves.batch import cost
@@ -118,8 +118,8 @@ def test_the_batches_of_an_update_say_whether_they_overlap():
         (Text, next_token, texts, "fast_convolutions", "no layer"),
         (Network, classify, images, "skip", "no tokens"),
         (
-            lambda: nn.Sequential(Text(), nn.BatchNorm1d(2)),
-            lambda m, b: next_token(m[0], b),
+            lambda: nn.Sequential(Text(), nn.BatchNorm1d(WORDS)),
+            lambda model, batch: model[1](logits(model[0], batch).mT)[..., 0].square().mean(),
             texts,
             "skip",
             "BatchNorm",
@@ -153,8 +153,8 @@ def test_each_cause_has_a_remedy_unless_nothing_is_lost():
 
 
 def test_the_kernels_come_back_after_the_loss_has_stopped_taking_a_gradient(monkeypatch):
-    monkeypatch.setattr(verdict, "_IDLE_BATCHES", 2)
-    monkeypatch.setattr("wavelet.engine.synchronous.choosing.choice._NUM_BATCHES", 1)
+    monkeypatch.setattr(verdict, "_BATCHES_BEFORE_RETRY", 2)
+    monkeypatch.setattr("wavelet.engine.synchronous.choosing.choice.next_look", lambda number: number + 2)
     model, have_kernels = Network(), []
     plain = copy.deepcopy(model)
 

@@ -12,7 +12,6 @@ import wavelet
 from tests.support.texts import assert_close, gradients
 from tests.waves.kernels.convolutional.networks import WITH_KERNELS
 from wavelet.waves.kernels.channels_last import ChannelsLast
-from wavelet.waves.skipping import verdict
 
 LARGE, SMALL = 32, 4
 """Batch sizes at which the second convolution has 300 and 38 MFLOP."""
@@ -41,7 +40,7 @@ def loss(model, batch):
     return F.cross_entropy(model(images), labels)
 
 
-def train(model, batches, **options):
+def train(model, batches, loss=loss, **options):
     """Compare each gradient with the plain loop's, and return the schedules."""
     plain, schedules = copy.deepcopy(model), []
     with wavelet.Wavelet(model, None, loss, **options) as engine:
@@ -96,8 +95,17 @@ def test_a_batch_that_needs_no_convolution_does_not_end_them():
     assert have_kernels(train(network(nn.BatchNorm1d), batches)) == [True, False, True]
 
 
-def test_they_begin_later_if_the_first_batch_needs_none(monkeypatch):
-    monkeypatch.setattr(verdict, "_IDLE_BATCHES", 2)
-    monkeypatch.setattr("wavelet.engine.synchronous.choosing.choice._NUM_BATCHES", 2)
+def test_they_begin_later_if_the_first_batch_needs_none():
     batches = [batch_of(LARGE, has_labels=False), *[batch_of(LARGE)] * 5]
     assert have_kernels(train(network(nn.BatchNorm1d), batches)) == [False] * 4 + [True] * 2
+
+
+@pytest.mark.parametrize("norm", [nn.BatchNorm2d, nn.Identity])
+def test_they_begin_once_the_loss_resizes_the_images_to_a_size_that_gains(norm):
+    def in_stages(model, batch):
+        images, sides = batch
+        return model(F.interpolate(images, size=int(sides[0]))).square().mean()
+
+    model = nn.Sequential(*network()[:2], norm(32), *network()[2:4], nn.Conv2d(64, 256, 5, 8, 2))
+    batches = [(torch.randn(LARGE, 1, 16, 16), torch.full((LARGE,), side)) for side in (2, 2, 16, 16, 16, 16)]
+    assert have_kernels(train(model, batches, in_stages)) == [False] * 4 + [True] * 2

@@ -26,7 +26,7 @@ from wavelet.devices import Device
 from wavelet.engine.synchronous.attempts.attempt import Attempt, Workspace
 from wavelet.engine.synchronous.attempts.shares import GradientRequest
 from wavelet.engine.synchronous.audit import parts
-from wavelet.engine.synchronous.audit.baseline import Difference, Inconclusive, Unrepeatable, warn_of_failure
+from wavelet.engine.synchronous.audit.baseline import Difference, Inconclusive, NoRoom, Unrepeatable, warn_of_failure
 from wavelet.engine.synchronous.audit.comparison import AuditAgain, BatchComparison
 from wavelet.engine.synchronous.audit.records import AuditRecord, fingerprint_of_weights, is_wider, traits_of, widths_of
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
@@ -126,6 +126,12 @@ class BatchAudit:
         self._may_compare_real_run = not self._is_off  # which is worth only one try
         self._has_asked_for_check = False
         self._obstacle = ""  # why the audit was inconclusive
+        self._lacks_room = False  # whether that obstacle is the budget
+
+    @property
+    def waits_for_room(self) -> bool:
+        """Whether the batch does without a feature only until an audit has room for it."""
+        return any(refusal.code is Code.OVER_BUDGET for refusal in (*self.standing, *self._waiting))
 
     def candidate(self, choice: BatchChoice) -> Attempt | None:
         """If a choice must be audited before it runs, run the plain loop and return the attempt to `compare` with it.
@@ -150,6 +156,7 @@ class BatchAudit:
                     return self._comparison.candidate(choice._replace(program=self._audited_program(record)))
             except Inconclusive as error:
                 self._obstacle = str(error)
+                self._lacks_room = isinstance(error, NoRoom)
             except AuditAgain:
                 raise
             except Exception:  # the recovery reports it, and the next attempt must not meet it again
@@ -189,6 +196,7 @@ class BatchAudit:
         """
         assert self._comparison is not None
         choice = self._as_compared(choice)
+        model = self._context.model
         # The first audit has compared the program of a routine one, and completing a check includes such samples.
         needs_more_padding = not (self._is_routine or choice.awaits_whole_batch)
         try:
@@ -196,10 +204,12 @@ class BatchAudit:
                 difference = self._comparison.compare(candidate)
                 if difference.is_rounding and needs_more_padding:
                     difference = self._comparison.fault_with_more_padding(candidate) or difference
+            if interference := model.interference.cause():
+                raise Unrepeatable(interference.cause)
         except Inconclusive as inconclusive:
             self._obstacle = str(inconclusive)
             if isinstance(inconclusive, Unrepeatable):  # the chooser warns, and calls the loss once if it can
-                self._context.model.note_need_for_one_call(_UNREPEATABLE)
+                model.note_need_for_one_call(model.interference.cause() or _UNREPEATABLE)
                 raise AuditAgain from None
             self._do_without_audit(choice)
             return
@@ -336,7 +346,8 @@ class BatchAudit:
         waiting = [part for feature in choice.features for part in feature.unchecked_parts()]
         if waiting and (self._record.last is None or self._is_new(self._record, choice)):
             text = f"the batch could not be audited, as {self._obstacle}"
-            self._waiting.append(Refusal(Code.NOT_AUDITED, text, waiting[0], Scope.UNTIL_RETRY))
+            code = Code.OVER_BUDGET if self._lacks_room else Code.NOT_AUDITED
+            self._waiting.append(Refusal(code, text, waiting[0], Scope.UNTIL_RETRY))
             raise AuditFailed(*self._waiting[-1])
         self._check_split_again(choice)
         self._settle(choice)

@@ -36,8 +36,12 @@ class Inconclusive(Exception):
     """The batch can neither pass nor fail. The message is a clause that can follow "because"."""
 
 
+class NoRoom(Inconclusive):
+    """The budget is too small for the audit, so waiting for another batch does not help."""
+
+
 class Unrepeatable(Inconclusive):
-    """Two plain runs differ, so the loss has state that is not restored between them."""
+    """Two plain runs differ, since the loss has state that is not restored, or another thread or process interferes."""
 
 
 class Difference(NamedTuple):

@@ -28,6 +28,7 @@ from wavelet.engine.synchronous.audit.baseline import (
     Baseline,
     Difference,
     Inconclusive,
+    NoRoom,
     Unrepeatable,
     inconclusive_if_it_raises,
 )
@@ -38,6 +39,7 @@ from wavelet.engine.synchronous.audit.runs import NotFinite, candidate_for, run_
 from wavelet.engine.synchronous.choosing.choice import BatchChoice
 from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.features.interface import Rerun
+from wavelet.engine.synchronous.model import Model
 from wavelet.waves.batch.rows import Rows
 from wavelet.waves.checks.projection import norm_of
 from wavelet.waves.checks.stand_ins import StandIns
@@ -49,8 +51,12 @@ from wavelet.waves.refusal import Code, Refused
 
 _COPIES_FOR_KERNEL = 16
 """Comparing one kernel holds up to so many copies of an activation: in both layouts, from torch, and in float64."""
+_COPIES_OF_FILTERS = 9
+"""It also holds so many times the bytes of a convolution's weight: torch's gradient once, and twice each for the weight
+and for three forms of its gradient in float64."""
 _SHARE_FOR_KERNEL = 0.5
-"""Of a budget's room. The rest is for the activations of the few samples that are compared."""
+"""Of the room that is left for activations. The rest is for those of the few samples that are compared."""
+_NO_ROOM_FOR_KERNELS = "the budget has no room to compare the image kernels with torch's"
 
 
 class AuditAgain(Exception):
@@ -252,7 +258,7 @@ class BatchComparison:
         if choice.room is not None and fewest == rows.size:  # nothing smaller could be measured
             self._run(self._context.batch)
             assert self._baseline is not None
-            _require_room_for_kernels(self._baseline, choice)
+            _require_room_for_kernels(self._workspace.model, self._baseline, choice)
             return None
         if choice.room is not None:
             try:
@@ -264,7 +270,9 @@ class BatchComparison:
                 fewest *= 2
                 size = self._num_fitting(rows, choice, fewest, max(fewest, size))
         if size < fewest:
-            raise Inconclusive("the budget has no room for the plain loop")
+            raise NoRoom(
+                _NO_ROOM_FOR_KERNELS if _compares_kernels(choice) else "the budget has no room for the plain loop"
+            )
         while True:
             part = parts.part_of(self._context, choice, size) if size < rows.size else None
             try:
@@ -303,7 +311,7 @@ class BatchComparison:
         if not _compares_kernels(choice):
             return
         if is_first:  # the later sizes follow from its measurement
-            _require_room_for_kernels(baseline, choice)
+            _require_room_for_kernels(self._workspace.model, baseline, choice)
         if (of_part := parts.choice_for(part, choice, self._context)) is not None:
             attempt = candidate_for(self._workspace, of_part, self._request, is_trial=True, stand_ins=self._stand_ins)
             assert attempt.choice.ledger is not None
@@ -332,9 +340,12 @@ def _compares_kernels(choice: BatchChoice) -> bool:
     return any(feature.rounds_otherwise_in_audit for feature in choice.features)
 
 
-def _require_room_for_kernels(baseline: Baseline, choice: BatchChoice) -> None:
-    """Raise `Inconclusive` if even a measurement of their comparison on these samples could break the budget."""
+def _require_room_for_kernels(model: Model, baseline: Baseline, choice: BatchChoice) -> None:
+    """Raise `NoRoom` if even a measurement of the kernels' comparison on these samples could break the budget."""
     assert choice.room is not None
-    needed = _COPIES_FOR_KERNEL * baseline.reference.largest_activation
-    if _compares_kernels(choice) and needed > _SHARE_FOR_KERNEL * choice.room:
-        raise Inconclusive("the budget has no room to compare the image kernels with torch's")
+    if not _compares_kernels(choice):
+        return
+    gradients = sum(weight.nbytes for weight in model.parameters if weight.requires_grad)
+    room_for_activations = choice.room - gradients - _COPIES_OF_FILTERS * model.largest_filter_bytes()
+    if _COPIES_FOR_KERNEL * baseline.reference.largest_activation > _SHARE_FOR_KERNEL * room_for_activations:
+        raise NoRoom(_NO_ROOM_FOR_KERNELS)

@@ -50,6 +50,7 @@ class BatchOutcome(NamedTuple):
         attributes: likewise, the values that it has kept on modules; None if they are not to be compared.
         has_stand_ins: whether any token was skipped, so that made-up values have stood in for it.
         paddings: those that the forward has skipped, and that the batch does not show.
+        has_image_kernels: whether the forward has used channels-last or the fast convolutions.
     """
 
     loss: float
@@ -60,6 +61,7 @@ class BatchOutcome(NamedTuple):
     attributes: Mapping[str, Sequence[Kept]] | None
     has_stand_ins: bool = False
     paddings: Sequence[Tensor] = ()
+    has_image_kernels: bool = False
 
     @property
     def is_finite(self) -> bool:
@@ -135,7 +137,8 @@ def _gradient_error(model: nn.Module, found: BatchOutcome, wanted: BatchOutcome)
     """Return the relative error of the whole gradient, or of one parameter's on the same scale if that is larger."""
     if not (found.gradient or wanted.gradient):
         return 0.0
-    overall, of_parameter, _ = Comparison(model, wanted.gradient, [found.gradient], 0.0).errors([1.0])
+    comparison = Comparison(model, wanted.gradient, [found.gradient], 0.0, has_image_kernels=found.has_image_kernels)
+    overall, of_parameter, _ = comparison.errors([1.0])
     return max(overall, of_parameter)
 
 

@@ -43,6 +43,7 @@ from wavelet.waves.checks.sandbox import Sandbox
 from wavelet.waves.checks.stand_ins import StandIns
 from wavelet.waves.executor import without_autocast
 from wavelet.waves.graph import Graph
+from wavelet.waves.ledger import IMAGE_KERNELS
 from wavelet.waves.microbatches.terms import Terms, read_terms
 from wavelet.waves.microbatches.weighting import weighted
 from wavelet.waves.operator_observer import allows_function_mode
@@ -198,7 +199,8 @@ def outcome_of(attempt: Attempt, reference: Reference, modules: ModuleChanges, l
     attributes = kept_attributes(modules.changes(), None) if may_keep_values else None
     gradient = projection_of(reference.trained)
     loss = shares.loss().item()
-    return BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_stand_ins, paddings)
+    has_image_kernels = ledger is not None and not IMAGE_KERNELS.isdisjoint(ledger.used)
+    return BatchOutcome(loss, outputs, gradient, buffers, state, attributes, has_stand_ins, paddings, has_image_kernels)
 
 
 @contextmanager

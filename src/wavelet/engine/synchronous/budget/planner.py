@@ -44,6 +44,7 @@ from wavelet.engine.synchronous.features.rewritten import fast_path_among
 from wavelet.engine.synchronous.inside.modules import InsideModules
 from wavelet.engine.synchronous.model import Model
 from wavelet.exchange import Exchange
+from wavelet.waves.ledger import IMAGE_KERNELS
 from wavelet.waves.memory.footprint import Footprint, elements
 from wavelet.waves.memory.plan import BudgetError
 from wavelet.waves.microbatches.check_runs import CheckLimit
@@ -58,6 +59,8 @@ _NO_ROOM_TO_PACK = Refusal(
 )
 _NO_ROOM_FOR_KERNELS = Refusal(Code.OVER_BUDGET, "the budget has no room for its copies", scope=Scope.THIS_BATCH)
 _BESIDE_SPLIT_MODULES = Refusal(Code.OVER_BUDGET, "the budget needs microbatches inside modules")
+_COPIES_OF_FILTERS = 4
+"""In channels-last, torch's backward of a convolution holds its weight and that weight's gradient in two layouts."""
 
 
 class BudgetPlanner:
@@ -136,6 +139,9 @@ class BudgetPlanner:
             if self._given_plan is None:  # which was measured as the model is written
                 split, chosen = self._chooser.fast_path(context, split, verdict, retry)
         fast = chosen.path
+        if fast is not None and given is None and self._has_no_room_for_filters(fast, memory.room):
+            retry.give_up(map(_NO_ROOM_FOR_KERNELS.of, sorted(IMAGE_KERNELS)))
+            return self.choose(context, retry)
 
         fit = self._fit(context, split, request, retry, memory.room, fast)
         profile = self.record.profile_of(fit.split, fit.fitting, fit.recomputed, memory)
@@ -206,6 +212,12 @@ class BudgetPlanner:
         """Plan again without skipping or, if there was none, without the kernels."""
         retry.give_up([_NO_ROOM_TO_PACK] if fast.skips else map(_NO_ROOM_FOR_KERNELS.of, fast.parts))
         return self.choose(context, retry)
+
+    def _has_no_room_for_filters(self, fast: FastPath, room: float) -> bool:
+        """Whether even a measurement of the image kernels on a few samples would exceed the budget."""
+        if IMAGE_KERNELS.isdisjoint(fast.parts):
+            return False
+        return _COPIES_OF_FILTERS * self._model.largest_filter_bytes() > room
 
     def _split_request(self, context: BatchContext, room: float, *, fits_whole: bool) -> SplitRequest:
         if room < math.inf:

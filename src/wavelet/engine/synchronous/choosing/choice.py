@@ -15,6 +15,7 @@ from wavelet.engine.synchronous.context import BatchContext
 from wavelet.engine.synchronous.features.interface import AttemptFeature, Rerun
 from wavelet.engine.synchronous.features.microbatches import Microbatches
 from wavelet.waves import schedules
+from wavelet.waves.checks.history import next_look
 from wavelet.waves.ledger import Ledger
 from wavelet.waves.microbatches.split import Split
 from wavelet.waves.microbatches.verdict import Verdict
@@ -27,8 +28,6 @@ from wavelet.waves.turns import Turns
 
 MAX_KINDS = 64
 """Kinds of batch that are remembered. A batch that carries a unique string would otherwise be checked every time."""
-_NUM_BATCHES = 64
-"""How many batches follow a plain one without a look. The model may change meanwhile, as when layers are unfrozen."""
 
 
 def _unwatched(index: int, turns: Turns) -> AbstractContextManager[Watcher]:
@@ -200,7 +199,8 @@ class Shortcuts:
     def add(self, context: BatchContext, refusal: Refusal) -> None:
         """Let the next batches like this one, and no larger, run plainly too."""
         if len(self._shortcuts) < MAX_KINDS:
-            self._shortcuts[str(context.structure)] = _Shortcut(_NUM_BATCHES, context.elements, refusal)
+            num_batches = next_look(context.number) - context.number - 1
+            self._shortcuts[str(context.structure)] = _Shortcut(num_batches, context.elements, refusal)
 
     def state_dict(self) -> dict[str, Any]:
         """Return plain values."""

@@ -126,7 +126,7 @@ class Chooser:
         """Return the plain loop's way if the batch needs no closer look."""
         if not self._takes_shortcuts:
             return None
-        refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._shortcuts.take(context)
+        refusal = TOO_SMALL if self.fast_paths.is_tiny(context) else self._plain_like_earlier(context)
         return None if refusal is None else BatchChoice.shortcut(context.batch, refusal)
 
     def choose(self, context: BatchContext, retry: Retry, limit: CheckLimit | None = None) -> BatchChoice:
@@ -326,6 +326,11 @@ class Chooser:
         self._shortcuts.load_state_dict(state.get("shortcuts", {}))
         for feature, verdicts in self._feature_verdicts.items():
             verdicts.load_state_dict(state.get("features", {}).get(feature.name.value, {}))
+
+    def _plain_like_earlier(self, context: BatchContext) -> Refusal | None:
+        """Return why an earlier batch has run plainly, if that holds for this batch too."""
+        refusal = self._shortcuts.take(context)
+        return None if refusal is None or self.fast_paths.may_gain_by_padding(context) else refusal
 
     def _beside_backward_hooks(self, context: BatchContext, split: Split, retry: Retry) -> FastChoice:
         """Return the kernels of a convolutional network, which give such hooks what the plain loop does."""

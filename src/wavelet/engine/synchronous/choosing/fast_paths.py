@@ -23,15 +23,16 @@ from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.compiling import has_compiled_parts
 from wavelet.waves.kernels.attention import FastAttention
 from wavelet.waves.kernels.registry import KERNELS, parts_without_skipping
-from wavelet.waves.ledger import DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS
+from wavelet.waves.ledger import CHUNKS, DROPOUT, PACKED_ATTENTION, PREFIXES, TOKENS
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.microbatches.split import SkippingCost, Split
 from wavelet.waves.microbatches.verdict import Verdict
 from wavelet.waves.operator_observer import allows_function_mode
 from wavelet.waves.refusal import Code, Feature, Refusal, Scope
 from wavelet.waves.skipping.fast_path import FastPath
+from wavelet.waves.skipping.gain import SkippingGain
 from wavelet.waves.skipping.masks import takes_mask
-from wavelet.waves.skipping.skipper import Skipper, SkipRequest
+from wavelet.waves.skipping.skipper import TOO_FEW_TOKENS, Skipper, SkipRequest
 from wavelet.waves.skipping.verdict import SkipVerdict
 from wavelet.waves.stored import ByKind
 
@@ -84,6 +85,12 @@ def is_lasting(unskipped: Refusal | None) -> bool:
     return unskipped is None or unskipped.code in (Code.COMPILED, Code.SLOWER_ON_GPU, Code.TOO_SMALL)
 
 
+def _why_still_idle(verdict: SkipVerdict, part: Feature) -> Refusal:
+    """Return why a kernel had nothing to do when it was last tried, as a cause that outlasts one batch."""
+    reason = verdict.declined.get(part) or Refusal(Code.NOT_FASTER, why_idle(part))
+    return reason._replace(code=Code.NOT_FASTER) if reason.code is Code.TOO_LITTLE_TO_SKIP else reason
+
+
 class FastPaths:
     """Makes the `FastPath` of each batch. The verdicts ``of_splitting`` say what the gradient check has measured.
 
@@ -119,7 +126,21 @@ class FastPaths:
             return _NOT_WANTED
         if not (self._model.has_tokens or self._skips_floats(context)):
             return _NOTHING_TO_SKIP
-        return self._model.batch_norm()  # its statistics would include the skipped tokens
+        return None
+
+    def may_gain_by_padding(self, context: BatchContext) -> bool:
+        """Whether a batch may gain from skipping, although an earlier one of at least its size has run plainly."""
+        if not self._is_cpu or self.against_skipping(context):
+            return False
+        verdict = self.verdicts.get(context.kind)
+        if verdict is None:  # no batch has been offered the fast path
+            return False
+        if verdict.forward is None:  # features are not checked until a batch has padded ones
+            return not self._model.has_tokens and not verdict.checks.has_run
+        if verdict.refusal is not None and verdict.refusal.code is not Code.TOO_LITTLE_TO_SKIP:
+            return False
+        gain = self._gain(context)
+        return gain.is_large() and (not gain.shows_lengths or gain.pays())
 
     def has_16_bits(self, context: BatchContext) -> bool:
         """Whether the forward computes in 16 bits. Only a check shows an autocast inside the model or the loss."""
@@ -135,6 +156,8 @@ class FastPaths:
         """Return it for the parts that a check has seen at work; None unless that has allowed the batch to skip."""
         verdict = self.verdicts.get(context.kind)
         if verdict is None or verdict.refusal or self.against_skipping(context) or self.obstacle(context, retry):
+            return None
+        if self._has_too_little_padding(context):
             return None
         has_kernel = FastAttention.added_operators <= verdict.added and self._options.tuning.fast_attention
         parts = verdict.allowed(verdict.confirmed)
@@ -166,7 +189,7 @@ class FastPaths:
         if split.is_forced or retry.cause is not None:
             return FastChoice()
         if split.refusal is not None and split.refusal.code is Code.TOO_SMALL:
-            return self.without_skipping(context, split, retry, split.refusal)
+            return self._for_small_batch(context, split, retry, split.refusal)
         if refusal := self.against_skipping(context):
             return self.without_skipping(context, split, retry, refusal)._replace(unskipped=self._unmarked(context))
         refusal = self.obstacle(context, retry) or self._check_and_weigh(context, split, retry)
@@ -190,11 +213,9 @@ class FastPaths:
         if refusal := self._against_kernels_alone(context):
             refusals |= dict.fromkeys(alone, refusal)
         elif verdict.expects_idle(context.elements, context.number):
-            refusals |= {part: Refusal(Code.NOT_FASTER, why_idle(part)) for part in alone}
+            refusals |= {part: _why_still_idle(verdict, part) for part in alone}
         elif unskipped.code is Code.TOO_SMALL:
-            gaining = self.parts.gains_in_small_forward(self._work_of(context))
-            if gaining:  # the dropout goes by the size of each call, and costs only the interception
-                gaining.add(DROPOUT)
+            gaining = self._kernels_for_small_batch(context, verdict)
             refusals |= {part: TOO_SMALL for part in alone if part not in gaining}
         if not any(module.training for module in self._model.modules):
             refusals[DROPOUT] = _EVALUATES
@@ -215,7 +236,39 @@ class FastPaths:
         """Describe a batch that would skip."""
         path = self._build(context, retry, {}, skips=True).path
         assert path is not None
-        return SkipRequest(context.batch, context.rows, lambda: context.padding, path, context.number)
+        return SkipRequest(context.batch, context.rows, self._gain(context), path, context.number)
+
+    def _gain(self, context: BatchContext) -> SkippingGain:
+        counts_host_time = self._is_cpu and not self._is_bounded
+        return SkippingGain(context.batch, lambda: context.padding, self.verdicts[context.kind], counts_host_time)
+
+    def _has_too_little_padding(self, context: BatchContext) -> bool:
+        """Whether skipping would slow this batch on a CPU, although a check has allowed it for this kind of batch."""
+        gain = self._gain(context)
+        parts = gain.verdict.allowed(gain.verdict.confirmed)
+        if CHUNKS in parts:  # one batch with all of its logits would set the peak memory of the run
+            return False
+        if PREFIXES in parts or not gain.shows_lengths:  # the batch's padding does not tell what it saves
+            return False
+        return not gain.pays()
+
+    def _for_small_batch(self, context: BatchContext, split: Split, retry: Retry, too_small: Refusal) -> FastChoice:
+        """Return the kernels of a batch that gains neither from microbatches nor from skipping."""
+        verdict = self.verdicts[context.kind]
+        verdict.checks.count_batch()
+        chosen = self.without_skipping(context, split, retry, too_small)
+        if verdict.refusal is not None and verdict.ignores_padding:  # so a larger batch would not skip either
+            return chosen._replace(refusals={**chosen.refusals, TOKENS: verdict.refusal})
+        return chosen
+
+    def _kernels_for_small_batch(self, context: BatchContext, verdict: SkipVerdict) -> set[Feature]:
+        """Return the parts that may gain in a batch which is too small for microbatches and for skipping."""
+        if gaining := self.parts.gains_in_small_forward(self._work_of(context)):
+            return gaining | {DROPOUT}  # the dropout goes by the size of each call, and costs only the interception
+        # The work may have grown since it was counted, as when the loss resizes its images in stages.
+        if verdict.has_used_kernels(context.elements) or verdict.is_time_to_try(context.number):
+            return self.parts.gains_in_small_forward(math.inf)
+        return set()
 
     def _build(
         self,
@@ -289,6 +342,8 @@ class FastPaths:
         if self._never_gains_on_gpu(context, split, verdict) is None:
             self.check_if_due(context, retry)
         verdict.checks.count_batch()
+        if verdict.refusal is None and self._has_too_little_padding(context):
+            return TOO_FEW_TOKENS
         return (
             verdict.refusal
             or self._never_gains_on_gpu(context, split, verdict)

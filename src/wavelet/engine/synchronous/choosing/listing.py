@@ -3,7 +3,7 @@
 The cause is the first of these that there is:
 
 1. The optimization's own refusal.
-2. If it was allowed, that it has found nothing to do.
+2. If it was allowed, why it has declined the forward's calls, or else that it has found nothing to do.
 3. Why the batch is whole, which is then also why it may have no optimization at all.
 """
 
@@ -130,6 +130,7 @@ class Listing:
     ) -> Iterator[tuple[Feature, Refusal | None]]:
         used = {*map(Feature, schedule.rewritten), *([TOKENS] if choice.skips else [])}
         allowed = set(choice.parts())
+        declined = {} if choice.ledger is None else choice.ledger.declined
         suitable: Mapping[Feature, Refusal | None] = {**dict.fromkeys(allowed), **choice.refusals}
         if DROPOUT not in suitable:  # the batch could have no fast path, so no part has been asked
             suitable = {**self._parts.refusals(has_16_bits=context.model.has_16_bit_weights), **suitable}
@@ -141,8 +142,9 @@ class Listing:
             if refusal := suitable.get(part) or retry.refusals.get(part):
                 return refusal
             if part in allowed:
-                runs_elsewhere = not self._parts.is_cpu and part not in OF_SKIPPING
-                return ONLY_ON_CPU if runs_elsewhere else Refusal(Code.TOO_LITTLE_TO_SKIP, why_idle(part))
+                if not self._parts.is_cpu and part not in OF_SKIPPING:
+                    return ONLY_ON_CPU
+                return declined.get(part) or Refusal(Code.TOO_LITTLE_TO_SKIP, why_idle(part))
             if context.model.is_sharded and choice.room is not None:
                 return _SHARDED_IN_BUDGET
             whole = choice.split.refusal or _FORCED

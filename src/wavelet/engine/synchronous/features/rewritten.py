@@ -10,16 +10,13 @@ from typing import Any
 
 from wavelet.engine.synchronous.features.interface import AttemptFeature, FinishedForward, Rerun
 from wavelet.waves.kernels.registry import parts_without_skipping
-from wavelet.waves.ledger import Ledger
+from wavelet.waves.ledger import IMAGE_KERNELS, Ledger
 from wavelet.waves.microbatches.forward_verification import ForwardVerification
 from wavelet.waves.microbatches.microbatch import Result
 from wavelet.waves.microbatches.retry import Retry
 from wavelet.waves.refusal import Feature, Refusal
 from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
-
-_GO_ON_WITH_TORCHS_VALUES = frozenset({Feature.CHANNELS_LAST, Feature.FAST_CONVOLUTIONS})
-"""In an audit, as `wavelet.waves.kernels.own_results` explains."""
 
 
 class RewrittenOperators(AttemptFeature):
@@ -35,7 +32,7 @@ class RewrittenOperators(AttemptFeature):
         self.ledger = path.ledger
         self.omits_padding = self.skips = path.skips
         self.is_verified = path.skips or path.is_verified
-        self.rounds_otherwise_in_audit = not _GO_ON_WITH_TORCHS_VALUES.isdisjoint(path.parts)
+        self.rounds_otherwise_in_audit = not IMAGE_KERNELS.isdisjoint(path.parts)
 
     def parts(self) -> list[Feature]:
         """Skipping comes last, since it gains the most and other parts need it."""
@@ -127,7 +124,7 @@ class RewrittenOperators(AttemptFeature):
         if self.skips:
             self.path.verdict.note_success()
         else:
-            self.path.verdict.note_size(elements, has_rewritten=bool(self.ledger.used))
+            self.path.verdict.note_kernels(elements, self.ledger)
         return replace(
             schedule,
             trimmed=schedule.trimmed or self.ledger.has_padding,

@@ -187,7 +187,7 @@ class Passes:
             with self._as_called.rewound(unfreezes=False):
                 obstacle = executor.run(schedule, work)
         finally:
-            random.restore()
+            random.restore(replays_dropout=True)
         shared_gradients = {name: tensor.grad for name, tensor in work.shared.items() if tensor.requires_grad}
         input_gradients = work.row_gradients | shared_gradients
         return [input_gradients.get(name) for name in self._call.tensors], obstacle
@@ -236,7 +236,7 @@ class _Recomputation:
     def forward(self, index: int, turns: Turns) -> Forwarded:
         first_run = self._first_runs[index]
         microbatch = first_run.microbatch
-        first_run.random.restore()
+        first_run.random.restore(replays_dropout=True)
         run = self._forwards.run(microbatch, self.shared)
         outputs = _outputs_with_gradients(run)
         if not self._repeats(first_run, run, outputs):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from wavelet._utils._torch.draws import noticing_other_threads
 from wavelet.engine.common.step import Step
 from wavelet.engine.synchronous.attempts.shares import GradientRequest, Shares
 from wavelet.engine.synchronous.context import BatchContext
@@ -50,7 +51,7 @@ class ManyBatches:
                 self._overlapper.note_alone(context, objection)
                 is_next_alone = False
             else:
-                with self._core.call(), self._core.copying(batches[index:num_local]):
+                with self._core.call(), self._core.copying(batches[index:num_local]), noticing_other_threads():
                     steps += together(range(index, num_local))
                 is_next_alone = True  # it has failed, or is of another kind
         return steps

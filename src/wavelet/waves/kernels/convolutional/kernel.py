@@ -17,7 +17,7 @@ class FastConvolutions(Kernel):
 
     feature = Feature.FAST_CONVOLUTIONS
     option = "fast_convolutions"
-    nothing_to_do = "no layer of a kind and size that a compiled kernel takes has had float32 images in channels-last"
+    nothing_to_do = ChannelsLast.nothing_to_do
     changes_layout = True
     added_operators = frozenset({"FastConvolutionBackward", "FastNormalizationBackward", "FastMaxPoolBackward"})
 

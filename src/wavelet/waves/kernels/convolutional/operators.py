@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from wavelet._utils._torch.autograd import node_number
-from wavelet._utils._torch.interception import apply_own, has_forward_derivatives, has_users_saved_tensor_hooks
+from wavelet._utils._torch.interception import apply_own
 from wavelet._utils._torch.tensors import is_plain_memory
 from wavelet._utils.blame import delegate
 from wavelet.devices.convolutional.algorithms import DirectSum, algorithm_for, bounded_algorithm_for
@@ -40,8 +40,9 @@ from wavelet.waves.kernels.convolutional.origins import Origins
 from wavelet.waves.kernels.interface import Handler
 from wavelet.waves.kernels.layout.strides import is_channels_last
 from wavelet.waves.kernels.own_results import OwnResults
-from wavelet.waves.ledger import Ledger
-from wavelet.waves.refusal import Code, Feature
+from wavelet.waves.kernels.reasons import NOT_COMPILED, NOT_FLOAT32, against_image_kernels
+from wavelet.waves.ledger import CHANNELS_LAST, Ledger
+from wavelet.waves.refusal import Code, Feature, Refusal
 from wavelet.waves.uncounted_writes import UNCOUNTED_ACCESS
 
 _FEATURE = Feature.FAST_CONVOLUTIONS
@@ -51,6 +52,9 @@ _WORK_PER_NORMALIZED_ELEMENT = 10
 """The same for each thread of a normalization, which has more of that code and saves mostly memory."""
 _MIN_PRODUCTS_BESIDE_SILU = 256
 """For each element of its input, in a convolution that computes a SiLU again. With fewer, that would add over 4%."""
+_TOO_SMALL = Refusal(Code.TOO_LITTLE_TO_SKIP, "the images are too small to pay for its host time")
+_USUAL_LAYOUT = Refusal(Code.TOO_LITTLE_TO_SKIP, "it needs channels-last images, and no convolution has had any")
+_NO_ALGORITHM = Refusal(Code.NOT_FASTER, "it has no faster algorithm for filters of these sizes, strides and dilations")
 
 _ACTIVATIONS: dict[Any, Activation] = {
     **dict.fromkeys((F.relu, torch.relu, Tensor.relu, torch.relu_, Tensor.relu_), RELU),
@@ -97,13 +101,15 @@ class ImageOperators:
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        if not (
-            self._suits(images, _WORK_PER_ELEMENT) and _is_float32(weight) and weight.dim() == 4 and weight.numel()
-        ):
+        if not self._suits(images, _WORK_PER_ELEMENT):
+            self._ledger.decline(_FEATURE, self._why_unsuitable(images))
+            return None
+        if not (_is_float32(weight) and weight.dim() == 4 and weight.numel()):
             return None
         window = _window_of(images, weight.shape[2:], stride, padding, dilation)
         fits = weight.size(1) * groups == images.size(1) and len(weight) % groups == 0
         if window is None or not fits or not _are_vectors(len(weight), bias):
+            self._ledger.decline(_FEATURE, _NO_ALGORITHM)
             return None
         if self._ledger.is_bounded:
             algorithm = bounded_algorithm_for(images, weight, window, groups, is_measuring=self._ledger.is_measuring)
@@ -116,6 +122,7 @@ class ImageOperators:
             products_per_element = weight.numel() / (images.size(1) * window.stride**2)
             origin = origin if products_per_element >= _MIN_PRODUCTS_BESIDE_SILU else None
         if algorithm is DirectSum and origin is None:
+            self._ledger.decline(_FEATURE, _NO_ALGORITHM)
             return None
         if (run := self._start()) is None:
             return None
@@ -253,14 +260,21 @@ class ImageOperators:
         is_large = elements > 0 if self._ledger.is_bounded else work_per_element * elements > cost.MIN_WORK
         return is_large and height * width > 1 and is_channels_last(value) and not torch.is_autocast_enabled("cpu")
 
+    def _why_unsuitable(self, images: Tensor) -> Refusal:
+        if images.dtype != torch.float32 or torch.is_autocast_enabled("cpu"):
+            return NOT_FLOAT32
+        if _is_float32(images) and images.dim() == 4 and is_channels_last(images):
+            return _TOO_SMALL
+        return self._ledger.declined.get(CHANNELS_LAST, _USUAL_LAYOUT)
+
     def _start(self) -> KernelRun | None:
         """Note that a call is replaced, unless the kernels cannot be had or must not run here."""
-        if has_users_saved_tensor_hooks():  # which may round what a kernel saves
-            return None
-        if has_forward_derivatives():
+        if reason := against_image_kernels():
+            self._ledger.decline(_FEATURE, reason)
             return None
         kernels = image_kernels()
         if kernels is None:
+            self._ledger.decline(_FEATURE, NOT_COMPILED)
             return None
         self._ledger.used.add(_FEATURE)
         return KernelRun(kernels, OwnResults.in_audit(self._ledger, _FEATURE))

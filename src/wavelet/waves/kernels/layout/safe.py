@@ -5,10 +5,14 @@ An operator may be listed if all of this holds, which `tests/waves/kernels/layou
 1. Its values and its gradients are the same in any layout, up to rounding. So are the random numbers that it draws.
 2. It returns one tensor, which is new or its first operand itself, and never a view. `SPLITS` are the exception.
 3. If all its operands have the usual layout, so has its result.
+
+Torch breaks rule 1 for some arguments of a listed operator. `is_safe_call` rejects those calls, which then get the
+usual layout.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -54,8 +58,64 @@ SAFE = frozenset(
 """Torch's own dropout and normalizations are safe only in some calls, for which `ChannelsLast` has handlers."""
 
 
-def is_safe_call(func: Any, kwargs: dict[str, Any]) -> bool:
-    """Whether an operator is listed, and has no option that changes where or how it stores its result."""
+_CHANNELS_IN_VECTOR = 16
+"""The float32 values in an AVX-512 register. Torch has other code for fewer channels than that."""
+
+
+def is_safe_call(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    """Whether an operator is listed, and is known to be right in channels-last with these arguments."""
     if func not in SAFE or "out" in kwargs or "memory_format" in kwargs:
         return False
-    return func is not F.pad or kwargs.get("mode") != "circular"  # which writes to views of its result
+    has_safe_arguments = _ARGUMENT_RULES.get(func)
+    return has_safe_arguments is None or has_safe_arguments(*args[1:], **kwargs)
+
+
+def _is_safe_convolution(weight: Tensor, bias: Any = None, stride: Any = 1, *_: Any, **__: Any) -> bool:
+    """With AVX-512, torch gets two kinds of strided convolution wrong if they have few channels.
+
+    The weight gradient of 1 × 1 filters writes beyond its buffer. With unequal strides, an output of one column has
+    wrong values. The channels that count are the weight's second dimension, also in a transposed convolution.
+    """
+    if weight.dim() != 4 or weight.size(1) >= _CHANNELS_IN_VECTOR:
+        return True
+    strides = set(_for_each_side(stride))
+    if weight.shape[2:] == (1, 1):
+        return strides == {1}
+    return len(strides) == 1
+
+
+def _is_safe_interpolation(*, mode: str, scale_factor: Any, antialias: bool, **_: Any) -> bool:
+    """Torch has a kernel for each layout, and the two disagree on narrow images.
+
+    With antialiasing, they do for an output of one column. For the nearest neighbour, only one of them ignores a
+    fractional factor if the output has the input's size or twice that size.
+    """
+    if antialias:
+        return False
+    if mode != "nearest" or scale_factor is None:
+        return True
+    return all(factor < 1 or factor % 1 == 0 for factor in _for_each_side(scale_factor))
+
+
+def _is_safe_max_pooling(*_: Any, dilation: Any, **__: Any) -> bool:
+    """A dilated window can miss a narrow image altogether, and the backward then writes outside of the gradient."""
+    return all(step == 1 for step in _for_each_side(dilation))
+
+
+def _is_safe_padding(*_: Any, mode: str = "constant", **__: Any) -> bool:
+    """Circular padding writes to views of its result."""
+    return mode != "circular"
+
+
+def _for_each_side(setting: Any) -> Sequence[Any]:
+    return setting if isinstance(setting, (tuple, list)) else (setting,)
+
+
+_ARGUMENT_RULES: dict[Any, Callable[..., bool]] = {
+    torch.conv2d: _is_safe_convolution,
+    torch.conv_transpose2d: _is_safe_convolution,
+    F.interpolate: _is_safe_interpolation,
+    F.max_pool2d: _is_safe_max_pooling,
+    F.pad: _is_safe_padding,
+}
+"""Each rule takes the arguments after the images. Torch's Python functions pass all their options by name."""

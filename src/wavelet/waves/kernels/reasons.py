@@ -1,0 +1,45 @@
+"""The reasons for which several kernels leave a call to torch. A kernel records its reason with `Ledger.decline`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.nn import functional as F
+
+from wavelet._utils._torch.interception import has_forward_derivatives, has_users_saved_tensor_hooks
+from wavelet.waves.ledger import Ledger
+from wavelet.waves.refusal import Code, Feature, Refusal
+
+SAVED_TENSOR_HOOKS = Refusal(Code.HOOK, "its operators run under saved-tensor hooks, such as those of save_on_cpu")
+FORWARD_DERIVATIVES = Refusal(Code.NOT_FASTER, "the forward computes forward-mode derivatives")
+OUT_OF_REACH = Refusal(
+    Code.NOT_FASTER, "its operators run inside a custom autograd function, a torch.func transform or inference mode"
+)
+TENSOR_SUBCLASS = Refusal(Code.NOT_FASTER, "its operators get a tensor subclass")
+NOT_FLOAT32 = Refusal(Code.NOT_FASTER, "it computes only in float32, and the forward has another dtype or autocast")
+NOT_COMPILED = Refusal(Code.NOT_FASTER, "its compiled library is not available, as `wavelet doctor` explains")
+
+_PARTS_BY_OPERATOR: dict[Any, tuple[Feature, ...]] = {
+    torch.conv2d: (Feature.CHANNELS_LAST, Feature.FAST_CONVOLUTIONS),
+    F.scaled_dot_product_attention: (Feature.FAST_ATTENTION, Feature.PACKED_ATTENTION),
+    F.dropout: (Feature.DROPOUT,),
+    F.cross_entropy: (Feature.CHUNKS,),
+    **dict.fromkeys((F.linear, torch.addmm), (Feature.TOKENS, Feature.FAST_PRODUCTS, Feature.WIDENED_PRODUCTS)),
+}
+
+
+def decline_call(ledger: Ledger, func: Any, reason: Refusal) -> None:
+    """Record a reason for each part of the fast path that would have sped up this operator."""
+    for part in _PARTS_BY_OPERATOR.get(func, ()):
+        ledger.decline(part, reason)
+
+
+def against_image_kernels() -> Refusal | None:
+    """Return why no image kernel may run in this thread's autograd state, or None.
+
+    A saved-tensor hook would see our layout, and may round what a kernel saves.
+    """
+    if has_users_saved_tensor_hooks():
+        return SAVED_TENSOR_HOOKS
+    return FORWARD_DERIVATIVES if has_forward_derivatives() else None

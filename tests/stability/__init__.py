@@ -1,0 +1,1 @@
+"""Whether a run keeps its gain whatever the order of its batches and the seed of its weights are."""
