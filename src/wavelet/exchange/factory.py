@@ -63,12 +63,12 @@ def check_exchange(
             f"the exchange gives up after {choice.timeout:g} s and the engine after timeout={timeout:g} s: the "
             "exchange's timeout must be the shorter one, or nobody says which rank is missing."
         )
-    sends_rows = update == "synchronous" and isinstance(choice, AllReduce) and choice.compress is None
+    sends_rows = isinstance(choice, AllReduce) and choice.compress is None
     for name, module in () if sends_rows else model.named_modules():
         if getattr(module, "sparse", False) is True:
             raise ValueError(
-                f"{name!r} has sparse gradients, which only the synchronous rule with an uncompressed AllReduce "
-                "exchanges: make it with sparse=False."
+                f"{name!r} has sparse gradients, which only an uncompressed AllReduce exchanges: make it with "
+                "sparse=False."
             )
     num_ranks = dist.get_world_size(group_of(choice.group))
     if num_ranks > 1:

@@ -20,6 +20,7 @@ from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.asynchronous.runners import Runners, against_runners
 from wavelet.engine.asynchronous.sharded import in_shards
 from wavelet.engine.asynchronous.user_state import UserState
+from wavelet.engine.asynchronous.validation import check_sparse_gradients
 from wavelet.engine.asynchronous.wave import WaveGroup
 from wavelet.engine.common.meeting import meet_ranks
 from wavelet.engine.common.options import Options
@@ -53,6 +54,7 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     """
     model = user_state.model
     where = check_model(model, num_waves=num_waves)
+    check_sparse_gradients(options, model)
     exchange = meet_ranks(options, model, user_state.optimizer, where, num_waves)
     num_waves = exchange.of_first(num_waves) if options.chosen else num_waves
     bounded = options.request is not None
@@ -83,7 +85,7 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     may_change_bits, is_fused = exchange.of_first((not obstacle, options.tuning.fused))
     if may_change_bits and is_fused and sum(map(Tensor.numel, user_state.parameters)) >= _MIN_FUSED_ELEMENTS:
         rule.fuse_steps()
-    embeddings = embeddings_of(model) if may_change_bits else []
+    embeddings = embeddings_of(model, only_sparse=not may_change_bits)
     sync = ReplicaSync(waves, rule, device, buffers, embeddings, bounded=bounded, has_runners=not obstacle)
     exchange.attach(Setting.of(sync))
     runners = Runners(waves, device, options, obstacle)

@@ -65,6 +65,18 @@ def check_asynchronous_microbatches(options: Options, model: nn.Module) -> None:
         )
 
 
+def check_sparse_gradients(options: Options, model: nn.Module) -> None:
+    """Raise a ValueError if ranks would exchange sparse gradients under a budget, which cannot bound their sum."""
+    if options.exchange is None or options.request is None:
+        return
+    for name, module in model.named_modules():
+        if getattr(module, "sparse", False) is True:
+            raise ValueError(
+                f"{name!r} has sparse gradients, which update={options.update!r} does not exchange under a budget or a "
+                "plan: make it with sparse=False, or use update='synchronous'."
+            )
+
+
 def needs_plain_forwards(options: Options, model: nn.Module) -> str:
     """Name a setting under which a wave's part of a batch must have one ordinary forward and backward, if any."""
     settings = {

@@ -12,18 +12,21 @@ MIN_BYTES = 2**20
 """A smaller embedding travels faster in a bucket than in collectives of its own."""
 
 
-def embeddings_of(model: nn.Module) -> list[int]:
+def embeddings_of(model: nn.Module, *, only_sparse: bool = False) -> list[int]:
     """Return the indexes of the parameters to send by rows: sparse embeddings, and large ones that are not tied.
 
-    A GPU sends dense ones whole, since finding their rows would make the host wait.
+    A GPU sends dense ones whole, since finding their rows would make the host wait. ``only_sparse`` leaves them out on
+    any device.
     """
     found, tied = set(), set()
     for module in model.modules():
         for each in module.parameters(recurse=False):
             if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
                 tied.add(id(each))
-            elif each.dim() == 2 and each.is_floating_point() and (module.sparse or _is_large(each)):
-                found.add(id(each))
+            elif each.dim() == 2 and each.is_floating_point():
+                gains_from_rows = not only_sparse and _is_large(each)
+                if module.sparse or gains_from_rows:
+                    found.add(id(each))
     return [index for index, each in enumerate(model.parameters()) if id(each) in found and id(each) not in tied]
 
 
