@@ -23,6 +23,7 @@ _UPDATE_WAITS = (
     "optimizer that is not torch's"
 )
 _NOTHING_TO_HIDE = "the waves take turns with all threads, since there is no other rank to wait for"
+_WITHIN_BATCH = "a second wave runs only within each batch"
 _SECOND_WAVE = Optimization(Feature.SECOND_WAVE.value, is_on=True)
 
 
@@ -55,8 +56,12 @@ def describe(
     elif overlap == "exchange" and has_hooks:
         clause = _UPDATE_WAITS
     optimizations = schedules[-1].optimizations
-    if overlap:  # a runner's entry is about a second wave within its own batch
-        optimizations = tuple(_SECOND_WAVE if entry.name == _SECOND_WAVE.name else entry for entry in optimizations)
+    takes_turns = clause in (IN_TURN, _NOTHING_TO_HIDE)
+    if takes_turns and _SECOND_WAVE in optimizations:  # A runner's entry is about a second wave within its own batch.
+        clause = f"{clause}; {_WITHIN_BATCH}"
+    elif rule.waves > 1:
+        second_wave = _SECOND_WAVE._replace(is_on=False, cause=clause) if takes_turns else _SECOND_WAVE
+        optimizations = tuple(second_wave if entry.name == second_wave.name else entry for entry in optimizations)
     findings = (finding for schedule in schedules for finding in schedule.reason.split("; "))
     return replace(
         rule,

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from wavelet._utils.phases import Phase, listening
+from wavelet._utils.text.warnings import OptionWarning, warn
 from wavelet.devices import Cpu, Device, make_own_device
 from wavelet.engine.asynchronous.hidden_state import plain_tensors
 from wavelet.engine.asynchronous.validation import needs_plain_forwards
@@ -89,6 +90,9 @@ class Runners:
         self.checkers = [checker for runner in self._runners for checker in runner.checkers]
         self.schedule = Schedule("serial", reason=obstacle)
         self.running: Runner | None = None
+        self._unwarned = sorted(options.tuning.asked)
+        if obstacle:
+            self._warn_of_ignored_options(obstacle)
 
     def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> ComputedPart | None:
         """Compute the gradient of a wave's part of batch ``number``, unless that would be the plain loop's way."""
@@ -96,10 +100,16 @@ class Runners:
             return None
         runner = self._runners[wave.index]
         context = BatchContext(batch, runner.workspace.model, self._options.tuning, number)
-        if obstacle := self._against(runner, context):
+        obstacle = self._against(runner, context)
+        if obstacle:
+            self._warn_of_ignored_options(obstacle)
+        else:
+            obstacle = self._against_first_batches(context)
+        if obstacle:
             if obstacle != self.schedule.reason:
                 self.schedule = Schedule("serial", reason=obstacle)
             return None
+        self._unwarned.clear()  # From now on, the runner knows which options have an effect.
         peers = _OtherWaves(on_begin=self._wait_for_backwards)
         with self._running(runner):
             shares = runner.run_unless_plain(context, request, peers)
@@ -137,8 +147,12 @@ class Runners:
             return ""
         if runner.chooser.fast_paths.is_tiny(context):  # it would notice the change of threads
             return TOO_SMALL.text
-        if obstacle := self._options.tool.against_extra_calls():
-            return obstacle
+        return self._options.tool.against_extra_calls()
+
+    def _against_first_batches(self, context: BatchContext) -> str:
+        """Return why a replica's first batches must show how it uses its tensor attributes, or an empty string."""
+        if context.tuning.forces_microbatches:
+            return ""
         # Only a plain forward shows whether it reads such a tensor, since the runner's snapshots read them all.
         if self._waves.num_waves > 1 and context.number < NUM_WATCHED_FORWARDS * self._waves.num_waves:
             replica = context.model.module
@@ -163,6 +177,11 @@ class Runners:
                 yield
             finally:
                 self.running = None
+
+    def _warn_of_ignored_options(self, cause: str) -> None:
+        """Warn once of each option that the user has set to True, and that needs a runner."""
+        while self._unwarned:
+            warn(f"{self._unwarned.pop(0)}=True has no effect, because {cause}.", OptionWarning)
 
     def _wait_for_backwards(self) -> None:
         self._waves.wait(lambda: not self._waves.in_backward)
