@@ -96,6 +96,11 @@ test-windows test-arm: test-%:
 test-installations: .venv/ready  ## a wheel, a source distribution and a git URL, with and without a compiler
 	$(BIN)/python -m tests.platforms.installations
 
+.PHONY: test-upstream
+test-upstream: .venv/ready  ## other projects' own tests with Wavelet: [LIGHTNING=DIR] [TRL=DIR] [SENTENCE_TRANSFORMERS=DIR]
+	$(BIN)/python -m tests.upstream --lightning="$(LIGHTNING)" --trl="$(TRL)" \
+		--sentence-transformers="$(SENTENCE_TRANSFORMERS)" $(UPSTREAM_OPTIONS)
+
 TORCH_VERSIONS ?= 2.8.0 2.16.0
 VERSION_TESTS ?= tests/compat tests/checkpoints tests/exchange tests/engine tests/waves tests/_utils
 
