@@ -44,7 +44,9 @@ def test_a_run_continues_from_the_verdicts_and_audits_of_a_release(version, name
 
 @pytest.mark.parametrize("name", fast_paths.PROGRAMS)
 @pytest.mark.parametrize("version", fast_paths.RELEASES)
-def test_a_run_continues_on_the_fast_path_of_a_release(recordings, version, name):
+def test_a_run_continues_on_the_fast_path_of_a_release(recordings, version, name, monkeypatch):
+    # 0.6.0 tries idle kernels again only after 64 batches. An earlier try adds an audit, whatever the state holds.
+    monkeypatch.setattr("wavelet.waves.skipping.verdict.next_look", lambda tried_at: tried_at + 64)
     state, expected_history, expected_weights = torch.load(recordings / version / "fast-paths" / f"{name}.pt")
     history, weights = fast_paths.resume(name, state)
     assert history == expected_history
