@@ -77,6 +77,20 @@ def test_options_that_hide_them_say_so(tmp_path):
         fitted(tmp_path, WaveletStrategy(microbatches=2), reading(by_package, OnlyLogs)(), max_steps=1)
 
 
+def test_an_optimizer_may_keep_a_part_of_them_in_its_zero_grad(tmp_path):
+    class Halving(torch.optim.SGD):
+        def zero_grad(self):
+            for parameter in self.param_groups[0]["params"]:
+                if parameter.grad is not None:
+                    parameter.grad /= 2
+
+    class WithHalving(Logs):
+        def configure_optimizers(self):
+            return Halving(self.parameters(), lr=0.1)
+
+    assert compare(tmp_path, WithHalving, max_epochs=1)[-1].microbatches > 1
+
+
 class ChangesLoss(Callback):
     """The factor differs between batches and between ranks."""
 
@@ -137,6 +151,9 @@ def on_ranks(folder):
         )
         assert any(schedule.microbatches > 1 for schedule in schedules), schedules
     compare(folder, Logs, devices=2, callbacks=lambda: [ChangesOnly()], options={"exchange": "LocalSGD(period=1)"})
+    options = {"budget": "8GiB", "audit": 2}
+    *_, last = compare(folder, Logs, devices=2, callbacks=lambda: [ChangesLoss()], options=options)
+    assert last.audit.batch > 0, last
     assert compare(folder, reading(by_function), devices=2)
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torchmetrics import Metric, MetricCollection
 
 from wavelet._utils._torch.interception import without_modes
@@ -34,7 +35,7 @@ class LightningSteps:
     """Computes the gradient during the training step, and returns a loss whose backward hands it over.
 
     1. Lightning calls ``zero_grad()`` between the two, so the first gradient of an update is kept aside until then.
-    2. The last update's gradients are freed before the step, unless the step or a hook may read them.
+    2. The last update's gradients are freed before the step, unless the step or the zeroing may read them.
     3. If a hook may change the loss before its backward, each batch's gradient is kept aside. The backward then scales
        it, and the ranks synchronize only afterwards.
     """
@@ -50,7 +51,11 @@ class LightningSteps:
         self._module = module
         self._gradient = ToolGradient(module, trainer.optimizers[0], options, stack, partial(user_code, module))
         self.engine = self._gradient.engine
-        self._hook_reads_gradients = is_overridden("optimizer_zero_grad", module) or has_hook("on_before_zero_grad")
+        self._zeroing_reads_gradients = (
+            is_overridden("optimizer_zero_grad", module)
+            or has_hook("on_before_zero_grad")
+            or getattr(trainer.optimizers[0].zero_grad, "__func__", None) is not Optimizer.zero_grad
+        )
         self._may_change_loss = has_hook("on_before_backward") or any(
             has_users_method(plugin, "pre_backward") for plugin in (trainer.strategy, trainer.precision_plugin)
         )
@@ -130,7 +135,7 @@ class LightningSteps:
         trainer = self._module.trainer
         begins_update = trainer.fit_loop.epoch_loop.batch_idx % trainer.accumulate_grad_batches == 0
         parameters = optimized if begins_update else []
-        if not (self._step_reads_gradients or self._hook_reads_gradients):
+        if not (self._step_reads_gradients or self._zeroing_reads_gradients):
             take_gradients(parameters)
         if self._may_change_loss:
             parameters = list(dict.fromkeys([*optimized, *self._module.parameters()]))
