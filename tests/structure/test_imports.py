@@ -45,9 +45,11 @@ ACROSS_PACKAGES = {
     "platforms",
     "programs",
     "programs/images",
+    "stability",
     "structure",
     "support",
     "tiers",
+    "upstream",
 }
 """The folders of tests that are about no single package."""
 

@@ -38,7 +38,7 @@ whole gradient's norm."""
 _OF_WHOLE_FOR_CHANNELS = 0.1
 """Takes that place for a parameter with one number for each channel, if the image kernels have run. A later BatchNorm
 can cancel such a scale or shift. Its gradient is then the rounding error of a sum over all pixels, which the kernels
-add in another order, and reaches about 1e-6 of the whole."""
+add in another order, and has reached 2e-7 of the whole. This allows 5e-6, for larger images."""
 _WEIGHT_TO_BIAS = 10
 """A bias's gradient may be only rounding too. It is measured against at least its layer's weight divided by this."""
 _NEARLY_ZERO = 1e-300
