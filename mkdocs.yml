@@ -35,6 +35,7 @@ nav:
   - Platforms: platforms.md
   - Glossary: glossary.md
 - Research methods (experimental):
+  - Index of the papers: papers.md
   - Slow networks: strategies.md
   - Asynchronous rules: update-rules.md
   - Research benchmarks: related.md

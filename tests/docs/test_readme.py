@@ -72,9 +72,13 @@ def test_the_speed_of_tick_tock():
 
 def test_the_speed_of_the_papers_rule_on_two_hosts():
     stored = json.loads((ROOT / "benchmarks/papers/two_hosts/results.json").read_text(encoding="utf-8"))
-    turns = stored["cases"]["resnet-50"]["groups"][0]["limited"]
-    rule, default = (
-        statistics.median(ddp["seconds"] / ours["seconds"] for ddp, ours in zip(turns["ddp"], turns[name], strict=True))
-        for name in ("neighbour", "default")
-    )
-    assert f"has {rule:.1f}× tuned DDP's speed, where the default has {default:.1f}×" in README
+    models = [case["groups"] for name, case in stored["cases"].items() if "minilm" not in name]
+    assert len(models) == 5
+
+    def speed(groups, system):
+        turns = next(group["limited"] for group in groups if system in group["limited"])
+        pairs = zip(turns["ddp"], turns[system], strict=True)
+        return statistics.median(ddp["seconds"] / ours["seconds"] for ddp, ours in pairs)
+
+    for system in ("neighbour", "default"):
+        assert f"averages {statistics.geometric_mean(speed(groups, system) for groups in models):.2f}×" in README

@@ -71,8 +71,8 @@ class Wavelet:
             ``fast_dropout``.
         fast_attention: whether attention on a CPU leaves out hidden keys and skipped queries, and keeps no scores for
             its backward; the default is as for ``fast_dropout``.
-        fast_products: whether large linear layers use a faster matrix product, on AMD processors with AVX-512; the
-            default is as for ``fast_dropout``.
+        fast_products: whether large linear layers use a faster matrix product: in float32 on AMD processors with
+            AVX-512, and in 16 bits on processors without 16-bit units. The default is as for ``fast_dropout``.
         fast_convolutions: whether channels-last convolutions, normalizations and max pooling on a CPU run in faster
             kernels, which keep fewer activations; the default is ``channels_last``.
         audit: how often a batch is compared with the plain loop before it counts: a number of batches, or ``"auto"``
