@@ -32,7 +32,9 @@ TESTS = {
 }
 LEFT_OUT = (
     "tests_pytorch/models/test_onnx.py",  # It needs onnxruntime.
-    "tests_pytorch/checkpointing/test_legacy_checkpoints.py",  # It needs a download.
+    # These need checkpoints that must be downloaded.
+    "tests_pytorch/checkpointing/test_legacy_checkpoints.py",
+    "tests_pytorch/utilities/migration/test_utils.py",
     # These start processes, which the plugin does not reach.
     "tests_pytorch/trainer/test_ddp_sigterm_handling.py",
     "tests_pytorch/utilities/test_imports.py",
