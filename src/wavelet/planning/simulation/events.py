@@ -92,9 +92,8 @@ class _Events:
         ]
         self._places = np.zeros((len(self._lanes), kinds), dtype=np.int64)  # in each queue, the task that is next
         self._runs = np.zeros((len(self._lanes), kinds), dtype=bool)
-        self._seconds_left = np.zeros(
-            (len(self._lanes), kinds)
-        )  # what each lane's task still needs, without contention
+        # What each lane's task still needs, without contention.
+        self._seconds_left = np.zeros((len(self._lanes), kinds))
         self._computes = np.array([lane >= COMPUTE for lane in self._lanes])
         self._clock, self._computed, self._exposed = np.zeros(kinds), np.zeros(kinds), np.zeros(kinds)
         self._snapshots = np.zeros((3, slowdowns.shape[0], kinds))
