@@ -157,8 +157,6 @@ class FastPaths:
         verdict = self.verdicts.get(context.kind)
         if verdict is None or verdict.refusal or self.against_skipping(context) or self.obstacle(context, retry):
             return None
-        if self._has_too_little_padding(context):
-            return None
         has_kernel = FastAttention.added_operators <= verdict.added and self._options.tuning.fast_attention
         parts = verdict.allowed(verdict.confirmed)
         return SkippingCost(
