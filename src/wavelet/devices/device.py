@@ -13,7 +13,7 @@ import numpy
 import torch
 from torch import Tensor
 
-from wavelet._utils._torch.draws import GlobalGenerator, used_by_other_threads
+from wavelet._utils._torch.draws import GlobalGenerator, between_draws, used_by_other_threads
 
 
 class HostValue(ABC):
@@ -183,7 +183,8 @@ class RandomState:
         self._device = device
         self._python = random.getstate()
         self._numpy: Any = _numpy_state()
-        self._torch = torch.get_rng_state()
+        with between_draws():
+            self._torch = torch.get_rng_state()
         self._on_device = None if device is None else device.random_state()
 
     def restore(self, *, replays_dropout: bool = False) -> None:
@@ -199,7 +200,8 @@ class RandomState:
             numpy.random.set_state(self._numpy)
             _known_states.clear()
         if GlobalGenerator.TORCH in advanced or replays_dropout:
-            torch.set_rng_state(self._torch)
+            with between_draws():
+                torch.set_rng_state(self._torch)
             if self._device is not None:
                 self._device.set_random_state(self._on_device)
 

@@ -4,6 +4,7 @@ A hook lets the other thread work during every forward and waits for it, so no t
 """
 
 import copy
+import importlib
 import random
 from concurrent.futures import ThreadPoolExecutor
 from random import randint
@@ -17,6 +18,8 @@ import wavelet
 from tests.support.logs import Log
 from tests.support.texts import Text, assert_close, classify, gradients, logits, path_of, texts
 from tests.waves.kernels.convolutional import networks
+from wavelet._utils._torch import draws
+from wavelet.devices.device import RandomState
 
 DRAWS = {
     "random.random": lambda: 1 + random.random(),
@@ -113,6 +116,28 @@ def test_the_losss_draws_are_undone_beside_a_thread_with_generators_of_its_own(l
     loss(plain, texts()).backward()
     assert_close(gradients(model), gradients(plain))
     assert path_of(engine.schedule) == "whole skipping"
+
+
+def test_an_import_that_lists_a_function_is_no_draw(loader, tmp_path, monkeypatch):
+    (tmp_path / "listing_module.py").write_text("import torch\nFUNCTIONS = [torch.rand]")
+    monkeypatch.syspath_prepend(tmp_path)
+    with draws.noticing_other_threads():
+        loader(DRAWS["torch.rand"])
+        importlib.import_module("listing_module")
+        assert not draws.used_by_both()
+        torch.distributions.Normal(0.0, 1.0).sample()
+        assert draws.used_by_both() == {draws.GlobalGenerator.TORCH}
+
+
+def test_the_random_state_is_never_read_during_a_draw(loader, monkeypatch):
+    """Torch could deadlock."""
+    has_lock, read_state = [], torch.get_rng_state
+    monkeypatch.setattr(torch, "bernoulli", lambda _: has_lock.append(draws.between_draws()._is_owned()))
+    monkeypatch.setattr(torch, "get_rng_state", lambda: torch.bernoulli(0) or read_state())
+    with draws.noticing_other_threads():
+        loader(lambda: torch.bernoulli(0))
+        RandomState()
+    assert has_lock == [True, True]
 
 
 def job_of(kind):

@@ -10,13 +10,15 @@ A native function that was looked up earlier, as by ``from numpy.random import r
 from __future__ import annotations
 
 import enum
+import os
 import random
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache, partial
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any
 
 import numpy
@@ -49,6 +51,7 @@ _TENSOR_METHODS = (
     *("uniform_", "normal_", "random_", "bernoulli_", "exponential_", "geometric_", "cauchy_", "log_normal_"),
     *("bernoulli", "multinomial"),
 )
+_DRAWING_PACKAGES = "torch.distributions", "torch.nn", "torch.utils.data"
 _OWN_THREADS = "wavelet "
 """The names of the waves' threads begin with this."""
 
@@ -88,10 +91,10 @@ def _is_training_thread() -> bool:
 
 def _looked_up(generator: GlobalGenerator, function: Callable[..., Any]) -> Callable[..., Any]:
     """Note that a descriptor's caller is about to call ``function``, and return what it should call."""
+    if not _may_draw(sys._getframe(2)):
+        return function
     if _is_training_thread():
-        caller = str(sys._getframe(2).f_globals.get("__name__"))
-        if not caller.startswith(("wavelet.", "torch._", "torch.overrides")):  # which list functions, or draw masks
-            _used_by_training.add(generator)
+        _used_by_training.add(generator)
     elif generator is GlobalGenerator.TORCH:  # only the arguments show which generator it uses
         return partial(_call_on_other_thread, function)
     else:
@@ -99,10 +102,41 @@ def _looked_up(generator: GlobalGenerator, function: Callable[..., Any]) -> Call
     return function
 
 
+def _may_draw(caller: FrameType) -> bool:
+    """Whether code that looks a function up may call it for the user. Imports and torch's tables only list it."""
+    name = str(caller.f_globals.get("__name__"))
+    if name.startswith(("wavelet.", "torch.")) and not name.startswith(_DRAWING_PACKAGES):
+        return False
+    for frame, _ in traceback.walk_stack(caller):
+        name = str(frame.f_globals.get("__name__"))
+        if name.startswith("wavelet."):  # the training script itself may be running as an import
+            break
+        if name == "importlib._bootstrap":
+            return False
+    return True
+
+
 def _call_on_other_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if kwargs.get("generator") in (None, torch.default_generator) and not _is_training_thread():
-        _used_by_others.add(GlobalGenerator.TORCH)
-    return function(*args, **kwargs)
+    if kwargs.get("generator") not in (None, torch.default_generator) or _is_training_thread():
+        return function(*args, **kwargs)
+    _used_by_others.add(GlobalGenerator.TORCH)
+    with between_draws():
+        return function(*args, **kwargs)
+
+
+def between_draws() -> AbstractContextManager[Any]:
+    """Return a lock to hold while reading or writing torch's random state.
+
+    Torch waits for its generator's mutex there while it holds the GIL. Another thread's ``bernoulli`` can hold that
+    mutex while it waits for the GIL, which would deadlock. Waiting for this lock instead releases the GIL.
+    """
+    return _lock_of_process(os.getpid())
+
+
+@cache
+def _lock_of_process(pid: int) -> AbstractContextManager[Any]:
+    """A forked worker needs a new lock, since it may have inherited a held one."""
+    return threading.RLock()
 
 
 class _ModuleFunction:

@@ -7,7 +7,7 @@ from wavelet.waves.kernels.registry import KERNELS
 from wavelet.waves.refusal import Code, Feature, Refusal
 
 _MASK = "Give the model the mask, and leave the padding out of pooling, the loss and the outputs."
-_CHANGE_OUTSIDE = "Make that change outside the loss function."
+_CHANGE_OUTSIDE = "Do that outside the loss function."
 _SEPARATE = "Use a loss that is a sum or a mean over samples, or keep coupled samples together with split=."
 _LATER = "Wavelet tries again at a later batch."
 
@@ -28,7 +28,7 @@ _BY_CODE = {
     Code.NO_TARGETS: _LATER,
     Code.NOT_PADDING: "Pad with one value, and add the mask or the lengths to the batch.",
     Code.CHANGES_STATE: _CHANGE_OUTSIDE,
-    Code.SIDE_EFFECT: "Return that value among the outputs of the loss function.",
+    Code.SIDE_EFFECT: "Return that value among the outputs of the loss function, or change it outside that function.",
     Code.WRITES_IN_PLACE: "Write to a clone of that tensor.",
     Code.RANDOM_NUMBERS: "Draw the numbers in the data loader.",
     Code.OWN_BACKWARD: "Leave the backward to the engine.",
