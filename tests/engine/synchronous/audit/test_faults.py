@@ -273,6 +273,9 @@ def test_after_a_mismatch_only_a_pass_lets_a_feature_stay():
         now["weight"] = 0.5
         with pytest.warns(wavelet.ScheduleWarning, match="an audit has found"):
             assert_plain(engine, model, loss, texts(), path="whole")
+    # A repeated gradient check would keep this batch whole too, but would leave the blame on the second wave.
+    causes = {entry.name: entry.cause for entry in engine.schedule.optimizations}
+    assert "an audit has found" in causes["microbatches"]
 
 
 def test_outputs_are_compared_at_real_tokens():
