@@ -23,7 +23,7 @@ LEAST_BYTES = 2**18
 
 @dataclass(frozen=True)
 class Slot:
-    """A parameter's place: its number in ``model.parameters()``, and elements ``start`` to ``end`` of the bucket."""
+    """A parameter's index in ``model.parameters()``, and the range of elements that it occupies in its bucket."""
 
     index: int
     start: int
@@ -32,9 +32,9 @@ class Slot:
 
 @dataclass(frozen=True)
 class Bucket:
-    """One flat tensor: the gradients of some parameters, then a flag for each, 1 where a rank has that gradient.
+    """The layout of one flat tensor: some parameters' gradients, then one flag each that is 1 if the gradient exists.
 
-    The flags are summed like the rest, so every rank learns which gradients nobody has.
+    The flags are summed with the gradients, so every rank learns which parameters have no gradient on any rank.
     """
 
     dtype: torch.dtype
@@ -42,22 +42,22 @@ class Bucket:
 
     @property
     def num_elements(self) -> int:
-        """Of the gradients, without the flags."""
+        """The number of gradient elements, excluding the flags."""
         return self.slots[-1].end
 
     @property
     def numel(self) -> int:
-        """Of the whole tensor."""
+        """The number of elements, including the flags."""
         return self.num_elements + len(self.slots)
 
     @property
     def nbytes(self) -> int:
-        """Of the whole tensor."""
+        """The size in bytes, including the flags."""
         return self.numel * self.dtype.itemsize
 
     @cached_property
     def checksum(self) -> str:
-        """Of what lies where: what is kept from exchange to exchange belongs to one such bucket."""
+        """A hash of the layout, which ties state that is kept between exchanges to this bucket."""
         return f"{zlib.crc32(repr(self).encode()):08x}"
 
 
@@ -65,10 +65,10 @@ class BucketLayout:
     """The assignment of parameters to buckets, and their offsets there.
 
     Args:
-        parameters: of the model.
-        order: the numbers of those that have gradients, in the order in which backward makes them.
-        most: a bucket is closed once it holds so many bytes; sooner where there would be fewer than ``fewest``.
-        fewest: buckets; 1 if all leave at once.
+        parameters: The model's parameters.
+        order: The indices of the parameters that have gradients, in the order in which the backward computes them.
+        most: The size in bytes at which a bucket is closed. It is lowered to give about ``fewest`` buckets.
+        fewest: The minimum number of buckets to aim for. Use 1 if all buckets are sent at once.
     """
 
     def __init__(
@@ -93,13 +93,14 @@ class BucketLayout:
 
 
 class Parcel:
-    """The gradients of one exchange in their buckets, each of which takes memory once it is packed.
+    """The buckets that hold the gradients of one exchange. A bucket is allocated only when it is packed.
 
     Args:
-        layout: where they lie.
-        parameters: the wave's own.
-        factor: by which gradients are multiplied on their way in.
-        first: gives a bucket's tensor that holds something already, to which gradients are added; None for none.
+        layout: The assignment of gradients to buckets.
+        parameters: The parameters of the wave that computes the gradients.
+        factor: The factor by which gradients are multiplied as they are packed.
+        first: A function of a bucket's index and layout. It returns an existing tensor to add the gradients to, or None
+            to allocate a new one.
     """
 
     def __init__(
@@ -115,7 +116,7 @@ class Parcel:
         self._absent: set[int] = set()
 
     def pack(self, number: int, gradients: Sequence[Tensor | None]) -> Tensor:
-        """Copy the gradients of a bucket's parameters into it, in its order; a missing one counts as zero."""
+        """Copy ``gradients``, given in slot order, into bucket ``number`` and return it. None counts as zero."""
         bucket = self.layout.buckets[number]
         kept = self._first(number, bucket)
         flat = self._empty(bucket) if kept is None else kept
@@ -142,25 +143,25 @@ class Parcel:
         return flat
 
     def gradients(self) -> list[Tensor | None]:
-        """What the buckets hold after the exchange, one gradient a parameter; None where no rank had one."""
+        """Return each parameter's gradient after the exchange, or None for a parameter that had none on any rank."""
         found: list[Tensor | None] = [None] * len(self._parameters)
         for flat, bucket in zip(self.flats, self.layout.buckets, strict=True):
             assert flat is not None
             for place, (slot, view) in enumerate(zip(bucket.slots, self._views(flat, bucket, real=False), strict=True)):
-                # Only where this rank has none is the flag looked at, for which a GPU must be waited for.
+                # Reading a flag synchronizes with the GPU, so read it only if this rank has no gradient.
                 if slot.index not in self._absent or flat[bucket.num_elements + place].item() != 0:
                     found[slot.index] = view
         return found
 
     def views(self, number: int, flat: Tensor) -> list[Tensor]:
-        """The places of a bucket's gradients in ``flat``, each like its parameter."""
+        """Return views of the gradients of bucket ``number`` in ``flat``, each shaped like its parameter."""
         return self._views(flat, self.layout.buckets[number], real=False)
 
     def _empty(self, bucket: Bucket) -> Tensor:
         return torch.empty(bucket.numel, dtype=bucket.dtype, device=self._parameters[bucket.slots[0].index].device)
 
     def _views(self, flat: Tensor, bucket: Bucket, *, real: bool) -> list[Tensor]:
-        """The places of the gradients, strided as their parameters where that is possible."""
+        """Return views of the bucket's gradients, with their parameters' strides where possible."""
         parts = flat[: bucket.num_elements].split([slot.end - slot.start for slot in bucket.slots])
         parameters = [self._parameters[slot.index] for slot in bucket.slots]
         return [_as(parameter, part, real=real) for parameter, part in zip(parameters, parts, strict=True)]
@@ -180,7 +181,7 @@ def _as_real(gradient: Tensor) -> Tensor:
 
 
 def _places(buckets: Sequence[Bucket]) -> dict[int, tuple[int, int]]:
-    """For each parameter the number of its bucket, and its place in there."""
+    """Map each parameter's index to the index of its bucket and of its slot in that bucket."""
     return {slot.index: (number, place) for number, each in enumerate(buckets) for place, slot in enumerate(each.slots)}
 
 
@@ -196,20 +197,20 @@ def _is_dense(parameter: Tensor) -> bool:
 
 
 class Piece(NamedTuple):
-    """Rows ``start`` to ``start + num_rows`` of parameter number ``parameter``; of a scalar, all."""
+    """Rows ``start`` to ``start + num_rows`` of the parameter with index ``parameter``, or a whole scalar parameter."""
 
     parameter: int
     start: int
     num_rows: int
 
     def of(self, weights: Sequence[nn.Parameter]) -> Tensor:
-        """The piece itself, where it lies."""
+        """Return this piece as a detached view into ``weights``."""
         weight = weights[self.parameter].detach()
         return weight.narrow(0, self.start, self.num_rows) if weight.dim() else weight
 
 
 class Pieces(Sequence[Tensor]):
-    """The pieces of weights, each made when it is asked for: few are at a time."""
+    """A lazy sequence of views of weight pieces, since only a few are needed at a time."""
 
     def __init__(self, pieces: Sequence[Piece], weights: Sequence[nn.Parameter]) -> None:
         self._pieces, self._weights = pieces, weights
@@ -222,7 +223,7 @@ class Pieces(Sequence[Tensor]):
 
 
 def cut(weights: Sequence[nn.Parameter], least_bytes: int) -> tuple[Piece, ...]:
-    """The pieces of all weights, in order; each has ``least_bytes`` or few more, unless its weight has less."""
+    """Split all weights by rows into pieces of at least ``least_bytes``, in order. A smaller weight is one piece."""
     pieces = []
     for index, weight in enumerate(weights):
         num_rows = len(weight) if weight.dim() else 1

@@ -23,13 +23,13 @@ class Training:
     """The training configuration that `Choice.check` validates.
 
     Args:
-        model: the user's.
-        optimizer: the user's.
-        update: the name of the update rule.
-        waves: how many, or ``"auto"``.
-        clip_grad_norm: None where nothing is clipped.
-        num_ranks: that train together.
-        loss_scaling: whether a GradScaler is enabled.
+        model: The user's model.
+        optimizer: The user's optimizer.
+        update: The name of the update rule.
+        waves: The number of waves, or ``"auto"``.
+        clip_grad_norm: The maximum gradient norm, or None for no clipping.
+        num_ranks: The number of ranks that train together.
+        loss_scaling: Whether a GradScaler is enabled.
     """
 
     model: nn.Module
@@ -44,7 +44,7 @@ class Training:
         """Check that the optimizer is SGD without momentum, weight decay or ``maximize``.
 
         Raises:
-            ValueError: ``why``, and what the optimizer has.
+            ValueError: The optimizer is not plain SGD. The message starts with ``why``.
         """
         if type(self.optimizer) is not torch.optim.SGD:
             raise ValueError(f"{why}, and the optimizer is {type(self.optimizer).__name__}: use torch.optim.SGD.")
@@ -61,12 +61,12 @@ class Choice:
     """The base class of the settings that select how ranks synchronize.
 
     Args:
-        group: the ranks, as a ProcessGroup or a DeviceMesh of one dimension; None for all. The engine makes a process
-            group of its own among them.
-        timeout: seconds after which a rank that does not take part is given up. Below the engine's ``timeout``.
+        group: The ranks, as a ProcessGroup or a one-dimensional DeviceMesh; None for all. The engine creates a separate
+            process group of these ranks.
+        timeout: The seconds to wait for an unresponsive rank. Keep it below the engine's ``timeout``.
 
     Raises:
-        ValueError: an argument makes no sense, or torch.distributed is not initialised.
+        ValueError: An argument is invalid, or torch.distributed is not initialized.
     """
 
     group: Any = None
@@ -106,7 +106,7 @@ class Choice:
         """Check that this choice supports the training configuration.
 
         Raises:
-            ValueError: naming both.
+            ValueError: A setting of this choice conflicts with the configuration. The message names both.
         """
         return
 
@@ -122,32 +122,20 @@ def implementation(choice: Choice, channel: Any) -> Exchange:
 
 
 def check_number(name: str, value: object, allowed: str, *, least: float = 0, most: float = float("inf")) -> None:
-    """Check that the value is a number above ``least`` and below ``most``.
-
-    Raises:
-        ValueError: saying what is allowed.
-    """
+    """Raise a ValueError that recommends ``allowed``, unless ``value`` is a number in (``least``, ``most``)."""
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
     if not is_number or not least < value < most:  # type: ignore[operator]
         raise ValueError(f"{name}={value!r} makes no sense: use {allowed}.")
 
 
 def check_momentum(name: str, value: object) -> None:
-    """Check that the value is a number of at least 0 and below 1.
-
-    Raises:
-        ValueError: saying what is allowed.
-    """
+    """Raise a ValueError unless ``value`` is a number in [0, 1)."""
     if value != 0:
         check_number(name, value, "a number from 0 to below 1", most=1)
 
 
 def check_whole(name: str, value: object, *, least: int = 1) -> None:
-    """Check that the value is an integer of at least ``least``.
-
-    Raises:
-        ValueError: saying what is allowed.
-    """
+    """Raise a ValueError unless ``value`` is an integer of at least ``least``."""
     if not isinstance(value, int) or isinstance(value, bool) or value < least:
         raise ValueError(f"{name}={value!r} makes no sense: use a whole number of at least {least}.")
 
@@ -156,7 +144,7 @@ def check_each(name: str, values: object, check: Callable[[str, object], None]) 
     """Check that ``values`` is a sequence, and apply ``check`` to each rank's entry.
 
     Raises:
-        ValueError: saying which entry makes no sense.
+        ValueError: ``values`` is not a sequence, or an entry is invalid.
     """
     if not isinstance(values, Sequence) or isinstance(values, str):
         raise ValueError(f"{name}={values!r} makes no sense: use one number per rank.")
@@ -165,5 +153,5 @@ def check_each(name: str, values: object, check: Callable[[str, object], None]) 
 
 
 def _named(value: Any) -> Any:
-    """A function by its name, as it is another object on each rank."""
+    """Replace a callable by its name, which unlike the object can be compared across ranks."""
     return getattr(value, "__qualname__", type(value).__qualname__) if callable(value) else value

@@ -12,7 +12,7 @@ from torch import Tensor
 def summed_corrections(
     parameters: Sequence[Tensor], own: Sequence[Tensor | None], group: dist.ProcessGroup
 ) -> list[Tensor | None]:
-    """Return each parameter's sum over the ranks; None where no rank has anything to add."""
+    """Sum each rank's ``own`` corrections per parameter. The sum is None if no rank has a correction."""
     present = torch.tensor([each is not None for each in own], dtype=torch.int32, device=parameters[0].device)
     dist.all_reduce(present, group=group)
     sums: list[Tensor | None] = []

@@ -20,7 +20,7 @@ _MODULUS = 2**14  # sums of squares of such checksums stay exact
 
 
 def offer(counts: Mapping[str, float]) -> Tensor:
-    """Return what to sum over the ranks."""
+    """Encode this rank's named counts as a fixed-size tensor to all-reduce."""
     table = numpy.zeros((_SLOTS, 4))
     for name, count in sorted(counts.items()):
         checksum = zlib.crc32(name.encode()) % _MODULUS
@@ -30,7 +30,11 @@ def offer(counts: Mapping[str, float]) -> Tensor:
 
 
 def agreed(own: Tensor, total: Tensor, num_ranks: float) -> tuple[float, float] | None:
-    """Return this rank's count and the sum of all; None if the ``num_ranks`` that have a batch offer none in common."""
+    """Return this rank's value and the global sum of a count that all ranks offer, or None if there is no such count.
+
+    ``own`` is this rank's result of `offer`, ``total`` is its sum over the ranks, and ``num_ranks`` counts the ranks
+    that have a batch.
+    """
     for slot, (count, offers, checksums, squares) in enumerate(total.view(-1, 4).tolist()):
         if count > 0 and offers == num_ranks and checksums**2 == num_ranks * squares:
             return float(own[4 * slot]), count

@@ -8,7 +8,7 @@ class ExchangeError(RuntimeError):
 
     Args:
         message: The error message.
-        suspect: That rank, or None if it is unknown.
+        suspect: The rank that probably caused the error, or None if it is unknown.
     """
 
     def __init__(self, message: str, suspect: int | None = None) -> None:

@@ -21,8 +21,9 @@ class Share(NamedTuple):
     """The weight of a gradient in the mean of an update.
 
     Args:
-        size: in units, so that parts that count alike have 1 each.
-        unit: what the first part of the round counts: its samples, or the ``"weight"`` that the loss function gave.
+        size: The weight as a multiple of ``unit``, so that equally weighted parts have 1 each.
+        unit: The weight of the round's first batch or microbatch: its number of samples, or the ``"weight"`` that the
+            loss function returned.
     """
 
     size: float = 1.0
@@ -292,7 +293,7 @@ class Count(ABC):
         """The sum over the ranks.
 
         Raises:
-            ExchangeError: a rank is missing, or the ranks differ in what they exchange.
+            ExchangeError: A rank is missing, or the ranks differ in what they exchange.
         """
 
     must_be_known: bool = False
@@ -329,8 +330,9 @@ class Exchange:
         """Start sending heartbeats to the other ranks, and watching for their failures.
 
         Args:
-            describe: gives ``batches``, how many were handed in, and ``doing``, in words.
-            on_failure: called, in some thread, when another rank has failed.
+            describe: A function that returns this rank's status: ``batches``, the number of batches submitted so far,
+                and ``doing``, a description of its activity.
+            on_failure: A function that is called, from any thread, when another rank has failed.
         """
 
     def of_first(self, value: Any) -> Any:
@@ -357,7 +359,7 @@ class Exchange:
         """Make the ranks' weights equal at a flush, after all ranks have made their last updates.
 
         Returns:
-            Which wave has the newest weights, the same on all ranks.
+            The wave that has the newest weights, which is the same on all ranks.
         """
         return self._setting.runtime.newest_wave()
 
@@ -366,8 +368,8 @@ class Exchange:
     ) -> Count:
         """Announce the next update of ``wave``, to which this rank contributes ``count`` parts up to ``number``.
 
-        ``numbers`` are those of this rank's parameter groups, and ``rate`` the largest learning rate among them;
-        ``trained`` says which weights it may have gradients for.
+        ``number`` is the update's last batch. ``numbers`` are the hyperparameters of this rank's parameter groups, and
+        ``rate`` is their largest learning rate. ``trained`` says which weights may get gradients.
         """
         return Own(count)
 
@@ -382,9 +384,9 @@ class Exchange:
         """Return the summed gradients for the update of ``wave``, and the divisor that makes them a mean.
 
         Args:
-            wave: whose update comes next.
-            total: this rank's sum, unless its gradients have left early; given up.
-            share: how much is in it.
+            wave: The wave that updates next.
+            total: This rank's summed gradients, except those that were already sent. The exchange may modify them.
+            share: The weight of this rank's gradients in the mean.
         """
         self._setting.runtime.unscale_gradients([gradient for gradient in total if gradient is not None], wave)
         return total, share.size
@@ -399,8 +401,8 @@ class Exchange:
     def resting_bytes(self) -> int:
         """Return the most device memory that the exchange holds between updates, for all waves together.
 
-        Buckets are not among them: a watched step shows those of its wave. Counted are also what kept gradients take
-        because they lie in buckets, and what later exchanges take and the first ones do not.
+        This excludes the buckets, which a profiled step already shows for its wave. It includes the overhead of keeping
+        gradients in buckets, and memory that only later exchanges need.
         """
         return 0
 
@@ -408,7 +410,7 @@ class Exchange:
         """Check that a saved state fits this exchange, before anything is loaded.
 
         Raises:
-            ValueError: saying what differs.
+            ValueError: The state does not fit. The message says what differs.
         """
 
     def state_dict(self) -> dict[str, Any]:
@@ -416,7 +418,7 @@ class Exchange:
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` gave."""
+        """Restore a state from `state_dict`."""
 
     def fail(self, error: BaseException) -> None:
         """Tell the other ranks that this one stops."""
@@ -436,7 +438,7 @@ class Own(Count):
     """A count that involves only this rank, and so is known at once.
 
     Args:
-        count: of parts.
+        count: The number of microbatches that this rank contributes.
     """
 
     known = True

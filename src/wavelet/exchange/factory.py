@@ -35,13 +35,14 @@ def check_exchange(
     """Validate the ``exchange`` argument and return its `Choice`, or None for a rank that trains alone.
 
     Args:
-        choice: what the user gave as ``exchange``.
-        timeout, model, optimizer, update, waves, clip, grad_scaler: as the engine was given them.
+        choice: The user's ``exchange`` argument.
+        timeout, model, optimizer, update, waves, clip, grad_scaler: The engine's arguments. ``clip`` is its
+            ``clip_grad_norm``.
 
     Raises:
-        ValueError: it is no exchange, it would outlast the engine's ``timeout``, the model has sparse gradients, or it
-            has no meaning with the rest; or torchrun has started several ranks that have not met; or the model is
-            tensor-parallel, and has an exchange or covers only some of the ranks.
+        ValueError: ``choice`` is not an exchange, would outlast the engine's ``timeout``, cannot send the model's
+            sparse gradients, or conflicts with other arguments. Or torchrun has started several ranks without a process
+            group. Or the model is tensor-parallel, and has an exchange or covers only some of the ranks.
     """
     if isinstance(choice, Alone) or (choice is None and _trains_alone(model)):
         return None
@@ -92,7 +93,7 @@ def _trains_alone(model: nn.Module) -> bool:
 
 
 def _check_no_others() -> None:
-    """Refuse to let ranks that torchrun has started train one model each, which nobody would notice."""
+    """Raise if torchrun has started several ranks, since without a process group each would silently train alone."""
     if "TORCHELASTIC_RUN_ID" in os.environ and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise ValueError(
             f"torchrun has started {os.environ['WORLD_SIZE']} ranks, and they have not met: call "
@@ -107,7 +108,7 @@ def connect(
     """Connect the ranks, check that their ``facts`` are equal, and broadcast rank 0's ``tensors``.
 
     Raises:
-        ValueError: the ranks differ.
+        ValueError: The ranks' ``facts`` or exchange settings differ.
     """
     if choice is None:
         return Alone()

@@ -34,10 +34,10 @@ def private_group(
 
 
 def group_of(group: Any) -> dist.ProcessGroup | None:
-    """The process group that a user gave, as one or as a DeviceMesh of one dimension; None for all ranks.
+    """Return the process group for a user's ProcessGroup or one-dimensional DeviceMesh, or None for all ranks.
 
     Raises:
-        ValueError: it is something else, or this rank is not in it.
+        ValueError: ``group`` is neither, or this rank is not a member.
     """
     from torch.distributed.device_mesh import DeviceMesh
 

@@ -49,7 +49,7 @@ def choice_of(text: str) -> functools.partial[Choice]:
     Letter case does not matter, and words need no quotes: ``localsgd(8, compress=int8)``.
 
     Raises:
-        ValueError: the name or an argument is unknown, or the text is not one call with plain values.
+        ValueError: The name or an argument is unknown, or the text is not one call with plain values.
     """
     if len(text) > MAX_LENGTH:
         raise ValueError(f"{text[:20]}… is too long: an exchange has at most {MAX_LENGTH:,} characters")

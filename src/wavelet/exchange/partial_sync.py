@@ -29,11 +29,11 @@ class PartialSyncPlan:
     Layers are counted from 0 in backward order: layer 0 is the model's last.
 
     Args:
-        iteration_seconds: of a forward and its backward, beside which layers are sent.
-        sending_seconds: of each layer; they go over one link.
-        assignment: for each iteration all layers that it sends, ascending.
-        extra: for each iteration those of them that go once more, in time that the link has left; every layer is in
-            exactly one iteration that does not count it here.
+        iteration_seconds: The duration of a forward and its backward, during which layers are sent.
+        sending_seconds: The time to send each layer. All layers share one link.
+        assignment: The layers that each iteration sends, in ascending order.
+        extra: The subset of each iteration's layers that only fill idle link time. Apart from these repeats, each layer
+            is sent exactly once per period.
     """
 
     iteration_seconds: float
@@ -43,12 +43,12 @@ class PartialSyncPlan:
 
     @property
     def sent_seconds(self) -> tuple[float, ...]:
-        """For which the link is busy in each iteration."""
+        """The time for which the link is busy in each iteration."""
         return tuple(math.fsum(self.sending_seconds[layer] for layer in layers) for layers in self.assignment)
 
     @property
     def waits(self) -> tuple[float, ...]:
-        """For each iteration the seconds from the end of its computing until its last layer is sent."""
+        """The seconds that each iteration waits for its last layer after it has finished computing."""
         return tuple(max(0.0, seconds - self.iteration_seconds) for seconds in self.sent_seconds)
 
     @property
@@ -62,7 +62,7 @@ class PartialSyncPlan:
         return len(self.assignment)
 
     def __str__(self) -> str:
-        """A row for each iteration, or for several in a row that send the same."""
+        """Return a table with one row per iteration, in which equal consecutive iterations are merged."""
         columns = ("iteration", "layers", "again", "sending, ms", "waits, ms")
         title = f"Partial synchronisation: iterations of {_milliseconds(self.iteration_seconds)} ms"
         table = Table(title, columns, numbers=("iteration", *columns[3:]))
@@ -78,17 +78,17 @@ class PartialSyncPlan:
 def partial_sync(
     iteration_seconds: float, sending_seconds: Sequence[float], period: int, *, fill: bool = True
 ) -> PartialSyncPlan:
-    """Divide layers among the iterations of a period so that all send for about as long.
+    """Assign layers to the iterations of a period so that their communication times are balanced.
 
-    The longest layer comes first, each into the iteration that sends least so far, by which none sends for more than
-    4/3 of what the best division has in its longest (Graham, "Bounds on multiprocessing timing anomalies", 1969).
-    The same numbers give the same plan in every process.
+    Layers are taken from longest to shortest, and each goes to the iteration that sends the least so far. The busiest
+    iteration then takes at most 4/3 of the optimum (Graham, "Bounds on multiprocessing timing anomalies", 1969). Equal
+    arguments give the same plan in every process.
 
     Args:
-        iteration_seconds: of a forward and its backward.
-        sending_seconds: of each layer, in backward order.
+        iteration_seconds: The duration of a forward and its backward.
+        sending_seconds: The time to send each layer, in backward order.
         period: H, the number of iterations within which each layer is sent at least once.
-        fill: send layers again where the link has time left.
+        fill: Whether to use idle link time to send layers more than once per period.
     """
     parts: list[list[int]] = [[] for _ in range(period)]
     busy = [0.0] * period
@@ -107,11 +107,11 @@ def partial_sync(
 
 
 def _filled(iteration_seconds: float, sending_seconds: Sequence[float], parts: list[list[int]]) -> list[list[int]]:
-    """For each iteration the layers that it can send besides its own without waiting any longer.
+    """Return the extra layers that each iteration can send besides those in ``parts``, without waiting longer.
 
-    A layer's replicas have drifted apart for *a* iterations since it was last sent, and will be sent in *b* iterations
-    anyway: sending it now takes a × b off the sum, over the period, of the iterations since. The layer with the largest
-    a × b comes first, then that sent longest ago.
+    Suppose that a layer was last sent *a* iterations ago, and is due again in *b*. Sending it now reduces its
+    staleness, summed over the period, by a × b. The layer with the largest a × b is chosen first, and ties go to the
+    layer that was sent longest ago.
     """
     sent = np.zeros((len(parts), len(sending_seconds)), dtype=bool)
     for iteration, part in enumerate(parts):
@@ -131,7 +131,7 @@ def _filled(iteration_seconds: float, sending_seconds: Sequence[float], parts: l
 
 
 def ranges(layers: Sequence[int], width: int) -> str:
-    """Ascending layers as text: "0–3, 7"; what is longer than ``width`` ends with how many there are."""
+    """Format ascending layers like "0–3, 7". Text longer than ``width`` is cut, and ends with the number of layers."""
     parts = [f"{first}" if first == last else f"{first}–{last}" for first, last in _stretches(layers)]
     text = ", ".join(parts)
     if len(text) <= width:
@@ -153,12 +153,14 @@ def _milliseconds(seconds: float) -> str:
 
 
 MARGIN = 1.25
-"""Times may drift by so much until there is a new plan, and a plan should hold until then: it counts on sending to take
-so many times as long."""
+"""The factor by which times may drift before a new plan is made.
 
-_MOST_LAYERS = 64  # more collectives would hide no more
+To hold until then, a plan assumes that sending is slower by this factor.
+"""
+
+_MOST_LAYERS = 64  # more collectives would not improve the overlap
 LEAST_BYTES = 2**16
-"""Of a layer: below, starting a collective takes as long as sending, even on a slow link."""
+"""The minimum size of a layer. Below it, starting a collective takes as long as sending, even on a slow link."""
 
 
 @dataclass(frozen=True)
@@ -166,9 +168,9 @@ class Times:
     """The compute and communication times from which a plan is made.
 
     Args:
-        iteration: seconds of a forward and its backward.
-        latency: seconds of an all-reduce, whatever its size.
-        seconds_per_byte: of an all-reduce.
+        iteration: The seconds that a forward and its backward take.
+        latency: The seconds that an all-reduce takes regardless of its size.
+        seconds_per_byte: The seconds that each byte adds to an all-reduce.
     """
 
     iteration: float
@@ -177,11 +179,11 @@ class Times:
 
     @classmethod
     def by_size(cls, parameters: Sequence[nn.Parameter], period: int) -> Times:
-        """Nothing is measured: an iteration takes as long as it takes to send its share of the weights."""
+        """Return nominal times without measuring, in which an iteration just hides its share of the weights."""
         return cls(MARGIN * sum(parameter.nbytes for parameter in parameters) / period, 0.0, 1.0)
 
     def differs(self, other: Times) -> bool:
-        """Whether a plan made from ``other`` may be no good plan for this."""
+        """Return whether these times differ enough from ``other`` to need a new plan."""
         return any(
             not 1 / MARGIN < (mine + 1e-12) / (theirs + 1e-12) < MARGIN
             for mine, theirs in (
@@ -192,24 +194,24 @@ class Times:
 
 
 def least_bytes(whole: int) -> int:
-    """Of a layer, in a model of ``whole`` bytes."""
+    """Return the minimum size of a layer, in a model of ``whole`` bytes."""
     return max(LEAST_BYTES, whole // _MOST_LAYERS)
 
 
 def pieces_of(parameters: Sequence[nn.Parameter]) -> tuple[Piece, ...]:
-    """What layers are made of: no weight is so large that it alone would be several of them."""
+    """Split the weights into the pieces that layers are built from, so that no piece is as large as several layers."""
     return cut(parameters, least_bytes(sum(parameter.nbytes for parameter in parameters)))
 
 
 class PartialSyncSchedule:
-    """What is sent at each update of a period: pieces of the weights, which the layouts name by their numbers.
+    """The bucket layout that each update of a period sends. The layouts index the weight pieces from `pieces_of`.
 
     Args:
-        times: to plan from.
-        parameters: of the model.
-        trained: which of them were ever trained.
-        period: H.
-        fill: whether to use time that the link has left, as in `wavelet.exchange.partial_sync`.
+        times: The compute and communication times to plan from.
+        parameters: The model's parameters.
+        trained: Whether each parameter was ever trained.
+        period: H, the number of updates per period.
+        fill: Whether to use idle link time to send layers more than once per period.
     """
 
     def __init__(
@@ -219,7 +221,7 @@ class PartialSyncSchedule:
         own = [number for number in reversed(range(len(pieces))) if trained[pieces[number].parameter]]
         weights = [piece.of(parameters) for piece in pieces]
         self.whole = BucketLayout(weights, own, least_bytes(sum(weights[number].nbytes for number in own)))
-        self.plan: PartialSyncPlan | None = None  # of a model that trains nothing
+        self.plan: PartialSyncPlan | None = None  # stays None if no weight is trained
         if not self.whole.buckets:
             self.layouts = [self.whole] * period
             return

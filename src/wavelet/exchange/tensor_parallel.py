@@ -38,9 +38,9 @@ def check_not_exchanged(model: nn.Module, exchange: object) -> None:
 
 
 def _mesh_sizes(model: nn.Module) -> set[int]:
-    """Return over how many ranks the parameters are spread; empty if none is."""
+    """Return the sizes of the meshes that the parameters are spread over, or an empty set if there is no mesh."""
     meshes = (getattr(parameter, "device_mesh", None) for parameter in model.parameters())
     sizes = {mesh.size() for mesh in meshes if mesh is not None}
-    # Transformers notes the number on the model, which also shows shards that it keeps in plain tensors.
+    # Transformers records the size on the model, which also reveals shards that it keeps in plain tensors.
     noted = (vars(module).get("_tp_size") for module in model.modules() if vars(module).get("_device_mesh") is not None)
     return sizes or {size for size in noted if isinstance(size, int) and size > 1}

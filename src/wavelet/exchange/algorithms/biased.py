@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from wavelet.exchange.algorithms.strategy import LocalSGD, Trajectory
 from wavelet.exchange.choice import Training, check_each, check_whole
 
-_MEASURED = 1  # the period in which speeds are measured: in the one before, everything is set up
-_LONGEST = 10  # updates of those two periods, on every rank
+_MEASURED = 1  # the index of the period that measures speeds; period 0 includes setup costs
+_LONGEST = 10  # the maximum number of updates per period until the measured speeds apply
 
 
 @dataclass(frozen=True, eq=False)
@@ -24,8 +24,8 @@ class BiasedLocalSGD(LocalSGD):
 
     Args:
         period: The number of local updates per period on the fastest rank.
-        periods: That number for each rank, with ``period`` as the largest. It replaces the measurement and makes runs
-            reproducible.
+        periods: The number of local updates per period for each rank, with ``period`` as the largest. It replaces the
+            measurement and makes runs reproducible.
 
     Raises:
         ValueError: An argument is invalid.
@@ -54,10 +54,10 @@ class BiasedLocalSGD(LocalSGD):
             return me.updates >= self.periods[me.rank]
         assert isinstance(self.period, int)
         first, own = min(self.period, _LONGEST), me.notes.get("own", self.period)
-        # In the first half, waves that mix after this one may still wait for slower ranks.
+        # Time only the period's second half: in the first, later waves may still be waiting for slower ranks.
         if me.period == _MEASURED and me.updates == first // 2 + 1:
             me.clock = time.perf_counter()
-        # What is measured counts two periods later, when every wave of this rank has ended the one in between.
+        # The measurement applies two periods later, when every wave of this rank has ended the period in between.
         return me.updates >= (first if me.period <= _MEASURED + 1 else own)
 
     def tell(self, me: Trajectory, period: int) -> Sequence[float]:
@@ -68,5 +68,5 @@ class BiasedLocalSGD(LocalSGD):
     def learn(self, me: Trajectory, told: list[float]) -> None:
         assert isinstance(self.period, int)
         fastest, own = min((each for each in told if each > 0), default=1.0), told[me.rank]
-        # A rank that was not there in that period makes as many as the fastest.
+        # A rank that was absent from the measured period makes as many updates as the fastest.
         me.notes["own"] = max(1, int(self.period * fastest / own)) if own > 0 else self.period

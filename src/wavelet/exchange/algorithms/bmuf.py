@@ -25,7 +25,7 @@ class BMUF(LocalSGD):
     learning rate ζ. The other arguments are those of `LocalSGD`.
 
     Args:
-        block_momentum: m, in [0, 1), or None for 1 − 1/N with N ranks.
+        block_momentum: M, in [0, 1), or None for 1 − 1/N with N ranks.
         block_scale: ζ, the block learning rate.
         nesterov: Whether a period starts from s = W + mΔ instead of W. A flush always leaves W.
 

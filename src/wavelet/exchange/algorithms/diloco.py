@@ -41,7 +41,7 @@ class DiLoCo(LocalSGD):
         check_number("outer_lr", self.outer_lr, "a number above 0")
         check_momentum("outer_momentum", self.outer_momentum)
         if self.stream:
-            check_whole("period", self.period)  # a function would change which layers go when
+            check_whole("period", self.period)  # a varying period would change the assignment of layers to updates
         super().__post_init__()
 
     def check(self, training: Training) -> None:
@@ -54,7 +54,7 @@ class DiLoCo(LocalSGD):
         return {"start": True, "momentum": False}
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:
-        """Take the outer step: SGD with Nesterov momentum on what the period has changed."""
+        """Take the outer step: SGD with Nesterov momentum on the period's weight change."""
         start, momentum = me.keep("start"), me.keep("momentum")
         foreach.sub_(mean, start)  # −Δ
         foreach.mul_(momentum, self.outer_momentum)

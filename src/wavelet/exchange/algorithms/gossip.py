@@ -69,7 +69,7 @@ class Gossip(Strategy):
         if self.neighbours != "ring":
             random.Random(f"{self.seed} {period}").shuffle(order)
         place = order.index(me.rank)
-        if self.neighbours == "pair":  # of an odd number, one is alone
+        if self.neighbours == "pair":  # with an odd number of ranks, the last has no partner
             return order[place - place % 2 :][:2]
         return [order[(place + step) % me.size] for step in (-1, 0, 1)]
 

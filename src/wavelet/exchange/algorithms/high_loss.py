@@ -45,7 +45,7 @@ class HighLossSampler(Sampler[int]):
 
         Args:
             indices: The samples' dataset indices, of shape (n,).
-            losses: Their losses, of shape (n,).
+            losses: The samples' losses, of shape (n,).
 
         Raises:
             ValueError: The arguments are not vectors of equal length.
@@ -68,7 +68,8 @@ class HighLossSampler(Sampler[int]):
             dist.all_reduce(self._scores, op=dist.ReduceOp.MIN, group=ranks)
             return
         members = None if ranks is None else dist.get_process_group_ranks(ranks)
-        gloo = dist.new_group(members, backend="gloo", use_local_synchronization=ranks is not None)  # NCCL has none
+        # NCCL cannot reduce CPU tensors.
+        gloo = dist.new_group(members, backend="gloo", use_local_synchronization=ranks is not None)
         dist.all_reduce(self._scores, op=dist.ReduceOp.MIN, group=gloo)
         dist.destroy_process_group(gloo)
 
@@ -76,7 +77,7 @@ class HighLossSampler(Sampler[int]):
         num_samples = len(self._scores)
         drawn = torch.randperm(num_samples, generator=self._generator)[: self._candidates * self._quota]
         highest = self._scores[drawn].argsort(descending=True, stable=True)[: self._quota]
-        # In the order in which they were drawn, or every pass would begin with the highest losses.
+        # Keep the random order of the draw, or every epoch would begin with the highest losses.
         return iter(drawn[highest.sort().values].tolist())
 
     def __len__(self) -> int:

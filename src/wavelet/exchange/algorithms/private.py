@@ -87,12 +87,12 @@ class PrivateGossip(Gossip):
         from dp_accounting import GaussianDpEvent, SelfComposedDpEvent
         from dp_accounting.rdp import RdpAccountant
 
-        event = GaussianDpEvent(self.noise / 2)  # another sample may turn the clipped gradient round
+        event = GaussianDpEvent(self.noise / 2)  # replacing a sample can reverse the gradient: the sensitivity is 2C
         return float(RdpAccountant().compose(SelfComposedDpEvent(event, passes)).get_epsilon(delta))
 
 
 def _normal(like: Tensor) -> Tensor:
-    """Numbers that nobody can guess: a generator of torch's has only 2³² beginnings."""
+    """Return standard normal noise from the operating system's entropy, since torch's generator has only 2³² seeds."""
     drawn = torch.frombuffer(bytearray(os.urandom(8 * like.numel() or 8)), dtype=torch.int64)[: like.numel()]
     uniform = ((drawn & 2**53 - 1).double() + 0.5) / 2**53
     normal: Tensor = torch.special.ndtri(uniform).view(like.shape).to(like)

@@ -60,7 +60,7 @@ class ParameterServer(Strategy):
             foreach.add_(centre, letter, alpha=self.moving_rate or 1 / me.size)
             return centre
         start = me.keep("start")
-        foreach.sub_(me.weights, start)  # what was learned since
+        foreach.sub_(me.weights, start)  # the local progress since the change was sent
         foreach.add_(me.weights, letter)
         foreach.copy_(start, letter)
         return None

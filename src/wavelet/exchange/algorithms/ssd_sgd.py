@@ -81,14 +81,14 @@ class SSDSGD(Strategy):
         _pull(me, mean)
 
     def close(self, me: Trajectory, mean: list[Tensor] | None) -> None:
-        # The ranks may have made different parts of this period, so the trend remains that of the last whole one.
+        # The ranks may be at different points of this period, so keep the trend of the last complete period.
         if mean is not None:
             _pull(me, mean)
 
     def upgrade(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Convert a state of a release that all-reduced every step, and therefore counted each update as a period.
 
-        All ranks had the server's m and W there, so the means of their copies are right as they are.
+        In that release all ranks held the server's m and W, so the means of their copies need no correction.
         """
         if "step" not in saved["kept"]:
             return saved

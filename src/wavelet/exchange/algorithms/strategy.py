@@ -42,10 +42,10 @@ class Trajectory:
     """The largest learning rate of the last update's parameter groups."""
     clock: float = 0.0
     """A timestamp for strategies that measure time. It is not saved."""
-    warmed: int = 0  # updates made by all ranks together
+    warmed: int = 0  # the number of warm-up updates so far, which all-reduce the gradients
     fresh: int = 0  # upcoming averages to which this rank has new changes to contribute
     kept: dict[str, Gradients] = field(default_factory=dict)
-    indexes: Sequence[int] = ()  # of ``weights`` among the model's
+    indexes: Sequence[int] = ()  # the positions of ``weights`` among the model's parameters
 
     def enter(self, keeps: Mapping[str, bool], weights: Sequence[Tensor], indexes: Sequence[int] | None = None) -> None:
         """Select the ``weights`` at ``indexes``, by default all, and create any missing state that ``keeps`` names."""
@@ -152,10 +152,10 @@ class Strategy(Choice):
         return me.updates >= self._length(me.period)
 
     def _length(self, number: int) -> int:
-        """H of period ``number``.
+        """Return H, the number of updates in period ``number``.
 
         Raises:
-            ValueError: the user's function gave no whole number of at least 1.
+            ValueError: The user's ``period`` function did not return an integer of at least 1.
         """
         if not callable(self.period):
             return self.period
@@ -288,14 +288,14 @@ def pr_sgd_period(num_updates: int, num_ranks: int) -> int:
 
 
 MAX_PERIOD = 10_000
-"""The schedule has an entry for each update of a period."""
+"""The longest period of a streaming strategy, whose schedule has an entry for each update of a period."""
 
 
 def check_streams(name: str, period: object, training: Training) -> None:
     """Check that a strategy can send weights while a batch is being computed.
 
     Raises:
-        ValueError: they are not under this rule, or the period is too long to plan.
+        ValueError: The weights would be stale under the update rule, or the period is too long to plan.
     """
     if isinstance(period, int) and period > MAX_PERIOD:
         raise ValueError(f"{name} plans each update of a period: use a period of at most {MAX_PERIOD:,}.")

@@ -18,15 +18,15 @@ class Codec(ABC):
 
     @abstractmethod
     def pack(self, change: Tensor) -> Tensor:
-        """The bytes for a row of numbers."""
+        """Encode a vector as a uint8 tensor."""
 
     @abstractmethod
     def unpack(self, sent: Tensor, count: int) -> Tensor:
-        """The ``count`` numbers, in 32 bits, that the others have from these bytes."""
+        """Decode the bytes from `pack` into a float32 vector of ``count`` elements."""
 
 
 class Half(Codec):
-    """bfloat16: half of the bytes."""
+    """Rounds to bfloat16, which halves the size of float32 values."""
 
     def pack(self, change: Tensor) -> Tensor:
         return change.bfloat16().view(torch.uint8)
@@ -36,10 +36,10 @@ class Half(Codec):
 
 
 class Whole(Codec):
-    """Whole numbers of few bits, with a scale for every 256: a quarter of the bytes, or an eighth.
+    """Quantizes to integers with one scale per 256 elements, for a quarter or an eighth of the size of float32.
 
     Args:
-        bits: 8 or 4.
+        bits: The number of bits per element, 8 or 4.
     """
 
     CHUNK = 256
@@ -66,9 +66,10 @@ class Whole(Codec):
 
 
 class Sparse(Codec):
-    """Of every 4,096 numbers the 64 largest, each as its place and two bits: a hundredth of the bytes.
+    """Top-k sparsification that keeps the 64 largest of every 4,096 elements, for a hundredth of the size.
 
-    SparseLoCo (Sarfi et al., 2025) sends so: each is the mean of those of its sign and size, large or small.
+    As in SparseLoCo (Sarfi et al., 2025), a kept element has an index and two bits of information: its sign, and
+    whether it is in the larger or the smaller half. It is decoded with the mean magnitude of its half.
     """
 
     CHUNK, KEPT = 4096, 64
@@ -93,12 +94,12 @@ class Sparse(Codec):
 
 
 class Dropping(Codec):
-    """Leaves out the smallest of the chunks of 256 numbers.
+    """Splits the vector into chunks of 256 elements, and drops those with the smallest norms.
 
-    DLCP (Wang et al., 2020) lets a network lose so much; here what is lost comes with the next change.
+    DLCP (Wang et al., 2020) lets the network lose such a fraction. Here dropped chunks are sent with the next change.
 
     Args:
-        share: of all chunks that are left out, above 0 and below 1.
+        share: The fraction of chunks to drop, in (0, 1).
     """
 
     CHUNK = 256
@@ -124,10 +125,10 @@ class Dropping(Codec):
 
 
 def codec_of(compress: str | float | None) -> Codec | None:
-    """The codec of this name, or one that drops such a share of the chunks; None for all as it is.
+    """Return the codec for a name or for a fraction of chunks to drop, or None for no compression.
 
     Raises:
-        ValueError: there is none.
+        ValueError: ``compress`` names no codec.
     """
     if isinstance(compress, float) and 0 < compress < 1:
         return Dropping(compress)
@@ -141,7 +142,7 @@ def codec_of(compress: str | float | None) -> Codec | None:
 
 
 def _rows(change: Tensor, length: int) -> Tensor:
-    """A row for each chunk; the last one is filled up with zeros."""
+    """Reshape a vector into float32 rows of ``length`` elements, padding the last row with zeros."""
     missing = -len(change) % length
     return (pad(change.float(), (0, missing)) if missing else change.float()).view(-1, length)
 

@@ -13,54 +13,55 @@ from wavelet.exchange.buckets import Bucket, BucketLayout
 
 
 class Compression:
-    """Sends a bucket as it is."""
+    """The base class of gradient compression, which sends each bucket unchanged."""
 
     scales = True
-    """Whether a bucket may hold gradients that have been divided already, without any difference in what is sent."""
+    """Whether gradients may be divided by a power of two before they are compressed, without changing the result."""
     collectives = 1
-    """How many collectives one bucket takes."""
+    """The number of collectives per bucket."""
 
     def first(self, wave: int, number: int, bucket: Bucket) -> Tensor | None:
-        """What a bucket holds before the gradients come."""
+        """Return the tensor to add the bucket's gradients to, such as an earlier rounding error, or None."""
         return None
 
     def pack(self, wave: int, number: int, bucket: Bucket, flat: Tensor) -> Tensor:
-        """What to sum over the ranks for bucket ``number``."""
+        """Return the tensor to all-reduce for bucket ``number``, whose gradients are in ``flat``."""
         return flat
 
     def unpack(self, flat: Tensor, sent: Tensor) -> Tensor:
-        """The bucket with the sum."""
+        """Return the bucket's sum over the ranks in the dtype of ``flat``, given the all-reduced tensor ``sent``."""
         return flat
 
     def resting_bytes(self, layout: BucketLayout, num_waves: int) -> int:
-        """The most bytes that are kept from exchange to exchange."""
+        """Return the maximum size of the state that is kept between exchanges."""
         return 0
 
     def state_dict(self) -> dict[str, Any]:
-        """What is kept from exchange to exchange: the tensors themselves."""
+        """Return the state that is kept between exchanges, without copying its tensors."""
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore what `state_dict` gave."""
+        """Restore a state from `state_dict`."""
 
 
 class Lower(Compression):
-    """Sends bf16 or fp16, half the bytes, with error feedback: what rounding took is added to the wave's next gradient.
+    """Sends bf16 or fp16 with error feedback: the rounding error is added to the wave's next gradient.
 
-    The numbers are those of torch's ``bf16_compress_hook`` and ``fp16_compress_hook``, which divide by the number of
-    ranks before they sum. Error feedback: Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019.
+    The results match torch's ``bf16_compress_hook`` and ``fp16_compress_hook``, which divide by the number of ranks
+    before they sum. Error feedback: Seide et al., Interspeech 2014; Karimireddy et al., ICML 2019.
     """
 
     def __init__(self, dtype: torch.dtype, num_ranks: int) -> None:
         self._dtype = dtype
         self.scales = dtype == torch.bfloat16  # fp16 loses small gradients
-        # Where dividing is exact and bf16 cannot overflow, it is left out on both sides.
+        # bf16 cannot overflow and dividing by a power of two is exact, so then skip both the division and its reversal.
         self._divisor = 1 if dtype == torch.bfloat16 and num_ranks & (num_ranks - 1) == 0 else num_ranks
-        self._errors: dict[str, tuple[str, Tensor]] = {}  # with the checksum of its bucket
+        self._errors: dict[str, tuple[str, Tensor]] = {}  # maps "wave bucket" to (bucket checksum, rounding error)
 
     def first(self, wave: int, number: int, bucket: Bucket) -> Tensor | None:
         checksum, error = self._errors.get(f"{wave} {number}", ("", None))
-        if error is not None and not checksum:  # state version 3 had none, and kept only the current buckets' errors
+        # State version 3 had no checksums, and kept only the current buckets' errors.
+        if error is not None and not checksum:
             return error if (len(error), error.dtype) == (bucket.numel, bucket.dtype) else None
         return error if checksum == bucket.checksum else None
 
@@ -68,8 +69,9 @@ class Lower(Compression):
         if flat.dtype.itemsize <= self._dtype.itemsize:
             return flat
         sent = flat.to(self._dtype)
-        flat -= sent  # from now on it is the error, to which the wave's next gradients are added
-        # An infinite gradient, or one too large for fp16, must not poison later ones. A GPU is not asked: that stalls.
+        flat -= sent  # flat now holds the rounding error, to which the wave's next gradients are added
+        # An infinite gradient, or one too large for fp16, must not poison later ones. A GPU always cleans the error,
+        # because testing it first would stall the host.
         if not flat.is_cpu or not bool(flat.sum().isfinite()):
             torch.nan_to_num_(flat, nan=0.0, posinf=0.0, neginf=0.0)
         self._errors[f"{wave} {number}"] = bucket.checksum, flat
@@ -97,32 +99,35 @@ class Lower(Compression):
 
 
 CHUNK = 256
-"""Elements with one scale."""
+"""The number of elements that share one quantization scale."""
 FEW, MANY = 4, 16
-"""Ranks up to which half a byte, and a whole one, has enough steps for each."""
+"""The largest world sizes for which 4 bits and 8 bits leave enough quantization levels per rank."""
 
 
 class Coarse:
-    """Whole numbers that are summed over the ranks without overflow: two in a byte for few ranks, one for more.
+    """Quantizes gradients to integers whose sum over the ranks cannot overflow.
 
-    In each chunk the sum of the ranks' largest values bounds the sum of any element; it is divided into even steps.
+    An element takes 4 bits for up to `FEW` ranks, 8 bits for up to `MANY`, and a float16 beyond that.
+
+    In each chunk, the sum of the ranks' largest magnitudes bounds the sum of any element. That range is divided into
+    equal steps.
 
     Args:
-        num_ranks: who add.
+        num_ranks: The number of ranks whose gradients are summed.
     """
 
     def __init__(self, num_ranks: int) -> None:
         self._halves = num_ranks <= FEW
         self._dtype = torch.int8 if num_ranks <= MANY else torch.float16
         largest = 7 if self._halves else 127 if num_ranks <= MANY else 2048
-        self._steps = largest - -(-num_ranks // 2)  # each rank rounds by half a step
+        self._steps = largest - -(-num_ranks // 2)  # each rank's rounding may add half a step
 
     def largest(self, flat: Tensor) -> Tensor:
-        """Of the absolute values in each chunk of this rank."""
+        """Return the largest magnitude in each chunk of this rank's ``flat``."""
         return torch.cat([torch.maximum(rows.amax(1), -rows.amin(1)) for rows in _chunks(flat)]).float()
 
     def pack(self, flat: Tensor, largest: Tensor) -> Tensor:
-        """What to sum over the ranks, given the sum of their largest values."""
+        """Return the quantized tensor to all-reduce, given the sum of `largest` over the ranks."""
         parts = _chunks(flat)
         steps = (self._steps / largest.clamp(min=1e-30))[:, None].split([len(rows) for rows in parts])
         numbers = torch.cat([(rows * each).round_().to(self._dtype) for rows, each in zip(parts, steps, strict=True)])
@@ -132,7 +137,7 @@ class Coarse:
         return high * 16 + low
 
     def unpack(self, flat: Tensor, sent: Tensor, largest: Tensor) -> None:
-        """Write the sum into ``flat``; not finite where a rank's values were not."""
+        """Dequantize the sum ``sent`` into ``flat``. A chunk is non-finite if it was non-finite on any rank."""
         if self._halves:
             low = (sent + 8 & 15) - 8
             sent = torch.cat([sent - low >> 4, low], 1)
@@ -143,7 +148,7 @@ class Coarse:
 
 
 def _chunks(flat: Tensor) -> list[Tensor]:
-    """A row each; what is left over is a row of its own, filled up with zeros."""
+    """Return a view of the full chunks as rows, followed by one zero-padded row if there is a remainder."""
     whole = len(flat) // CHUNK
     rows, rest = flat[: whole * CHUNK].view(whole, CHUNK), flat[whole * CHUNK :]
     return [rows, pad(rest, (0, CHUNK - len(rest)))[None]] if len(rest) else [rows]

@@ -34,8 +34,8 @@ class PowerSGD(Compression):
         self._iteration = 0
         self._seeds = numpy.random.RandomState(0)
         self._errors: dict[str, Tensor] = {}  # by the bucket's number
-        self._factors: dict[str, Tensor] = {}  # the last right factors Q, likewise
-        self._checksums: list[str] | None = None  # of the buckets that both belong to
+        self._factors: dict[str, Tensor] = {}  # the last right factors Q, by the bucket's number
+        self._checksums: list[str] | None = None  # identify the buckets of the errors and factors
 
     def reduce(
         self, layout: BucketLayout, flats: Sequence[Tensor], weights: Sequence[Tensor], summed: SumOverRanks

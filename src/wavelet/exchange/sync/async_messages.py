@@ -27,7 +27,7 @@ from wavelet.exchange.transport.ranks import Ranks
 _FOREVER = 10 * 24 * 3600.0
 """The receive timeout in seconds. It is long because gloo closes the connection when a receive times out."""
 _MAX_QUEUED = 1024
-"""The most sends to one rank whose handles are kept. Gloo reports that a send has ended only to one who waits."""
+"""The maximum number of send handles kept per rank. Gloo reports that a send has ended only through ``wait``."""
 
 
 class _Kind(IntEnum):
@@ -46,7 +46,7 @@ class _Message(NamedTuple):
         kind: The type of the message.
         sender: The sender's rank.
         run: How many times the sender had loaded a state.
-        checksum: Identifies the set of weights that the sender trains.
+        checksum: A hash of the set of weights that the sender trains.
         content: The tensors, concatenated as bytes.
     """
 
@@ -277,7 +277,8 @@ class AsyncMessages(LocalUpdates):
             if message.kind == _Kind.OUT_OF_DATA:
                 self._ended.add(message.sender)
             elif message.kind in (_Kind.MESSAGE, _Kind.REPLY):
-                is_known = message.checksum in self._known or has_ended  # a flush says which ranks differ
+                # A flush reports ranks that train different weights.
+                is_known = message.checksum in self._known or has_ended
                 if message.run <= self._num_loaded and is_known:
                     self._read_message(wave, mine, message)
                 else:

@@ -82,7 +82,7 @@ class AveragedBuffers:
         return {} if self._arrived is None else self._arrived._asdict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` gave."""
+        """Restore a state from `state_dict`."""
         self._arrived = _Arrived(**state) if state else None
         self._snapshot = None
 
@@ -105,7 +105,8 @@ class AveragedBuffers:
         assert self._arrived is not None
         (_, before, mean), self._arrived = self._arrived, None
         now = self._row()
-        # Where nothing has come since, the very mean, which is the same on all ranks; infinities stay.
+        # Elements that are unchanged since the snapshot get exactly the mean, so that ranks agree and infinities
+        # survive.
         mixed = torch.where(now == before, mean, mean + (now - before))
         sizes = [shape.numel() for shape in self._shapes.values()]
         for index, part in zip(self._shapes, mixed.split(sizes), strict=True):

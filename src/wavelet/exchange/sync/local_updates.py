@@ -51,10 +51,10 @@ class PendingUpdate:
 
     number: int = 0  # The number of its last batch.
     pattern: tuple[bool, ...] = ()  # Which weights have ever been trained.
-    warm_up: OrderedAllReduce | None = None  # What all-reduces its gradients, if it belongs to the warm-up.
+    warm_up: OrderedAllReduce | None = None  # Set if the update belongs to the warm-up.
     awaits_last_forward: bool = False  # Whether the next forward is its last.
     rate: float = 0.0  # Its largest learning rate.
-    samples_so_far: int = 0  # The samples of the forwards so far.
+    samples_so_far: int = 0  # The number of samples that its forwards have seen so far.
     num_samples: int | None = None  # Its number of samples, once its last forward has run.
     ended_period: int | None = None  # The period that it ends, if any.
 
@@ -221,7 +221,7 @@ class LocalUpdates(AmongRanks):
         while self._serve_other_ranks():
             pass
         newest = self._runtime.newest_wave()
-        if len(self._trajectories) > 1:  # ranks with more data may have ended on another one
+        if len(self._trajectories) > 1:  # ranks with more data may have ended on another wave
             newest = self._channel.ranks.of_first(newest)
         for place, trajectory in enumerate(self._trajectories):
             self._average_at_flush(trajectory, self._wave_holding(place, newest))
@@ -374,7 +374,7 @@ class LocalUpdates(AmongRanks):
         more: Sequence[float],
         buffers: bool = True,
     ) -> Averaging:
-        """Send the header of the next average, as `Weights.begin` does. With ``buffers``, they join it when due."""
+        """Send the next average's header, as `Weights.begin` does. ``buffers`` includes the buffers if they are due."""
         assert trajectory is self._trajectories[self._next]
         self._next = (self._next + 1) % len(self._trajectories)
         number = self._pending[wave].number if live else self._last_number

@@ -39,13 +39,13 @@ class Reduction(Flight):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.made: list[int] = []  # parameters whose gradients, or parts of them, the backward has made, in that order
-        self.gone: set[int] = set()  # buckets that have left
-        self.here: defaultdict[int, set[int]] = defaultdict(set)  # for each other one, parameters that have a gradient
-        self.full: list[int] = []  # buckets that have all of theirs
-        self.unit: float | None = None  # of this rank's share, once it has been told
-        self.weight: float | None = None  # of all ranks' parts, once it is known
-        self.counts: Tensor | None = None  # what this rank has offered in place of its share
+        self.made: list[int] = []  # parameter indices, in the order of their (partial) gradients in the backward
+        self.gone: set[int] = set()  # the buckets that have been sent
+        self.here: defaultdict[int, set[int]] = defaultdict(set)  # per bucket, the parameters with a gradient
+        self.full: list[int] = []  # the unsent buckets whose gradients are all ready
+        self.unit: float | None = None  # the unit of this rank's share, once it has been sent
+        self.weight: float | None = None  # the total weight of all ranks' parts, once it is known
+        self.counts: Tensor | None = None  # the loss counts that this rank offers in place of its share
         self.embeddings: list[int] = []  # parameters that are sent by rows, after the buckets
         self.complete = False
 
@@ -55,17 +55,19 @@ class Reduction(Flight):
 
 
 class OrderedAllReduce(AmongRanks):
-    """Sums gradients over ranks, each once a batch.
+    """Sums the gradients over the ranks, and sends each gradient only once.
 
-    An exchange is a short *header*, which says how many micro-batches a rank gives, and then its buckets, each of which
-    leaves as soon as the last backward has made its gradients. A rank without data gives zeros; where the header's sum
-    is zero all ranks have run out, and there are no buckets. Where an update has the gradients of all waves, what each
-    rank's samples weigh goes between the two. For a prediction the buckets go coarsely, behind what their scales follow
-    from.
+    An exchange starts with a short *header*, which holds the number of microbatches that a rank contributes. The
+    buckets follow, each as soon as the last backward has computed its gradients. A rank without data sends zeros. If
+    the headers' counts sum to zero, all ranks have run out of data and no buckets follow.
+
+    If an update uses the gradients of all waves, each rank's weight in the mean is sent between the header and the
+    buckets. For an update that only predicts weights, the buckets are quantized, after a collective that finds their
+    scales.
 
     Args:
-        choice: the user's.
-        channel: to the other ranks.
+        choice: The user's settings.
+        channel: The connection to the other ranks.
     """
 
     def __init__(self, choice: AllReduce, channel: Channel) -> None:
@@ -78,9 +80,9 @@ class OrderedAllReduce(AmongRanks):
         elif choice.compress is not None:
             self._compression = Lower({"bf16": torch.bfloat16, "fp16": torch.float16}[choice.compress], self.num_ranks)
         self._coarse = Coarse(self.num_ranks)
-        self._num_before = 0  # exchanges of the runs that this one continues
-        self._order: list[int] | None = None  # in which backward makes gradients: rank 0's, seen in the first exchange
-        self._at_once: set[int] = set()  # parameters whose gradient came in one part in the last backward that had it
+        self._num_before = 0  # the number of exchanges before the loaded checkpoint
+        self._order: list[int] | None = None  # the order of gradients in rank 0's backward in the first exchange
+        self._at_once: set[int] = set()  # parameters that were accumulated only once in their latest backward
         self._layouts: dict[tuple[bool, ...], BucketLayout] = {}
         self._current: BucketLayout | None = None
         self._pattern: tuple[bool, ...] | None = None
@@ -88,7 +90,7 @@ class OrderedAllReduce(AmongRanks):
     def attach(self, setting: Setting) -> None:
         super().attach(setting)
         usual = self.num_ranks * self._runtime.num_parts
-        # Dividing by a power of two is exact, so it may come first, on the way into the bucket, where it costs nothing.
+        # Dividing by a power of two is exact, so it can be done early, at no cost, while copying into the bucket.
         self._factor = 1 / usual if self._compression.scales and usual & (usual - 1) == 0 else 1.0
         self._first = 1 if self._runtime.updates_per_wave else 2  # the number of the first bucket's collective
         self._flights: list[Reduction | None] = [None] * len(self._runtime.weights)
@@ -118,7 +120,7 @@ class OrderedAllReduce(AmongRanks):
         whole = flight.exchange + self._num_before
         print_ = 0
         if self._check_every is not None and whole % self._check_every == 0:
-            with self._runtime.wave_stream(wave):  # behind the wave's last update
+            with self._runtime.wave_stream(wave):  # so that it runs after the wave's last update
                 print_ = _print(weights)
         header = _header(count, zlib.crc32(bytes(pattern)) % _MODULUS, print_, numbers)
         self._channel.put(flight, wave, 0, header)
@@ -136,7 +138,7 @@ class OrderedAllReduce(AmongRanks):
         assert flight is not None
         self._leaving[wave] = flight
         if not self._runtime.updates_per_wave and wave not in self._runtime.predicting:
-            self._may_leave(flight, wave)  # what the parts weigh travels ahead of the first bucket
+            self._may_leave(flight, wave)  # sends this rank's share ahead of the first bucket
         try:
             yield
         finally:
@@ -148,7 +150,7 @@ class OrderedAllReduce(AmongRanks):
             weights = self._runtime.weights[wave]
             self._complete(flight, wave, [parameter.grad for parameter in weights])
             for index, parameter in enumerate(weights):
-                if index not in flight.embeddings:  # which `finish` sends
+                if index not in flight.embeddings:  # `finish` sends the embeddings
                     parameter.grad = None
 
     def finish(self, wave: int, total: Gradients, share: Share) -> tuple[Gradients, float]:
@@ -217,7 +219,7 @@ class OrderedAllReduce(AmongRanks):
 
     @property
     def overlaps(self) -> bool:  # type: ignore[override]
-        return self._order is not None  # after which the buckets are others
+        return self._order is not None  # learning the order changes the bucket layout
 
     def _embeddings(self, pattern: tuple[bool, ...]) -> list[int]:
         """Return the parameters that are sent by rows. Error feedback would fill the other rows too."""
@@ -241,7 +243,7 @@ class OrderedAllReduce(AmongRanks):
                 self._gather(flight, wave, index)
 
     def _gather(self, flight: Reduction, wave: int, index: int) -> None:
-        """The gradient of parameter ``index`` is here: send the buckets that have all of theirs, if they may leave."""
+        """Record that the gradient of parameter ``index`` is ready, and send the complete buckets if allowed."""
         number, _ = flight.parcel.layout.places[index]
         if number in flight.gone:
             raise ValueError(
@@ -261,7 +263,7 @@ class OrderedAllReduce(AmongRanks):
         flight.full.clear()
 
     def _may_leave(self, flight: Reduction, wave: int) -> bool:
-        """Whether the parts before the last are folded, and all ranks have said what theirs weigh."""
+        """Send this rank's share once its earlier parts are summed, and return whether all shares have arrived."""
         if flight.unit is None:
             share = self._runtime.round_share(wave, flight.number)
             if share is None:
@@ -273,7 +275,7 @@ class OrderedAllReduce(AmongRanks):
         return True
 
     def _tell(self, flight: Reduction, wave: int, share: Share) -> None:
-        """Say once what this rank's parts weigh."""
+        """Send this rank's weight in the mean, unless it has been sent already."""
         if flight.unit is None:
             flight.unit = share.unit
             told = torch.tensor([share.size * share.unit, share.unit, 1], dtype=torch.float64, device="cpu")
@@ -283,7 +285,7 @@ class OrderedAllReduce(AmongRanks):
             self._channel.put(flight, wave, 1, told * (share.size > 0))
 
     def _weigh(self, flight: Reduction) -> None:
-        """Learn what all ranks' parts weigh, in the mean of their units, and bring this rank's sum to that unit."""
+        """Compute the total weight of all ranks in their mean unit, and scale this rank's gradients to that unit."""
         if flight.weight is not None:
             return
         assert flight.unit is not None
@@ -296,7 +298,7 @@ class OrderedAllReduce(AmongRanks):
         flight.weight = weight / unit
 
     def _complete(self, flight: Reduction, wave: int, gradients: Sequence[Tensor | None]) -> None:
-        """Send what has not left yet."""
+        """Send the buckets that have not been sent yet."""
         for number, bucket in enumerate(flight.parcel.layout.buckets):
             if number not in flight.gone:
                 self._send(flight, wave, number, [gradients[slot.index] for slot in bucket.slots])
@@ -353,7 +355,10 @@ class OrderedAllReduce(AmongRanks):
         )
 
     def _exchange_coarsely(self, flight: Reduction, wave: int, tables: _Tables, weight: float) -> _Tables:
-        """Let the buckets become the mean over all parts, which weigh ``weight``. Return that of ``tables``."""
+        """Average the buckets in place through a quantized all-reduce, and return the means of ``tables``.
+
+        ``weight`` is the total weight of all ranks' parts.
+        """
         flats = [flat for flat in flight.parcel.flats if flat is not None]
         ends = [bucket.num_elements for bucket in flight.parcel.layout.buckets]
         gradients = [flat[:end] for flat, end in zip(flats, ends, strict=True)]
@@ -374,10 +379,10 @@ class OrderedAllReduce(AmongRanks):
         return by_rows
 
     def _check(self, flight: Flight) -> None:
-        """Raise in what the ranks differ.
+        """Raise an `ExchangeError` if the header shows that the ranks' trained parameters or weights differ.
 
-        Two collectives of different sizes that meet end the process in gloo, so `begins` asks for this before anything
-        else leaves where a pattern is new.
+        Gloo aborts the process if matching collectives differ in size. So when the set of trained parameters changes,
+        `begins` requires this check before anything else is sent.
         """
         count, pattern, pattern_squared, print_, print_squared = flight.sent[0][:_NUM_FACTS].tolist()
         if count and pattern * pattern != self.num_ranks * pattern_squared:
@@ -392,9 +397,9 @@ class OrderedAllReduce(AmongRanks):
             )
 
     def _learn_order(self, made: Sequence[int], num_parameters: int) -> None:
-        """After the first exchange, when nothing else is under way: buckets in the order that rank 0 has seen.
+        """Order the buckets by rank 0's backward. This runs after the first exchange, while no other is in flight.
 
-        A gradient in several parts is only there after the last, and the others of its bucket shall not wait for it.
+        Gradients that are accumulated several times go last, so that they do not delay the others in their buckets.
         """
         last = {index: place for place, index in enumerate(made)}
         ready = sorted(last, key=lambda index: (made.count(index) > 1, last[index]))
@@ -404,12 +409,15 @@ class OrderedAllReduce(AmongRanks):
 
 
 def _nothing(number: int, bucket: Bucket) -> None:
-    """What a bucket holds before the gradients come."""
+    """Return None, so that a `Parcel` starts each bucket empty."""
 
 
 def _header(count: int, pattern: int, print_: int, numbers: Sequence[float]) -> Tensor:
-    """What travels ahead of the gradients, in 64 bits: the facts, and then the numbers of ranks that have any say."""
-    # In two parts of few bits, of which sums are exact: the mean of equal numbers is that very number.
+    """Build the float64 header: the count, two checksums with their squares, and the hyperparameters ``numbers``.
+
+    A rank without microbatches sends zeros for the hyperparameters.
+    """
+    # Split each number into two short parts whose sums are exact, so that the mean of equal numbers is unchanged.
     exact = numpy.array(numbers, dtype=numpy.float64) * (count > 0)
     coarse = exact.astype(numpy.float32).astype(numpy.float64)
     facts = [count, pattern, pattern * pattern, print_, print_ * print_, count > 0]
@@ -417,12 +425,12 @@ def _header(count: int, pattern: int, print_: int, numbers: Sequence[float]) -> 
 
 
 def _mean_numbers(header: Tensor) -> list[float]:
-    """Of the ranks that have micro-batches."""
+    """Return the mean hyperparameters of the ranks that have microbatches, from the summed header."""
     num_ranks, *sums = header[_NUM_FACTS:].tolist()
     half = len(sums) // 2
     return [coarse / num_ranks + rest / num_ranks for coarse, rest in zip(sums[:half], sums[half:], strict=True)]
 
 
 def _print(weights: Sequence[nn.Parameter]) -> int:
-    """A number that changes when a weight changes."""
+    """Return a checksum of the weights' values."""
     return zlib.crc32(repr(fingerprints(weights)).encode()) % _MODULUS

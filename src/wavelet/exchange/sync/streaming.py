@@ -24,10 +24,10 @@ class Streaming(LocalUpdates):
     """Averages the layers that the schedule assigns to each update, and merges the means before that update.
 
     Args:
-        channel: to the other ranks.
-        strategy: the user's, whose period is a number.
-        measures: whether the schedule follows from measured times.
-        fills: whether layers go more than once a period; None: as the device asks.
+        channel: The connection to the other ranks.
+        strategy: The user's strategy, whose period must be an integer.
+        measures: Whether to plan the schedule from measured times.
+        fills: Whether to use idle link time to send layers more than once per period. None does so except on a CPU.
     """
 
     def __init__(self, channel: Channel, strategy: Strategy, *, measures: bool, fills: bool | None) -> None:
@@ -35,8 +35,8 @@ class Streaming(LocalUpdates):
         assert isinstance(strategy.period, int)
         self._updates, self._measures, self._fills = strategy.period, measures, fills
         self._schedules: dict[tuple[Times, tuple[bool, ...]], PartialSyncSchedule] = {}
-        self._computed: deque[float] = deque(maxlen=4 * self._updates)  # seconds of the last iterations
-        self._sent: deque[float] = deque(maxlen=64)  # seconds a byte
+        self._computed: deque[float] = deque(maxlen=4 * self._updates)  # the durations of the latest iterations
+        self._sent: deque[float] = deque(maxlen=64)  # the seconds per byte of the latest transfers
 
     def attach(self, setting: Setting) -> None:
         super().attach(setting)
@@ -88,8 +88,8 @@ class Streaming(LocalUpdates):
     def _after_backward(self, wave: int) -> None:
         flight = self._flights[wave]
         assert flight is not None
-        self._send_rest(wave, flight)  # buffers, which the forward has changed
-        if wave in self._had_backward:  # the first takes longer than all others
+        self._send_rest(wave, flight)  # sends the buffers, which the forward has changed
+        if wave in self._had_backward:  # a wave's first iteration is unusually slow
             self._computed.append(time.perf_counter() - self._started[wave])
         self._had_backward.add(wave)
 
@@ -128,7 +128,7 @@ class Streaming(LocalUpdates):
         super()._finish_averaging(wave, trajectory, flight)
         buckets = flight.parcel.layout.buckets
         seconds = [flight.seconds[number] for number in range(1, len(buckets) + 1) if number in flight.seconds]
-        if seconds:  # of all together: two that are under way at once arrive at once
+        if seconds:  # use the total, since concurrent collectives finish together
             num_bytes = sum(bucket.nbytes for bucket in buckets)
             self._sent.append((sum(seconds) - len(seconds) * self._link[0]) / num_bytes)
 
@@ -146,7 +146,7 @@ class Streaming(LocalUpdates):
 
     def _learn(self, flight: Averaging, told: Tensor) -> None:
         if len(told) and told[0]:
-            # Other waves may still be in this period: what is learned counts in the next one.
+            # Other waves may still be in this period, so the new times apply from the next one.
             self._times[flight.period + 1] = Times(*told[1:].tolist())
             for since in sorted(self._times)[:-2]:
                 del self._times[since]

@@ -18,7 +18,7 @@ from wavelet.exchange.exchange import Gradients
 from wavelet.exchange.transport.channel import Channel, Flight
 
 _MODULUS = 2**20  # sums of squares of numbers below it are exact in 64 bits, for up to 4,096 ranks
-_NUM_OWN = 3  # numbers of the header that come before the ranks' shares
+_NUM_OWN = 3  # the number of header entries before the ranks' shares
 
 
 class Averaging(Flight):
@@ -47,8 +47,8 @@ class Weights:
     """Sends this rank's weights, multiplied by its share, and returns their means over the ranks.
 
     Args:
-        channel: to the other ranks.
-        codec: Compresses the change since the last synchronization. With None, the weights themselves are sent.
+        channel: The connection to the other ranks.
+        codec: The codec for the change since the last synchronization, or None to send the weights themselves.
     """
 
     def __init__(self, channel: Channel, codec: Codec | None) -> None:
@@ -86,19 +86,19 @@ class Weights:
         """Start the next average, and send its header.
 
         Args:
-            wave: whose weights.
-            number: the batch that waits for it.
-            layout: which weights, in which buckets.
-            live: whether this rank comes with an update, and not at its end.
-            share: of this rank in the mean; 0 for one that has nothing new.
-            peers: of which ranks the mean is taken, this one among them, in ascending order; None for all.
-            more: numbers that the header carries, of which all ranks learn the sum: as many on every rank.
-            others: whether more than weights is to be averaged; on all ranks or on none.
+            wave: The wave whose weights are averaged.
+            number: The number of the batch that waits for the average.
+            layout: The weights to average, and their buckets.
+            live: Whether this rank joins with an update, rather than from a flush.
+            share: This rank's coefficient in the mean, or 0 if it has nothing new.
+            peers: The ranks to average over, including this one, in ascending order; None for all.
+            more: Extra header entries to sum over the ranks. All ranks must pass equally many.
+            others: Whether other values, such as buffers, are averaged too. All ranks must agree on this.
         """
         flight = self._channel.open(Averaging, number, len(layout.buckets) + others, self._check)
         flight.parcel = Parcel(layout, self.of(wave), share, lambda number, bucket: None)
         flight.share, flight.peers = share, peers
-        # At the end all is launched in the turn of the first wave, whose stream follows all others.
+        # At a flush everything is launched on the first wave's stream, which has waited for all others.
         flight.lane = wave if live else 0
         print_ = zlib.crc32(repr(sorted(layout.places)).encode()) % _MODULUS
         shares = [share if rank == self._channel.ranks.rank else 0.0 for rank in range(self._num_ranks)]
@@ -107,7 +107,7 @@ class Weights:
         return flight
 
     def send(self, flight: Averaging, wave: int) -> None:
-        """Send the weights or pieces of ``wave`` as they are now, once; zeros where this rank has no share."""
+        """Send the unsent buckets with the current weights of ``wave``, or with zeros if this rank has no share."""
         own: Sequence[Any] = self.of(wave) if flight.own is None else flight.own
         for number, bucket in enumerate(flight.parcel.layout.buckets):
             if number not in flight.gone:
@@ -135,11 +135,11 @@ class Weights:
             foreach.copy_(left_out, flight.parcel.views(number, flat))  # type: ignore[arg-type]
             if flight.share != 1:
                 foreach.div_(left_out, flight.share)  # type: ignore[arg-type]
-        flat.copy_(given)  # as the other ranks have it
+        flat.copy_(given)  # use the same lossy values as the other ranks
         return sent
 
     def complete(self, flight: Averaging, wave: int, others: Tensor | None) -> None:
-        """Send all that has not left yet; ``others`` are float64 numbers, already times the share."""
+        """Send the unsent buckets, and then ``others``: float64 values that are already multiplied by the share."""
         self.send(flight, wave)
         flight.others = others
         if others is not None:
@@ -150,17 +150,17 @@ class Weights:
         """Wait for the header, and return the sums of the extra numbers that it carried.
 
         Raises:
-            ExchangeError: a rank is missing, or the ranks differ in what they exchange.
+            ExchangeError: A rank is missing, or the ranks differ in what they exchange.
         """
         self._channel.wait(flight, lambda: flight.known)
         return flight.sent[0][_NUM_OWN + self._num_ranks :]
 
     def num_live(self, flight: Averaging) -> int:
-        """How many ranks came with an update; once the header is known."""
+        """Return how many ranks joined with an update. The header must have arrived."""
         return int(flight.sent[0][0])
 
     def shares(self, flight: Averaging) -> float:
-        """The sum of all ranks' shares; once the header is known."""
+        """Return the sum of all ranks' shares. The header must have arrived."""
         return float(self._shares_of_ranks(flight).sum())
 
     def skip(self, flight: Averaging) -> None:
@@ -170,10 +170,10 @@ class Weights:
 
     @torch.no_grad()
     def means(self, flight: Averaging) -> Gradients:
-        """Wait for all of it, and give the mean of each weight or piece; None for those that are not in it.
+        """Wait for the average, and return the mean of each weight or piece, or None for those that it omits.
 
         Raises:
-            ExchangeError: a rank is missing, or the ranks differ in what they exchange.
+            ExchangeError: A rank is missing, or the ranks differ in what they exchange.
         """
         assert flight.complete
         self._channel.wait(flight, lambda: flight.done)
@@ -184,12 +184,12 @@ class Weights:
             if parts := flight.parts.get(number):
                 if flight.since is not None:
                     parts = self._unpacked(parts, flat, bucket.num_elements)
-                summed, *others = parts  # in the order of the ranks: all must have the same bits
+                summed, *others = parts  # summing in rank order gives bitwise equal results on all ranks
                 for other in others:
                     summed += other
                 flat[: len(summed)] = summed
             flat[: bucket.num_elements].div_(total)
-        if flight.others is not None:  # of all ranks, whoever the peers are
+        if flight.others is not None:  # these are summed over all ranks, not only over the peers
             flight.others /= self.shares(flight)
         means = parcel.gradients()
         if flight.since is not None:
@@ -200,10 +200,10 @@ class Weights:
         return means
 
     def _unpacked(self, parts: Sequence[Tensor], flat: Tensor, count: int) -> list[Tensor]:
-        """What each rank has sent of a bucket, which lies in ``flat``; all have all of it."""
+        """Decode each rank's part of a bucket, and flag all its weights as present. ``flat`` holds this rank's part."""
         assert self._codec is not None
         flat[count:] = 1
-        own = self._channel.ranks.rank if flat.dtype == torch.float32 else None  # a narrower one has lost some bits
+        own = self._channel.ranks.rank if flat.dtype == torch.float32 else None  # a narrower dtype has rounded it
         return [flat[:count] if rank == own else self._codec.unpack(part, count) for rank, part in enumerate(parts)]
 
     def _shares_of_ranks(self, flight: Averaging) -> Tensor:

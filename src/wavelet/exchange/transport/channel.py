@@ -27,7 +27,7 @@ class Channel:
     """An ordered queue of collectives among the ranks of one engine.
 
     Args:
-        ranks: who takes part.
+        ranks: The participating ranks and their process group.
     """
 
     _num_made = 0
@@ -39,7 +39,7 @@ class Channel:
         self._line = Line()
         self._heartbeat: Heartbeat | None = None
         self.under_way: set[tuple[int, int]] = set()
-        """Exchanges, and collectives of theirs, that a thread outside of Python waits for."""
+        """The (exchange, collective) numbers that a native thread is still waiting for."""
 
     def attach(self, setting: Setting) -> None:
         """Connect the channel to the runtime that waits for its collectives."""
@@ -59,9 +59,9 @@ class Channel:
 
         Args:
             kind: `Flight`, or a subclass that holds the caller's state.
-            number: the batch that waits for it.
-            size: how many follow the header.
-            check: raises where the header shows that the ranks differ.
+            number: The number of the batch that waits for the exchange.
+            size: The number of collectives after the header.
+            check: A function that raises if the header shows that the ranks differ.
         """
 
         def checked(flight: Flight) -> None:
@@ -82,7 +82,8 @@ class Channel:
     def put(self, flight: Flight, wave: int, number: int, tensor: Tensor, peers: Sequence[int] | None = None) -> None:
         """Sum ``tensor`` over the ranks, in place, as collective ``number`` of ``flight``, when its turn comes.
 
-        With ``peers``, ranks in ascending order and this one among them, ``flight.parts`` gets theirs instead.
+        With ``peers``, nothing is summed, and ``flight.parts`` receives each peer's tensor. The peers must be in
+        ascending order and include this rank.
         """
         flight.sent[number] = tensor if peers is None else self._room(flight, number, tensor, peers)
 
@@ -110,17 +111,19 @@ class Channel:
         return room
 
     def _swap(self, room: Tensor, tensor: Tensor, peers: Sequence[int]) -> Any:
-        """Send ``tensor`` to the other peers, and fill ``room`` with theirs. All ranks take part: nothing else is as
-        well ordered as a collective."""
+        """Send ``tensor`` to the other peers, and receive theirs.
+
+        This uses a collective of all ranks, because point-to-point messages are not as strictly ordered.
+        """
         sizes = [len(tensor) if rank in peers and rank != self.ranks.rank else 0 for rank in range(self.ranks.size)]
         given = tensor if len(peers) == 2 else tensor.repeat(len(peers) - 1)
         return dist.all_to_all_single(room, given, sizes, sizes, group=self.ranks.group, async_op=True)
 
     def wait(self, flight: Flight, ready: Callable[[], bool]) -> None:
-        """Return once ``ready()``.
+        """Block until ``ready()`` is true.
 
         Raises:
-            ExchangeError: something has failed, or the ranks differ.
+            ExchangeError: A collective has failed, or the ranks differ.
         """
         self.runtime.wait_until(flight.number, lambda: ready() or flight.failure is not None)
         flight.check()
@@ -133,7 +136,7 @@ class Channel:
     def fail(self, error: BaseException) -> None:
         """Tell the other ranks that this one stops."""
         atexit.register(_leave_at_once, self.under_way, Channel._num_made)  # not self, which holds the weights
-        known = isinstance(error, ExchangeError) and error.suspect is not None  # it has been told, or was heard
+        known = isinstance(error, ExchangeError) and error.suspect is not None  # such a failure is already published
         if self._heartbeat is not None and not known:
             self._heartbeat.tell(f"{type(error).__name__}: {error}" if str(error) else type(error).__name__)
         self.forget()
@@ -158,10 +161,12 @@ _PATIENCE = 2.0  # seconds
 
 
 def _leave_at_once(under_way: set[tuple[int, int]], num_made: int) -> None:
-    """At the end of a process whose engine has failed: what still waits for other ranks, after a moment in which they
-    end too, would call into a Python that is gone, which aborts the process, after minutes.
+    """Exit immediately if a failed engine's collectives are still pending at shutdown, after a short grace period.
 
-    The exit code is lost by that. It is 0 if the script went on with another engine, and did not fail later.
+    Otherwise they would call back into a finalized interpreter minutes later, which aborts the process.
+
+    This loses the script's exit code. The code is 0 if the script went on with another engine and did not fail later,
+    and 1 otherwise.
     """
     deadline = time.monotonic() + _PATIENCE
     while under_way and time.monotonic() < deadline:
@@ -177,7 +182,7 @@ class AmongRanks(Exchange):
     """The base class of exchanges that communicate through a `Channel`.
 
     Args:
-        channel: to the other ranks.
+        channel: The connection to the other ranks.
     """
 
     def __init__(self, channel: Channel) -> None:
@@ -215,9 +220,9 @@ Start = Callable[[], None]
 class Line:
     """Starts the collectives of exchange e before those of e+1, and those of one exchange by their number.
 
-    Collectives of one group meet by the order in which they were started (gloo and NCCL alike), so two ranks that
-    start them in different orders mix up their contents or hang. A part that is ready too early is kept, and started
-    by whichever thread brings what it waits for; nobody waits here.
+    Gloo and NCCL match the collectives of a group by their start order, so two ranks that start them in different
+    orders mix up their contents or hang. A collective that is ready too early is queued, and started by the thread that
+    starts its predecessor. No method waits for its turn.
     """
 
     def __init__(self) -> None:
@@ -227,18 +232,18 @@ class Line:
         self._exchange = self._number = 0
 
     def open(self, exchange: int, size: int) -> None:
-        """Exchange ``exchange`` has ``size`` collectives."""
+        """Declare that ``exchange`` consists of ``size`` collectives."""
         with self._lock:
             self._sizes[exchange] = size
 
     def put(self, exchange: int, number: int, start: Start) -> None:
-        """Call ``start`` when all that comes before has been started; it must return at once."""
+        """Call ``start``, which must not block, once all earlier collectives have been started."""
         with self._lock:
             self._ready[exchange, number] = start
             self._start_what_is_ready()
 
     def end(self, exchange: int, number: int) -> None:
-        """Exchange ``exchange`` ends after its first ``number`` collectives, all of which have been started."""
+        """End ``exchange`` after its first ``number`` collectives, all of which must have been started."""
         with self._lock:
             assert (self._exchange, self._number) == (exchange, number)
             self._sizes[exchange] = number
@@ -262,11 +267,11 @@ class Flight(Count):
     """An exchange in progress. Its collectives are numbered in the order in which they start, and 0 is the header.
 
     Args:
-        exchange: its number.
-        number: of the batch that it is for.
-        size: how many collectives follow the header.
-        arrived: told of each collective that has.
-        check: raises what has failed, or in what the ranks differ.
+        exchange: The sequence number of this exchange.
+        number: The number of the batch that waits for this exchange.
+        size: The number of collectives after the header.
+        arrived: A function that is called with the exchange's and the collective's number when a collective completes.
+        check: A function that raises if a collective has failed or the ranks differ.
     """
 
     def __init__(
@@ -280,26 +285,22 @@ class Flight(Count):
         self.exchange, self.number = exchange, number
         self._check = check
         self.sent: dict[int, Tensor] = {}
-        self.parts: dict[int, list[Tensor]] = {}  # of collectives that sum nothing: what each peer has sent
+        self.parts: dict[int, list[Tensor]] = {}  # each peer's tensor, for collectives that do not sum
         self.failure: BaseException | None = None
         self._tell = arrived
-        self._works: list[Any] = []  # on a GPU
+        self._works: list[Any] = []  # the handles of collectives on a GPU
         self._arrived: set[int] = set()
         self.seconds: dict[int, float] = {}
-        """From the start of each collective on the CPU, or from the end of the one before it if that is later."""
+        """The duration of each CPU collective, from its start or from the previous one's end, whichever is later."""
         self._last = 0.0
         self.size = 1 + size
 
     def check(self) -> None:
-        """Raise what has failed, or in what the ranks differ.
-
-        Raises:
-            ExchangeError: saying which.
-        """
+        """Raise an `ExchangeError` if a collective has failed or the ranks differ."""
         self._check(self)
 
     def started(self, number: int, work: Any) -> None:
-        """Collective ``number`` is under way."""
+        """Track collective ``number``, which has just been started with the handle ``work``."""
         begun = time.perf_counter()
 
         def arrived(future: torch.futures.Future[Any]) -> None:
@@ -321,18 +322,18 @@ class Flight(Count):
             self._tell(self.exchange, number)
 
     def fail(self, number: int, error: BaseException) -> None:
-        """Collective ``number`` could not even be started."""
+        """Record that collective ``number`` could not be started."""
         self.failure = error
         self._arrived.add(number)
         self._tell(self.exchange, number)
 
     def order(self) -> None:
-        """What the current thread launches next comes after what has arrived."""
+        """Make the current GPU stream wait for the collectives that have been started."""
         for work in list(self._works):
             work.wait()
 
     def empty(self) -> None:
-        """Let go of all tensors but the header.
+        """Release all tensors except the header.
 
         Threads that start a collective, or call back from it, may hold this object for longer than memory is planned.
         """
@@ -354,5 +355,5 @@ class Flight(Count):
 
     @property
     def done(self) -> bool:
-        """Whether all of it has arrived."""
+        """Whether all collectives have completed."""
         return len(self._arrived) == self.size

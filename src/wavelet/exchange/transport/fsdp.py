@@ -16,7 +16,7 @@ from wavelet.exchange.errors import ExchangeError
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Whether ``fully_shard`` (FSDP2) has been called on it, or on a part of it."""
+    """Return whether ``fully_shard`` (FSDP2) has been applied to the model or to a submodule."""
     return any(True for _ in _sharded_modules(model))
 
 
@@ -35,18 +35,18 @@ def sum_over_shards(values: Tensor, parameter: Any) -> Tensor:
 
 
 def reshard(model: nn.Module) -> None:
-    """Give back what a forward without a backward has gathered, so that the next one gathers it anew."""
+    """Free the weights that a forward without a backward has gathered, so that the next forward gathers them again."""
     for module in _sharded_modules(model):
         module.reshard()
 
 
 def send_both_ways(model: nn.Module, group: dist.ProcessGroup | None = None, timeout: float | None = None) -> None:
-    """Let a model that is sharded over CPUs exchange weights and gradients by collectives of ours.
+    """Replace FSDP2's all-gather and reduce-scatter by versions that send and receive at the same time on CPUs.
 
     Args:
-        model: on which ``fully_shard`` has been called.
-        group: of the ranks; None: that of ``fully_shard``.
-        timeout: seconds after which a rank that does not take part is given up; None: those of the group.
+        model: A model to which ``fully_shard`` has been applied.
+        group: The process group to use, or None for the group of ``fully_shard``.
+        timeout: The seconds to wait for an unresponsive rank, or None for the group's timeout.
     """
     for number, module in enumerate(_sharded_modules(model)):
         pin_shards(module)
@@ -58,12 +58,12 @@ _reduce = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_te
 
 
 class _Collective:
-    """As FSDP2 wants one, but in another group.
+    """The base class of custom FSDP2 collectives, which can run in another process group.
 
     Args:
-        group: of the ranks; None: that which FSDP2 gives.
-        number: of the block whose weights or gradients it exchanges.
-        timeout: in seconds; None: that of the group.
+        group: The process group to use, or None for the group that FSDP2 passes.
+        number: The index of the sharded block whose weights or gradients are exchanged.
+        timeout: The timeout in seconds, or None for the group's timeout.
     """
 
     def __init__(self, group: dist.ProcessGroup | None, number: int, timeout: float | None) -> None:
@@ -74,13 +74,14 @@ class _Collective:
         return torch.empty(*size, dtype=dtype, device=device)
 
     def _swap(self, given: Sequence[Tensor], taken: Sequence[Tensor], group: dist.ProcessGroup) -> None:
-        """Give each rank its tensor, and take theirs.
+        """Send one tensor to each rank, and receive one from each.
 
-        gloo's own collectives send twice as much, or one way after the other: who has not yet said that it is ready to
-        receive must send all of its own before it can. They also mix up blocks if ranks use different ones.
+        Gloo's own collectives send twice as much, or use one direction at a time: a rank that has not yet announced
+        that it is ready to receive must first send all its own data. They also mix up blocks if ranks use different
+        ones.
 
         Raises:
-            ExchangeError: a rank does not exchange the same block in time.
+            ExchangeError: A rank does not exchange the same block in time.
         """
         me, tag = group.rank(), self._number
         others = [rank for rank in range(group.size()) if rank != me]

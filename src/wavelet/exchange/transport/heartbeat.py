@@ -27,14 +27,15 @@ _PATIENCE = 2.5
 class Heartbeat:
     """Writes this rank's heartbeat to the store every second, and checks whether another rank has failed.
 
-    A transport notices a dead peer late, and blames whoever is next to it (gloo#520). The store is torch.distributed's
-    own; under torchrun the agent keeps it, so it outlives every rank.
+    A backend notices a dead peer late, and blames a neighbouring rank (gloo#520). The store is torch.distributed's
+    default store. Under torchrun the agent hosts it, so it outlives every rank.
 
     Args:
-        group: whose ranks.
-        name: the same on all ranks, and never used before in this store, which may outlive a run that is restarted.
-        describe: what this rank is doing: ``batches`` handed in so far, and ``doing`` in words.
-        on_failure: called in the heartbeat thread when another rank has failed.
+        group: The process group whose ranks are watched.
+        name: A key prefix that is equal on all ranks and new to the store, which may outlive a restarted run.
+        describe: A function that returns this rank's status: ``batches``, the number of batches submitted so far, and
+            ``doing``, a description of its activity.
+        on_failure: A function that the heartbeat thread calls when another rank has failed.
     """
 
     def __init__(
@@ -46,7 +47,8 @@ class Heartbeat:
     ) -> None:
         self._rank, self._size = group.rank(), group.size()
         self._name = name
-        # A store waits for one answer at a time, and connecting to one that is gone blocks for minutes: so two, now.
+        # A connection serves one request at a time, so two are needed. Open both now, because connecting to a store
+        # that is gone blocks for minutes.
         self._store, self._asked = self._connect(), self._connect()
         self._describe, self._on_failure = describe, on_failure
         self._stopped = threading.Event()
@@ -85,7 +87,7 @@ class Heartbeat:
         return ExchangeError(f"{text} ({transport_line(error)}).", suspect)
 
     def stop(self, *, together: bool) -> None:
-        """End the thread. ``together``: first wait a little for the other ranks to come here too."""
+        """Stop the heartbeat thread. With ``together``, first wait briefly for the other ranks to call this too."""
         if together and not self._stopped.is_set():
             with contextlib.suppress(Exception):
                 _within(self._meet)
@@ -93,7 +95,7 @@ class Heartbeat:
         self._thread.join(SECONDS)
 
     def _meet(self) -> None:
-        """Return when all ranks have come here, or soon."""
+        """Wait until all ranks have called this, for at most `_PATIENCE` seconds."""
         deadline = time.monotonic() + _PATIENCE
         self._asked.add("closed", 1)
         while int(self._asked.add("closed", 0)) < self._size and time.monotonic() < deadline:
@@ -101,7 +103,7 @@ class Heartbeat:
 
     def _beat(self) -> None:
         number = 0
-        with contextlib.suppress(Exception):  # without a store nothing can be told, and collectives fail by themselves
+        with contextlib.suppress(Exception):  # without a store nothing can be published, and collectives fail anyway
             while not self._stopped.is_set():
                 number += 1
                 heartbeat = {"number": number, **self._describe()}
@@ -138,7 +140,7 @@ def _within(ask: Callable[[], Result]) -> Result:
     """Return ``ask()``, which runs in its own thread because an unreachable store never answers.
 
     Raises:
-        TimeoutError: it takes too long.
+        TimeoutError: ``ask`` raised, or took longer than `_PATIENCE` seconds.
     """
     answers: list[Result] = []
 

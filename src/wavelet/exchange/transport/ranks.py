@@ -18,19 +18,22 @@ from wavelet.exchange.groups import next_name, private_group
 
 NUM_GLOO_THREADS = 2
 PATIENCE = 600.0
-"""Seconds in which all ranks must make their engines, unless an exchange may take even longer."""
+"""The seconds within which all ranks must create their engines, unless the exchange's timeout is longer."""
 
 
 Ordering = Literal["none", "launch", "execution"]
 
 
 def prefer_launch_order() -> None:
-    """Let waves overlap under NCCL, unless the user has decided. NCCL reads this once, so no communicator may exist."""
+    """Enable NCCL's implicit launch order so that waves can overlap, unless the user has set the variable.
+
+    NCCL reads the variable once, so call this before any communicator exists.
+    """
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
 
 
 def ordering_of(backend: str) -> Ordering:
-    """Return what must have one order on all ranks among the collectives of different groups of this backend."""
+    """Return whether collectives of different groups need the same launch or execution order on all ranks."""
     if backend == "gloo":
         return "none"
     if backend == "nccl" and os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT") == "1":
@@ -41,10 +44,10 @@ def ordering_of(backend: str) -> Ordering:
 
 
 def _meet(members: Sequence[int], patience: float) -> None:
-    """Return when all ranks are here: one may still load its data, for longer than any collective should take.
+    """Wait for all ranks through the store, since one may still be loading data for longer than a collective waits.
 
     Raises:
-        ExchangeError: some do not come, naming them.
+        ExchangeError: A rank has not arrived within ``patience`` seconds.
     """
     store, meeting = default_store(), next_name("meeting", members)
     names = {rank: f"{meeting} {rank}" for rank in members}
@@ -52,7 +55,7 @@ def _meet(members: Sequence[int], patience: float) -> None:
     deadline = time.monotonic() + patience
     missing = [rank for rank in members if rank != dist.get_rank()]
     while missing := [rank for rank in missing if not store.check([names[rank]])]:
-        time.sleep(0.02)  # a wait of the store's own would warn each time that it ends, and keep Ctrl-C waiting
+        time.sleep(0.02)  # store.wait would warn at each timeout, and delay Ctrl-C
         if time.monotonic() > deadline:
             raise ExchangeError(
                 f"rank {missing[0]} has not made its engine within {patience:g} s: all ranks make one together.",
@@ -64,9 +67,9 @@ class Ranks:
     """A process group that no other code uses. ``ordering`` says how it must be ordered against the user's groups.
 
     Args:
-        group: whose ranks; None for all.
-        device: where the gradients are.
-        timeout: seconds after which a collective fails.
+        group: The user's group whose ranks take part, or None for all ranks.
+        device: The device of the gradients.
+        timeout: The seconds after which a collective fails.
     """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device, timeout: float) -> None:
@@ -85,7 +88,7 @@ class Ranks:
         """Check that all ranks have the same ``facts``.
 
         Raises:
-            ValueError: naming the first fact in which a rank differs from rank 0, on every rank.
+            ValueError: A rank differs from rank 0. Every rank raises, and names the first differing fact.
         """
         everyones = self.gather(dict(facts))
         for rank, theirs in enumerate(everyones):
@@ -98,10 +101,10 @@ class Ranks:
 
     @torch.no_grad()
     def first_that_differs(self, weights: Sequence[Tensor]) -> int | None:
-        """The first rank with other weights than rank 0; what processors round differently does not count."""
+        """Return the first rank whose weights differ from rank 0's by more than rounding, or None."""
         real = (weight for weight in weights if weight.is_floating_point())
         wide = (weight.float() if weight.itemsize < 4 else weight for weight in real)
-        # With a dtype of their own these would copy the weight.
+        # Passing a dtype to these reductions would copy the weight.
         sums = [torch.stack([each.sum().double(), torch.linalg.vector_norm(each, 1).double()]) for each in wide]
         everyones = self.gather(torch.stack(sums).cpu() if sums else torch.zeros(0, 2))
         first = everyones[0]
@@ -109,7 +112,7 @@ class Ranks:
         return next((rank for rank, differs in enumerate(differ) if differs), None)
 
     def broadcast(self, tensors: Sequence[Tensor]) -> None:
-        """Make ``tensors`` those of rank 0, in place."""
+        """Overwrite ``tensors`` in place with rank 0's values."""
         with torch.no_grad():
             for tensor in tensors:
                 whole = torch.view_as_real(tensor) if tensor.is_complex() else tensor
@@ -131,7 +134,7 @@ class Ranks:
         return box[0]
 
     def link(self) -> tuple[float, float]:
-        """Seconds that an all-reduce takes whatever its size, and for each byte more; as seen by this rank."""
+        """Measure an all-reduce on this rank, and return its latency in seconds and its seconds per byte."""
         small, large = (self._all_reduce_seconds(numel) for numel in (256, 2**18))
         return small, max(0.0, large - small) / 2**20
 
@@ -140,16 +143,15 @@ class Ranks:
         for _ in range(3):
             start = time.perf_counter()
             dist.all_reduce(tensor, group=self.group)
-            tensor[0].item()  # a GPU is waited for
+            tensor[0].item()  # synchronizes with a GPU
             found.append(time.perf_counter() - start)
         return min(found[1:])
 
     def transport_bytes(self, largest: int) -> int:
-        """The most bytes on the device that the transport itself takes to sum tensors of up to ``largest`` bytes.
+        """Return the peak device memory that the backend needs to all-reduce tensors of up to ``largest`` bytes.
 
-        Each of gloo's threads has a part of the tensor in memory of its own while it sums (seen with memray), and lets
-        go of the tensor itself some time after it has arrived. What NCCL takes is outside of torch's allocator, and not
-        counted.
+        Each gloo thread copies part of the tensor while it sums (seen with memray), and releases the tensor itself some
+        time after the collective completes. NCCL's memory is outside torch's allocator, and is not counted.
         """
         return NUM_GLOO_THREADS * largest if self._on_cpu else 0
 
@@ -160,6 +162,6 @@ class Ranks:
 
 
 def _accelerators_backend(group: dist.ProcessGroup | None, device: torch.device) -> str:
-    """That of the user's group, where it has one for such devices: two ranks that share a GPU need gloo."""
+    """Return the user's backend for this device type, or else the default. Ranks that share a GPU need gloo."""
     chosen = dict(pair.split(":") for pair in dist.get_backend_config(group).split(","))
     return chosen.get(device.type) or str(dist.get_default_backend_for_device(device))
