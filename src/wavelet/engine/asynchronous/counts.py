@@ -17,9 +17,11 @@ class Counts(NamedTuple):
     """The counters of a model, by how they pass between the parts of a batch.
 
     Args:
-        of_batch: buffers that change by as much whatever is in a batch, as a counter of steps: all parts find the same.
-        of_samples: attributes that change by what is in it, as a number of samples, or once: each part finds what the
-            one before it has left. So do all counters beside a running mean, which may be corrected by them.
+        of_batch: The indices of buffers whose change does not depend on the samples, such as a step counter. All parts
+            of a batch start from the same value.
+        of_samples: The attributes that change only once or depend on the samples, such as a sample count. Each part
+            starts from the value that the previous part left. This also holds for all counters in a module with a
+            running mean, since they may be used to correct that mean.
     """
 
     of_batch: frozenset[int] = frozenset()
@@ -29,24 +31,24 @@ class Counts(NamedTuple):
 class Kept(NamedTuple):
     """A snapshot of a model's scalar buffers and attributes, and of the shapes of its buffers."""
 
-    numbers: dict[Any, Any]  # of buffers by their index, of attributes by their slot
-    shapes: list[torch.Size | None]  # of all buffers
+    numbers: dict[Any, Any]  # the scalars, keyed by index for buffers and by slot for attributes
+    shapes: list[torch.Size | None]  # the shape of every buffer
 
 
 def find_counts(
     replica: Replica, begun: dict[Any, Any], runs: Sequence[Callable[[], object]]
 ) -> tuple[Counts, list[str]]:
-    """See how forwards change the numbers of a model, and which buffers have an entry for each sample.
+    """Classify the model's counters, and return them with the names of buffers whose shape depends on the batch.
 
     Args:
-        replica: a copy of the model to run the forwards on.
-        begun: numbers that the model began with, before a forward had set anything up.
-        runs: forwards of that copy on different samples, and on different numbers of them.
+        replica: A copy of the model to run the forwards on.
+        begun: The counters' values before any forward initialized them, keyed as in `Kept.numbers`.
+        runs: Functions that each run a forward of the replica, on different samples and batch sizes.
     """
     _put(begun, replica)
     before = kept(replica)
     runs[0]()
-    start, prints = kept(replica), _prints(replica)  # what a first forward sets up is there from now on
+    start, prints = kept(replica), _prints(replica)  # this includes whatever the first forward initializes
     if start == before:
         return Counts(), []
     found = []
@@ -74,7 +76,7 @@ def kept(replica: Replica) -> Kept:
 
 
 def _beside_means(replica: Replica, prints: list[int]) -> set[Any]:
-    """Find the counters of modules whose larger buffers have changed since they had these fingerprints."""
+    """Return the counters of modules whose non-scalar buffers no longer have the fingerprints ``prints``."""
     holders, numbers = replica.buffers.holders(), replica.buffers.numbers()
     moved = {
         holder

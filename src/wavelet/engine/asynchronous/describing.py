@@ -1,4 +1,4 @@
-"""What ``engine.schedule`` says under an asynchronous rule."""
+"""Builds the description in ``engine.schedule`` under an asynchronous rule."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _SECOND_WAVE = Optimization(Feature.SECOND_WAVE.value, is_on=True)
 
 
 class PartSchedule(NamedTuple):
-    """How a part of a batch has run, and whether its backward was done before its wave got it."""
+    """The schedule of one part of a batch, and whether its gradient was already computed on the caller's thread."""
 
     schedule: Schedule
     is_computed: bool
@@ -37,7 +37,7 @@ class PartSchedule(NamedTuple):
 def describe(
     rule: Schedule, parts: Sequence[PartSchedule], *, has_ranks: bool, is_serialized: bool, has_hooks: bool
 ) -> Schedule:
-    """Add to the schedule of a ``rule`` how the parts of the last batch have run.
+    """Return the rule's own schedule, ``rule``, completed with the details of how the last batch's ``parts`` ran.
 
     ``is_serialized`` says that the backend makes each forward wait for all earlier collectives, and ``has_hooks`` that
     an update needs the `HookLock`.

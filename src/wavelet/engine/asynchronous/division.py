@@ -15,8 +15,8 @@ class SplitFindings(NamedTuple):
     """What the split check has found out about a loss and its model.
 
     Args:
-        single: names of outputs that have no entry per sample, such as an accuracy.
-        told: whether the user has been warned.
+        single: The names of outputs that are not per sample, such as an accuracy.
+        told: Whether the user has been warned.
     """
 
     single: frozenset[str] = frozenset()
@@ -24,13 +24,14 @@ class SplitFindings(NamedTuple):
 
 
 class Division:
-    """Divides the batches of an engine.
+    """Splits an engine's batches into parts for the waves, and keeps the findings of the split check.
 
     Args:
-        num_waves: the number of waves.
-        least: the smallest number of samples in a part.
-        whole: `wavelet.engine.common.tool.Words.whole`.
-        again: whether some later batches are checked too, which takes memory.
+        num_waves: The number of waves.
+        least: The smallest number of samples in a part.
+        whole: The settings that messages recommend for keeping batches whole, as a template for the number of waves.
+            See `wavelet.engine.common.tool.Words.whole`.
+        again: Whether some later batches are checked too, which takes memory.
     """
 
     def __init__(self, num_waves: int, least: int, whole: str, *, again: bool) -> None:
@@ -44,7 +45,7 @@ class Division:
         """Divide ``batch`` into ``count`` parts, whose tensors are sliced later.
 
         Raises:
-            ValueError: it cannot be divided.
+            ValueError: The batch cannot be divided.
         """
         try:
             return self.samples.share_out(batch, count, least=self._least)

@@ -1,6 +1,6 @@
 """Runs a batch's forward on a replica in the caller's thread, and restores the previous state if it raises.
 
-Where `Runners` takes the batch, its backward runs there too.
+If `Runners` takes the batch, its backward runs in the caller's thread too.
 """
 
 from __future__ import annotations
@@ -45,15 +45,16 @@ class ForwardResult:
     """The result of one forward.
 
     Args:
-        loss: to be differentiated, unless the gradient ``is_computed``.
-        weight: how much the loss counts; None if all count alike.
-        samples: by which the batch counts beside others, where its parts count by their targets.
-        outputs: the others, detached.
-        held: the batch and the buffers from before, which a GPU may read until the backward is done.
-        alone: whether nothing may run beside its backward, because torch compiled, or because it may write the
-            gradients of the user's tensors.
-        left: gradients that the loss function has made by a backward of its own; empty without one.
-        is_computed: whether ``left`` is instead the whole gradient, with its final factor.
+        loss: The loss, which still needs its backward unless ``is_computed`` is set.
+        weight: The loss's weight in the update's mean, or None if all parts count equally.
+        samples: The part's number of samples if it is weighted by its targets, and otherwise None. Whole batches are
+            still weighted against each other by their samples.
+        outputs: The loss function's other outputs, detached.
+        held: The batch and the previous buffers, kept alive because a GPU may read them until the backward is done.
+        alone: Whether the backward must not overlap other work, because the forward triggered a compilation, or because
+            the backward may write the gradients of the user's tensors.
+        left: The gradients from a backward that the loss function ran itself, or an empty list.
+        is_computed: Whether ``left`` instead holds the complete gradient, already multiplied by its final factor.
     """
 
     loss: Tensor
@@ -67,7 +68,7 @@ class ForwardResult:
 
 
 class _Evaluated(NamedTuple):
-    """What the loss function has returned for a part, the targets of its cross-entropy, and a root of its graph."""
+    """The loss function's result for one part, with its number of cross-entropy targets and a root of its graph."""
 
     loss: Tensor
     weight: float | None
@@ -80,21 +81,22 @@ class _Evaluated(NamedTuple):
 class Forward:
     """Runs forwards in batch order and carries buffers and attributes from each to the next.
 
-    A forward starts from a snapshot of the buffers that the one before it left, copied into its own replica's, so that
-    nothing that a backward still needs is written; what a recomputation in backward writes to buffers is lost there.
-    Attributes pass on too. Where the parts of a batch find the same, a counter counts each batch once (`Counts`).
+    Each forward copies a snapshot of the previous forward's buffers into its own replica, so it overwrites nothing that
+    another backward still needs. Writes to buffers during a recomputation in the backward are therefore lost. Scalar
+    attributes are carried over too. All parts of a batch start from the same per-batch counters, so that these count
+    each batch once (see `Counts`).
 
     Args:
-        options: the engine's.
-        device: where it runs.
-        buffers: the snapshot to start from; written after each forward.
-        user_state: the user's model and optimizer.
-        exchange: may write the buffers before a forward.
-        runners: compute the gradient of a part, where they gain anything.
-        weighs: whether a loss may say how much it counts.
+        options: The engine's options.
+        device: The device that runs the forwards.
+        buffers: The snapshot of the buffers to start from. Each forward updates it.
+        user_state: The user's model and optimizer.
+        exchange: The exchange between the ranks, which may modify the buffers before a forward.
+        runners: The runners that compute a part's whole gradient if the fast path or microbatches gain anything.
+        weighs: Whether the update rule weights its parts, so that the loss function may return a ``"weight"``.
 
     Attributes:
-        schedules: how the parts of the last batch have run.
+        schedules: The schedules of the last batch's parts.
     """
 
     def __init__(
@@ -123,7 +125,7 @@ class Forward:
         self._found: dict[Slot, Any] = {}
         self._counts: Counts | None = None
         self._keeps_numbers = False  # whether forwards have changed more than running means
-        self._found_buffers: dict[int, Tensor] | None = None  # of the batch, as its first part has found them
+        self._found_buffers: dict[int, Tensor] | None = None  # the counters at the start of the batch's first part
 
     def begin_batch(self, number: int, num_parts: int, *, alone: bool) -> None:
         """Prepare for the forwards of one batch's parts. ``alone`` means that it is the first batch of its update."""
@@ -153,7 +155,8 @@ class Forward:
     def learn(self, counts: Counts | None) -> None:
         """Record how counters pass between the parts of a batch, from now on and in resumed runs.
 
-        If there was no way to see it, what the first part has raised by one counts batches.
+        If ``counts`` is None because the check could not run, buffers that the first part incremented by one are taken
+        to count batches.
         """
         found = self._found_buffers or {}
         if counts is None:
@@ -171,11 +174,11 @@ class Forward:
     ) -> ForwardResult:
         """Run the forward of ``part`` on ``wave``, inside ``watched``. A wave's first two forwards get more checks.
 
-        ``factor_of`` gives the factor of its gradient from its weight. If it raises, random state, buffers, attributes
-        and gradients are as before.
+        ``factor_of`` maps the part's weight to the factor of its gradient. If the forward raises, the random state,
+        buffers, attributes and gradients are restored.
         """
         device, replica = self._device, wave.replica
-        # The device may still read what is replaced.
+        # Keep the tensors that are replaced alive, since the device may still read them.
         before = [*self.buffers, *replica.buffers.values(), *(self._found_buffers or {}).values()]
         random_state = RandomState(device)
         num_compiled = _num_compiled()
@@ -256,7 +259,7 @@ class Forward:
         """Ask for the gradient that the wave's own backward would compute."""
 
         def factor(given: float | None, targets: float | None) -> float:
-            weight, _ = copy.copy(self._weights).weigh(given, targets, part.samples)  # the attempt may not count
+            weight, _ = copy.copy(self._weights).weigh(given, targets, part.samples)  # copied: the attempt may fail
             return factor_of(weight)
 
         counts = self._is_divided
@@ -320,7 +323,7 @@ def _own_backward(user_state: UserState, wave: Wave) -> Iterator[Gradients]:
     """Yield a list that receives the gradients of any backward that the loss function runs itself.
 
     Inside, ``optimizer.zero_grad()`` clears the gradients of the wave too, as in the plain loop. If the loss raises,
-    they are as before.
+    the gradients are restored.
     """
     parameters = wave.replica.parameters
     before = take_gradients(parameters) if wave.has_gradients else []

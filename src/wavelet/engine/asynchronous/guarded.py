@@ -49,13 +49,13 @@ class _Guarded(Withheld):
 class Guard:
     """Intercepts every use of some tensors, between `raise_` and `lower`.
 
-    A tensor's class is replaced for that time, as torch does with lazy parameters: so an evaluation, a saved state, a
-    moving average and a printed norm are right without an explicit drain, whichever functions they use. The few
-    functions of torch that do not dispatch on a tensor's class, such as ``torch.tensor`` and ``torch.func``, find nan
-    there, or the least integer, rather than plausible stale values.
+    Each tensor's class is replaced during that time, as torch does with lazy parameters. An evaluation, a checkpoint, a
+    moving average or a printed norm is therefore right without an explicit drain. The few torch functions that do not
+    dispatch on the class, such as ``torch.tensor`` and ``torch.func``, see NaN or the smallest integer instead of
+    plausible stale values.
 
     Args:
-        newest: called when somebody uses a tensor; lowers the guard, or raises.
+        newest: A function that is called when a guarded tensor is used. It must lower the guard or raise.
     """
 
     def __init__(self, newest: Callable[[], None]) -> None:
@@ -69,7 +69,7 @@ class Guard:
         return bool(self._before)
 
     def raise_(self, tensors: Iterable[Tensor]) -> None:
-        """Guard ``tensors`` too."""
+        """Start guarding ``tensors``, in addition to those that are already guarded."""
         for tensor in tensors:
             kind, data = type(tensor), tensor.data
             self._before[id(tensor)] = tensor, kind, data
@@ -78,14 +78,14 @@ class Guard:
             tensor.__class__ = self._classes.get(kind) or self._guarded(kind)
 
     def leave(self, tensor: Tensor) -> None:
-        """Restore one tensor."""
+        """Stop guarding one tensor, and restore its class and data."""
         _, kind, data = self._before.pop(id(tensor))
         tensor.__class__ = kind
         if kind in (Tensor, nn.Parameter):
             tensor.data = data
 
     def lower(self) -> None:
-        """Restore all tensors."""
+        """Stop guarding all tensors."""
         for tensor, _, _ in list(self._before.values()):
             self.leave(tensor)
 

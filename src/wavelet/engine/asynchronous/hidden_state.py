@@ -19,17 +19,17 @@ from wavelet.waves.snapshot import Snapshot
 
 @contextmanager
 def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> Iterator[None]:
-    """Around a forward: refuse tensors in plain attributes that it reads and then replaces or writes.
+    """Wrap a forward, and reject it if it reads a tensor in a plain attribute and also replaces or modifies it.
 
-    What it only writes (attention weights kept to look at, an auxiliary loss) or only reads (a table of angles) is no
-    state. A compiled forward cannot be watched: there, every tensor counts as read.
+    A tensor that is only written (attention weights kept for inspection, an auxiliary loss) or only read (a table of
+    rotary angles) is not state. A compiled forward cannot be observed, so there every tensor counts as read.
 
     Args:
-        model: whose forward it is.
-        but: modules in it that may.
+        model: The model whose forward runs.
+        but: The submodules to exempt.
 
     Raises:
-        ValueError: naming the attributes.
+        ValueError: The forward keeps such state. The message names the attributes.
     """
     before = {name: (tensor, version_of(tensor)) for name, tensor in plain_tensors(model, but).items()}
     if before and not is_compiled(model):
@@ -55,11 +55,7 @@ def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> It
 
 @contextmanager
 def refuse_written_parameters(model: nn.Module) -> Iterator[None]:
-    """Around a forward: refuse one that writes parameters, in a version of its own in each wave.
-
-    Raises:
-        ValueError: naming the first of them.
-    """
+    """Wrap a forward, and raise a ValueError if it modifies a parameter, since each wave has its own copy."""
     weights = {name: weight for name, weight in model.named_parameters() if weight.layout == torch.strided}
     before = fingerprints(list(weights.values()))
     yield
@@ -74,11 +70,7 @@ def refuse_written_parameters(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def refuse_untied_buffers(model: nn.Module) -> Iterator[None]:
-    """Around a forward: refuse one that puts another tensor in one alone of the places of a buffer.
-
-    Raises:
-        ValueError: naming the others.
-    """
+    """Wrap a forward, and raise a ValueError if it replaces a tied buffer under only some of its names."""
     before = _ties(model)
     yield
     if untied := sorted(before - _ties(model)):
@@ -90,7 +82,7 @@ def refuse_untied_buffers(model: nn.Module) -> Iterator[None]:
 
 
 def _ties(model: nn.Module) -> set[tuple[str, str]]:
-    """The further places of each buffer, with its first."""
+    """Return (alias, first name) for each additional name under which a buffer is registered."""
     first: dict[int, str] = {}
     named = model.named_buffers(remove_duplicate=False)
     return {(name, known) for name, buffer in named if (known := first.setdefault(id(buffer), name)) != name}
@@ -102,7 +94,7 @@ def plain_tensors(model: nn.Module, but: Collection[nn.Module] = ()) -> dict[str
 
 
 def plain_values(model: nn.Module, kind: Any, but: Collection[nn.Module] = ()) -> Iterator[tuple[str, Any]]:
-    """Named objects of a kind in plain attributes of modules, also in lists, tuples and dicts there."""
+    """Yield (name, value) for instances of ``kind`` in plain module attributes, or in lists, tuples and dicts there."""
     modules = ((path, module) for path, module in model.named_modules() if module not in but)
     return Snapshot(modules, tensors=False).plain_values(kind)
 

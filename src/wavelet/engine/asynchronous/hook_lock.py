@@ -1,4 +1,7 @@
-"""Keeps the user's code in an update from running beside a call of the loss, whose undoing would undo it too."""
+"""Keeps user code in an update, such as optimizer hooks, from running during a call of the loss function.
+
+Undoing that call's side effects would otherwise undo the hook's changes too.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from contextlib import contextmanager
 
 
 class HookLock:
-    """Held by a runner during a batch, and by an update that has hooks or an optimizer that is not torch's."""
+    """A lock that a runner holds during a batch, and an update holds if it has hooks or a third-party optimizer."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -16,12 +19,12 @@ class HookLock:
 
     @property
     def is_held_here(self) -> bool:
-        """Whether this thread holds it."""
+        """Whether the current thread holds the lock."""
         return self._holder == threading.get_ident()
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Wait for it, and hold it."""
+        """Acquire the lock, and hold it inside the context."""
         try:
             self._acquire()
             yield
@@ -30,7 +33,7 @@ class HookLock:
 
     @contextmanager
     def lent(self) -> Iterator[None]:
-        """Surround a wait for an update, as by a loss that reads the gradient norm of the step before it."""
+        """Release the lock while waiting for an update, as when a loss reads the previous step's gradient norm."""
         was_held = self.is_held_here
         self._release()
         try:

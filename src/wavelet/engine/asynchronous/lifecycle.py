@@ -26,10 +26,11 @@ class Lifecycle:
 
     Whenever they do not run, the user's model and optimizer hold the newest state.
 
-    Nothing can fail or run before `begin`, when it is not known yet how many waves there are.
+    Before `begin`, the number of waves is unknown, and nothing can run or fail.
 
     Args:
-        what_to_use: `wavelet.engine.common.tool.Words.model`.
+        what_to_use: The advice for a user who uses the original model during a batch. See
+            `wavelet.engine.common.tool.Words.model`.
     """
 
     user_state: UserState
@@ -58,7 +59,7 @@ class Lifecycle:
         """Wrap a call of the user's: admit one thread at a time, and end the engine on an unrecoverable error.
 
         Raises:
-            ValueError: a loss function or a hook calls the engine.
+            ValueError: A loss function or a hook calls the engine.
         """
         with self._calls:
             try:
@@ -72,13 +73,13 @@ class Lifecycle:
                 raise
 
     def wait(self, ready: Callable[[], bool]) -> None:
-        """Return once ``ready()``, or raise what has failed."""
+        """Block until ``ready()`` is true, or raise the error of a wave that has failed."""
         assert self._waves is not None
         self._waves.wait(ready)
         self.check()
 
     def check(self) -> None:
-        """Raise what has failed in a wave since the last call; all threads have ended then."""
+        """If a wave has failed, end all threads and raise its error."""
         failure = None if self._waves is None else self._turns.failure
         if failure is None:
             return
@@ -116,11 +117,11 @@ class Lifecycle:
 
     @property
     def serializes_waves(self) -> bool:
-        """Whether `order_collectives` puts each forward behind the backward and the update before it."""
+        """Whether `order_collectives` makes each forward wait for the previous backward and update."""
         return isinstance(self._exchange, AmongRanks) and self._exchange.ordering == "execution"
 
     def order_collectives(self) -> None:
-        """Put all collectives so far before all later ones, the waves' and the user's, if the backend needs that.
+        """Order all collectives so far, the waves' and the user's, before all later ones, if the backend needs it.
 
         NCCL can deadlock when ranks run the collectives of two groups in different orders. The host waits only until
         the waves have launched their work, and not for the device.
@@ -130,15 +131,15 @@ class Lifecycle:
         self.wait(self._is_idle)
         if self.serializes_waves:
             for wave in range(self._device.num_waves):
-                with self._device.forward(wave, after_turns=True):  # its stream and the caller's wait for each other
+                with self._device.forward(wave, after_turns=True):  # syncs the wave's stream with the caller's
                     pass
 
     def show_newest(self) -> None:
         """Drain the waves, because the user's model or optimizer is being used while they may run.
 
         Raises:
-            ValueError: a loss function or a hook does, in the middle of a batch.
-            RuntimeError: another thread does, or a compiler, which allows no waiting in the middle.
+            ValueError: A loss function or a hook uses them in the middle of a batch.
+            RuntimeError: Another thread uses them, or ``torch.compile`` is tracing, which cannot wait.
         """
         if not self.running or self._waves is None:
             return
@@ -166,7 +167,7 @@ class Lifecycle:
         """Stop and join all threads, once, and leave the newest finished weights in the user's model.
 
         Args:
-            error: why, where it is not a failure that the waves know of.
+            error: The reason for stopping, if it is an error that the waves do not know of.
         """
         if self.closed:
             return
@@ -175,9 +176,9 @@ class Lifecycle:
             return
         error = self._turns.failure or error
         if error is not None:
-            self._exchange.fail(error)  # first: the threads that are waited for next may wait for other ranks
+            self._exchange.fail(error)  # do this first, since the threads joined below may be waiting for other ranks
         self._forgotten.detach()
-        hidden = () if error is None else (RuntimeError,)  # a GPU that has failed fails in every call, and hides why
+        hidden = () if error is None else (RuntimeError,)  # a failed GPU raises in every call, which hides the cause
         with suppress(*hidden):
             _stop(self._waves, self._device)
         self._runners.close()
@@ -200,7 +201,7 @@ def _stop(waves: WaveGroup, device: Device) -> None:
 
 def _forget(waves: WaveGroup, device: Device, exchange: Exchange, leave: Callable[[], None]) -> None:
     """Finalize an engine that was never closed, in whichever thread collects it."""
-    if exchange.num_ranks == 1:  # others may never come to these batches
+    if exchange.num_ranks == 1:  # other ranks might never reach these batches
         waves.finish()
     if not waves.idle:
         failure = waves.turns.failure

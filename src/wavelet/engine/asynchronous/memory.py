@@ -30,10 +30,10 @@ class Memory:
     """Keeps a budget, or lets batches run freely if there is none.
 
     Args:
-        request: what the user asked for.
-        waves: the waves whose forwards are gated.
-        rule: the update rule, which determines the memory of an update.
-        device: where they run.
+        request: The user's budget or plan, or None.
+        waves: The waves whose forwards are gated.
+        rule: The update rule, which determines the memory of an update.
+        device: The device on which the waves run.
     """
 
     def __init__(self, request: Request | None, waves: WaveGroup, rule: UpdateRule, device: Device) -> None:
@@ -76,7 +76,7 @@ class Memory:
         """Record the measurements of a batch that was just submitted, and plan once there are enough.
 
         Raises:
-            BudgetError: the budget is below what one wave needs.
+            BudgetError: The budget is below what one wave needs.
         """
         if isinstance(watch.watcher, Passage):
             self._passages.appendleft(watch.watcher)
@@ -93,7 +93,7 @@ class Memory:
         """Start logging events into the returned list. All waves must be idle.
 
         Args:
-            every_edge: watch all edges of blocks, which costs a little, not only those where somebody waits.
+            every_edge: Whether to hook all block boundaries, at a small cost, instead of only those that gate a wave.
         """
         assert self.plan is not None
         self._timed, self.log = None, []
@@ -134,7 +134,7 @@ class Memory:
                 _warn_of_glibc()
 
     def _watch_edges(self, plan: Plan) -> None:
-        """Watch those edges that the interlock needs, or all of them for the log."""
+        """Hook the block boundaries that the interlock needs, or all boundaries while events are logged."""
         for edges in self._edges:
             edges.remove()
         profile, interlock = plan.profile, plan.interlock

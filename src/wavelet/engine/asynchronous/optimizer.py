@@ -33,19 +33,19 @@ from wavelet.engine.synchronous.update import optimizer_step
 Mapped = dict[Any, Any]
 """Maps an original, by its id or the address of its memory, to its copy."""
 
-FUSED_ON_CPU = (torch.optim.Adam, torch.optim.AdamW)  # others gain less, or take no missing state
+FUSED_ON_CPU = (torch.optim.Adam, torch.optim.AdamW)  # other fused kernels gain less, or reject missing state
 _THAT_ONLY_READ = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 _TORCHS_OWN = {"state", "param_groups", "defaults"}
 
 
 class OptimizerCopy:
-    """A copy of ``original`` for the parameters ``own`` in place of ``theirs``.
+    """A copy of the user's optimizer that updates another set of parameters.
 
     Args:
-        original: the user's optimizer.
-        theirs: the user's parameters, in the order of ``model.parameters()``.
-        own: the parameters that this copy updates, in the same order.
-        predicts: its steps are thrown away, so hooks that follow a step, and may count it, do not run.
+        original: The user's optimizer.
+        theirs: The user's parameters, in the order of ``model.parameters()``.
+        own: The parameters that this copy updates, in the same order.
+        predicts: Whether this copy's steps are only predictions. Post-step hooks, which may count steps, are then off.
     """
 
     def __init__(
@@ -60,15 +60,15 @@ class OptimizerCopy:
         self._is_fused = False
         self.own = list(own)
         self._theirs = list(theirs)
-        self.grad_norm: Tensor | None = None  # of the last update, before clipping
+        self.grad_norm: Tensor | None = None  # the last update's gradient norm, before clipping
         self.adopt(original)
 
     def adopt(self, original: Optimizer) -> None:
-        """Become a copy of ``original`` as it is now: groups, states, attributes."""
+        """Copy the current parameter groups, state and attributes of ``original``."""
         mapped: Mapped = {id(old): new for old, new in zip(self._theirs, self.own, strict=True)}
         self._take(_copy_optimizer(original, mapped))
         self.applied = read_hyper_parameters(self.optimizer)
-        # By parameter, the optimizer's own tensor that it has made that parameter's ``.data``.
+        # The optimizer's own tensors that it has assigned to a parameter's ``.data``, by parameter index.
         self._assigned: dict[int, Tensor] = {}
 
     def follow(self, other: OptimizerCopy) -> None:
@@ -84,7 +84,7 @@ class OptimizerCopy:
             drop_post_step_hooks(each)
 
     def move_to(self, parameters: Sequence[nn.Parameter]) -> None:
-        """Update what ``parameters`` hold from now on; optimizers may ask which of them require a gradient."""
+        """Point this copy at the storage of ``parameters``, and copy ``requires_grad``, which optimizers may read."""
         for own, parameter in zip(self.own, parameters, strict=True):
             own.data = parameter.data
             own.requires_grad_(parameter.requires_grad)
@@ -92,7 +92,8 @@ class OptimizerCopy:
     def copy_state(self, other: OptimizerCopy) -> None:
         """Copy another copy's state for a step that is discarded, reusing this copy's tensors where they fit."""
         pairs = list(zip(members(self.optimizer), members(other.optimizer), strict=True))
-        if not all(type(each).__module__.startswith("torch.optim") for each, _ in pairs):  # it may keep state anywhere
+        # A third-party optimizer may keep state anywhere.
+        if not all(type(each).__module__.startswith("torch.optim") for each, _ in pairs):
             self.follow(other)
             return
         written: list[Tensor] = []
@@ -115,7 +116,7 @@ class OptimizerCopy:
     def use_fused_kernel(self, gradients: Gradients) -> None:
         """Use torch's fused CPU kernel from now on, if there is one. The last bits of its results may differ.
 
-        That kernel goes through weights and state as they lie in memory.
+        The kernel walks through weights and state in memory order, so their strides must match.
         """
         fits = (
             all(each.is_cpu and each.is_floating_point() for each in self.own)
@@ -134,7 +135,7 @@ class OptimizerCopy:
                 group["fused"] = True if fits and may else users["fused"]
 
     def fuse_steps(self) -> None:
-        """Use the fused kernel during each step that allows it. The state that is saved does not say so."""
+        """Use the fused kernel in each step that allows it, without recording that in the saved state."""
         self._is_fused = True
 
     def is_observed(self) -> bool:
@@ -146,7 +147,7 @@ class OptimizerCopy:
         return all(map(_only_reads, members(self.optimizer)))
 
     def regroup(self, original: Optimizer) -> None:
-        """Give each group the members that ``original``'s has; groups that were added come with their entries."""
+        """Match each group's parameters to ``original``, and copy added groups with their hyperparameters."""
         mapped = {id(old): new for old, new in zip(self._theirs, self.own, strict=True)}
         groups = self.optimizer.param_groups
         del groups[len(original.param_groups) :]
@@ -158,7 +159,7 @@ class OptimizerCopy:
         self.applied = (*self.applied[: len(groups)], *entries[len(self.applied) :])
 
     def apply(self, hyper_parameters: HyperParameters) -> None:
-        """Take over the entries that the user changed; others may hold state of the optimizer."""
+        """Apply only the hyperparameters that the user changed, since other group entries may hold optimizer state."""
         if hyper_parameters is self.applied:
             return
         for group, old, new in zip(self.optimizer.param_groups, self.applied, hyper_parameters, strict=False):
@@ -176,10 +177,11 @@ class OptimizerCopy:
         """Clip ``gradients`` and update the parameters with them.
 
         Args:
-            gradients: one a parameter; None leaves it alone.
-            hyper_parameters: the user's.
-            clip_grad_norm: their largest norm; infinite to know it alone, None for neither.
-            keeps: clip copies of them.
+            gradients: One gradient per parameter. A parameter with None is not updated.
+            hyper_parameters: The user's hyperparameters for this update.
+            clip_grad_norm: The maximum gradient norm. Infinity computes the norm without clipping, and None does
+                neither.
+            keeps: Whether to clip copies, so that ``gradients`` stay unchanged.
         """
         self.apply(hyper_parameters)
         for parameter, gradient in zip(self.own, gradients, strict=True):
@@ -197,14 +199,14 @@ class OptimizerCopy:
     def replaceable(self) -> Iterator[Tensor]:
         """Yield the tensors that an update may read and then free: weights, settings, and state wherever it is kept."""
         roots: list[Any] = [self.own, self.optimizer.param_groups]
-        if not self.only_reads():  # the optimizers that it knows also update their state in place
+        if not self.only_reads():  # the optimizers that `only_reads` accepts update their state in place
             roots += [self.optimizer, self._assigned]
         for tensor in reachable_tensors(roots):
             yield from parts_of(tensor)
 
     @contextmanager
     def _weights_in_place(self) -> Iterator[None]:
-        """Let a step that assigns to a parameter's ``.data`` write the weight's memory, which waves and ranks use."""
+        """Wrap a step that may assign to ``.data``, so that its result ends up in the storage that the waves use."""
         weights = [parameter.data for parameter in self.own]
         for index, assigned in self._assigned.items():  # the optimizer may update the parameter through its own tensor
             self.own[index].data = assigned.copy_(weights[index])
@@ -214,10 +216,10 @@ class OptimizerCopy:
             self._move_back(weights)
 
     def _move_back(self, weights: list[Tensor]) -> None:
-        """Copy each parameter that has left the memory of its entry in ``weights`` there, and let it use that again.
+        """Copy each parameter whose storage was replaced back into its tensor in ``weights``, and point it there.
 
         Raises:
-            ValueError: it does not fit there.
+            ValueError: The parameter's shape, dtype or device has changed.
         """
         moved = [index for index, weight in enumerate(weights) if self.own[index].data_ptr() != weight.data_ptr()]
         self._assigned = {}
@@ -242,11 +244,11 @@ class OptimizerCopy:
             parameter.data = weight.copy_(parameter.data)
 
     def publish(self, original: Optimizer, wanted: HyperParameters) -> None:
-        """Give the user's optimizer this one's state (the same objects), and the entries that it changed itself.
+        """Share this copy's state objects with the user's optimizer, and pass on group entries that steps changed.
 
         Args:
-            original: the user's optimizer.
-            wanted: the user's entries; one that was changed and not applied yet stays as the user wrote it.
+            original: The user's optimizer.
+            wanted: The user's current hyperparameters. A change that has not been applied yet is not overwritten.
         """
         back: Mapped = {id(own): theirs for theirs, own in zip(self._theirs, self.own, strict=True)}
         pairs = list(zip(_family(original), _family(self.optimizer), strict=True))
@@ -256,7 +258,7 @@ class OptimizerCopy:
             shown.state.clear()
             shown.state.update(state)
             back[id(newest)] = shown
-            for name in _TORCHS_OWN & vars(newest).keys():  # a second name of one of these stays one
+            for name in _TORCHS_OWN & vars(newest).keys():  # aliases of these attributes must remain aliases
                 back[id(vars(newest)[name])] = vars(shown)[name]
         for shown, newest in pairs:
             for name, value in vars(newest).items():
@@ -276,7 +278,7 @@ class OptimizerCopy:
         )
 
     def states(self) -> Iterator[tuple[nn.Parameter, dict[str, Any]]]:
-        """The parameters that have optimizer state, with it, in a fixed order."""
+        """Yield each parameter that has optimizer state, with that state, in a fixed order."""
         states = self.optimizer.state
         for parameter in self.own:
             if state := states.get(parameter):
@@ -293,12 +295,12 @@ def _only_reads(optimizer: Optimizer) -> bool:
 
 
 def _clip(parameters: Sequence[nn.Parameter], largest: float, *, copies: bool) -> Tensor:
-    """As ``clip_grad_norm_``, in the same bits, over all ranks that have a part of these parameters.
+    """Clip bitwise like ``clip_grad_norm_`` and return the norm, which for sharded parameters spans all ranks.
 
     Args:
-        parameters: with their gradients.
-        largest: their norm; infinite to clip nothing.
-        copies: leave the gradients as they are, and clip copies.
+        parameters: The parameters whose ``.grad`` is clipped.
+        largest: The maximum norm, or infinity for no clipping.
+        copies: Whether to replace the gradients by clipped copies instead of modifying them.
     """
     having = [parameter for parameter in parameters if parameter.grad is not None]
     norm: Tensor = nn.utils.get_total_norm([parameter.grad for parameter in having if parameter.grad is not None])
@@ -314,12 +316,12 @@ def _clip(parameters: Sequence[nn.Parameter], largest: float, *, copies: bool) -
     factor = (largest / (norm + 1e-6)).clamp(max=1.0)
     gradients = [parameter.grad for parameter in having if parameter.grad is not None]
     for parameter, clipped in zip(having, foreach.mul(gradients, factor), strict=True):
-        parameter.grad = clipped.to(parameter.dtype)  # with a wider factor one number becomes as wide
+        parameter.grad = clipped.to(parameter.dtype)  # a wider factor promotes a 0-dim gradient
     return norm
 
 
 def stand_in(parameter: nn.Parameter) -> nn.Parameter:
-    """A parameter that shares ``parameter``'s storage and has its attributes, for an optimizer to hold."""
+    """Return a parameter that shares ``parameter``'s storage and has its attributes, for an optimizer to hold."""
     new = nn.Parameter(parameter.data, requires_grad=parameter.requires_grad)
     vars(new).update(vars(parameter))
     return new

@@ -20,7 +20,7 @@ class OrderedTurns(Turns):
     there is no deadlock.
 
     Attributes:
-        recomputes: whether any backward has recomputed activations so far.
+        recomputes: Whether any backward has recomputed activations so far.
     """
 
     def __init__(self, timeout: float) -> None:
@@ -28,18 +28,18 @@ class OrderedTurns(Turns):
         self.caller, self.recomputes = threading.get_ident(), False
         self._next = 0
         self._lent = False
-        self._casting = False  # while lent: a recomputation would clear the casts that the caller's forward shares
+        self._casting = False  # whether the caller waits inside autocast, whose cache a recomputation would clear
         self._holder: int | None = None
         self._depth = 0
         self._asking = 0
 
     def restart(self, number: int) -> None:
-        """The next turn belongs to batch ``number``; all waves must be idle."""
+        """Give the next turn to batch ``number``. All waves must be idle."""
         self._next = number
 
     @contextmanager
     def turn(self, number: int) -> Iterator[None]:
-        """In a wave's thread: wait until batch ``number`` may exchange and update, then let the next one."""
+        """Wait in a wave's thread until batch ``number`` may exchange and update, and pass the turn on afterwards."""
         self.wait_in_wave(lambda: number, lambda: self._next == number)
         yield
         with self._lock:
@@ -51,7 +51,7 @@ class OrderedTurns(Turns):
         return self._next == number
 
     def stop(self) -> None:
-        """Discard what is in flight: every wave's thread ends after what it is doing."""
+        """Discard the batches in flight. Each wave's thread ends after its current work."""
         self._free_lock()
         with self._lock:
             if self.failure is None:
@@ -92,7 +92,7 @@ class OrderedTurns(Turns):
             self._changed.notify_all()
         try:
             self._wait_while_moving(ready, describe)
-            self._lent = False  # no wave takes it from now on, and its holder returns it
+            self._lent = False  # no further wave can take the lock; wait until its holder releases it
             self._wait_while_moving(lambda: self._holder is None, lambda: "a wave recomputes")
         finally:
             self._lent = False

@@ -1,32 +1,34 @@
-"""How much each part of a batch counts, under a rule that sums the gradients of all waves."""
+"""Computes the weight of each part of a batch, under an update rule that sums the gradients of all waves."""
 
 from __future__ import annotations
 
 
 class PartWeights:
-    """Weighs the parts of one batch, in their order.
+    """Weights the parts of one batch, in their order.
 
-    A batch counts by its samples, and its parts among each other by their targets. Those of the later ones are not
-    known when the first is summed: beside other batches it cannot be weighed anew, so there all count by samples.
+    A batch is weighted by its number of samples, and its parts relative to each other by their numbers of cross-entropy
+    targets. The later parts' targets are unknown when the first part's gradient is accumulated, so the sum must be
+    rescaled at the end. That is impossible once it also holds other batches, so with gradient accumulation the parts
+    are weighted by their sample counts.
 
     Args:
-        num_parts: how many have any samples.
-        is_alone: whether the batch is the first of its update.
+        num_parts: The number of non-empty parts.
+        is_alone: Whether the batch is the first of its update.
     """
 
     def __init__(self, num_parts: int, *, is_alone: bool) -> None:
         self.is_divided = num_parts > 1
         self._is_alone = is_alone
         self._parts_left = num_parts
-        self._samples_of_targets = 0, 0.0  # in the first part that has any
+        self._samples_of_targets = 0, 0.0  # the samples and targets of the first part that has targets
 
     def weigh(self, given: float | None, targets: float | None, samples: int | None) -> tuple[float | None, int | None]:
-        """Return the weight of the next part, and the number of samples that it stands for.
+        """Return the next part's weight, and its number of samples if that weight comes from targets, or else None.
 
         Args:
-            given: the ``"weight"`` that its loss has returned, if any.
-            targets: of its cross-entropy, if the loss is one.
-            samples: in it, if they can be told apart.
+            given: The ``"weight"`` that the loss function returned, if any.
+            targets: The part's number of targets, if its loss is a cross-entropy.
+            samples: The part's number of samples, if it is known.
         """
         if given is not None:
             return given, None
@@ -40,4 +42,5 @@ class PartWeights:
         first, its_targets = self._samples_of_targets
         if targets:
             return targets * first / its_targets, samples
-        return 0.0 if self._parts_left or its_targets else samples, samples  # or a batch without any makes no update
+        # If no part has targets, the last counts by its samples, so that the batch still makes an update.
+        return 0.0 if self._parts_left or its_targets else samples, samples

@@ -1,7 +1,8 @@
-"""Warning of state that each replica has for itself, and that no longer is what the user's model holds.
+"""Warns about state of which each replica has a private copy that has diverged from the user's model.
 
-Only weights, buffers and some scalar attributes pass between the model and its replicas. This looks at all else that
-the user's code reaches in them, as `Reach` finds it: containers, objects, arrays, plain tensors and other scalars.
+Only weights, buffers and some scalar attributes pass between the model and its replicas. From time to time, a *look*
+compares everything else that the user's code reaches in them, as `Reach` finds it: containers, objects, arrays, plain
+tensors and other scalars.
 
 1. Something is reported if a replica's copy differs from the model's, and either has changed since the last look.
 2. The first look at a replica follows its first forward, so whatever that has set up is no change.
@@ -33,7 +34,7 @@ from wavelet.waves.checks.reach import Reach, own_attributes
 from wavelet.waves.module_tree import ModuleTree
 
 _MAX_DISTANCE = 64
-"""The forwards of a replica between two looks double up to this. A look at ResNet-50 takes about 20 ms."""
+"""The interval between looks, in forwards of a replica, doubles up to this. A look at ResNet-50 takes about 20 ms."""
 
 
 class _Held(NamedTuple):
@@ -58,13 +59,14 @@ class PrivateState:
         self._replicas = replicas
         self._attributes = attributes
         self._reported: set[str] = set()
-        self._of_model = [_summaries(self._read(model))] * len(replicas)  # at the last look at each replica
+        # The model's state at each replica's last look.
+        self._of_model = [_summaries(self._read(model))] * len(replicas)
         self._of_replica: dict[int, dict[str, Any]] = {}
         holders = (held.holder for replica in replicas for held in self._read(replica.model).values())
         self._first_tensors = WeakValueDictionary({id(value): value for value in holders if type(value) is Tensor})
 
     def look_if_due(self, wave: int, num_forwards: int) -> None:
-        """Look at the replica of an idle wave, if that is due after so many forwards of it."""
+        """Compare an idle wave's replica with the model, if a look is due after ``num_forwards`` forwards."""
         if num_forwards.bit_count() == 1 or (num_forwards > 0 and num_forwards % _MAX_DISTANCE == 0):
             self._look(wave)
 
@@ -82,7 +84,7 @@ class PrivateState:
         self._of_model[wave], self._of_replica[wave] = of_model, of_replica
         shared = {id(held.holder) for held in in_model.values()}
         for name, (holder, summary) in in_replica.items():
-            if issubclass(type(holder), Iterator) and id(holder) not in shared:  # whose position cannot be read
+            if issubclass(type(holder), Iterator) and id(holder) not in shared:  # its position cannot be compared
                 self._report(name, "is an iterator", "so the waves get the same items")
             is_result = self._refuses_state and type(holder) is Tensor and id(holder) not in self._first_tensors
             if id(holder) in shared or is_result or name not in of_model or summary == of_model[name]:
@@ -103,7 +105,7 @@ class PrivateState:
             )
 
     def _read(self, model: nn.Module) -> dict[str, _Held]:
-        """Return by name all that the loss would reach with this model. Of equal names, the model's own comes first."""
+        """Return by name the state that the loss can reach in ``model``. If names collide, the model's own wins."""
         tree = ModuleTree(model)
         reach = Reach(self._loss, tree)
         found = [*self._attributes_in(reach, tree), *_data_in(reach, tree)]
@@ -140,12 +142,12 @@ def _data_in(reach: Reach, tree: ModuleTree) -> Iterator[tuple[str, _Held]]:
 
 
 def _is_in_model(name: str) -> bool:
-    """Torch's own tables hold the engine's hooks, and what the waves pass on."""
+    """Return whether ``name`` lies in the model, outside nn.Module's tables of hooks, parameters and buffers."""
     return name.startswith("model.") and OF_EVERY_MODULE.isdisjoint(name.replace("[", ".").split("."))
 
 
 def _outline(container: Any) -> Any:
-    """Return its plain items, and the checksums of its tensors. Other objects have names of their own."""
+    """Summarize a container by its plain items and its tensors' checksums. Other objects are compared separately."""
 
     def summary(item: Any) -> Any:
         if is_plain_tensor(item):
@@ -159,7 +161,7 @@ def _outline(container: Any) -> Any:
 
 
 def _checksum(values: Any) -> int | None:
-    """Large tables are left out, and so are tensors on a GPU, for which the host would wait."""
+    """Return the checksum of a tensor or array, or None if it is large or on a GPU, for which the host would wait."""
     if values.nbytes > MAX_BYTES:
         return None
     if isinstance(values, Tensor):

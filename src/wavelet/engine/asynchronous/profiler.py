@@ -28,10 +28,10 @@ class Watch:
     """How one batch is observed while it runs.
 
     Args:
-        watcher: receives the events of its forward, backward and update.
-        edges: of the blocks of its wave's replica.
-        lesson: what is measured on it, if anything.
-        recording: a context manager around the whole step.
+        watcher: The receiver of the batch's forward, backward and update events.
+        edges: The hooks at the block boundaries of the wave's replica.
+        lesson: What is measured on this batch: module ``"calls"``, ``"bytes"``, ``"seconds"``, or None for nothing.
+        recording: A context manager around the whole step.
     """
 
     watcher: Watcher = field(default_factory=Watcher)
@@ -63,11 +63,11 @@ class Profiler:
     """Measures the memory and time of a batch, and notices a batch that the measurements do not cover.
 
     Args:
-        waves: the waves, whose batches are watched one at a time.
-        rule: the update rule, which determines the memory of an update.
-        device: where they run.
-        blocks: names of the modules that start the blocks after the first; None to find them.
-        coarse: the model cannot be watched inside: it is one block.
+        waves: The waves, whose batches are watched one at a time.
+        rule: The update rule, which determines the memory of an update.
+        device: The device on which the waves run.
+        blocks: The names of the modules that start each block after the first, or None to find them automatically.
+        coarse: Whether to treat the model as one block, because its submodules cannot be hooked.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Profiler:
         self._contention = self._tight = NO_CONTENTION
         self._between = 0.0
         self._threads = 1
-        self.num_timed = waves.num_waves  # batches whose seconds are wanted
+        self.num_timed = waves.num_waves  # the number of batches to time
         self.last = 2 * waves.num_waves + 1  # the number of the batch after which a plan must be possible
         self._shapes: list[Shapes] = []
         self._batch_bytes = 0
@@ -119,10 +119,10 @@ class Profiler:
         """Return what to measure on the next batch of ``wave``, or None if the profile covers it.
 
         Args:
-            wave: which has had a batch already.
-            batch: the next.
-            updates: whether an update follows.
-            first: whether that is the wave's first, which sets up lazy state.
+            wave: The wave, which must have run a batch already.
+            batch: The wave's next batch.
+            updates: Whether an update follows.
+            first: Whether that update is the wave's first, which initializes lazy state.
         """
         if self._blocks is None:
             return "calls"
@@ -150,8 +150,8 @@ class Profiler:
         return Watch(recorder, edges, lesson, recorder.recording())
 
     def learn(self, watch: Watch, wave: Wave, batch: Any, *, updates: bool) -> None:
-        """Take over what was recorded."""
-        self._threads = torch.get_num_threads()  # those of a wave, while the engine runs
+        """Add the measurements that ``watch`` has recorded to the profile."""
+        self._threads = torch.get_num_threads()  # while the engine runs, this is one wave's thread count
         if isinstance(watch.watcher, CallRecorder):
             self._learn_calls(watch.watcher)
         elif isinstance(watch.watcher, SecondsRecorder):
@@ -167,7 +167,10 @@ class Profiler:
             self._modes.add(_modes_key(wave))
 
     def time(self, events: list[Event], *, freely: bool = True, tightly: bool = True) -> None:
-        """Measure contention from batches that overlapped; ``freely`` and ``tightly`` say which case they show."""
+        """Measure contention from the events of overlapping batches.
+
+        ``freely`` stores it as the contention without a budget, and ``tightly`` as that under the smallest budget.
+        """
         events = timed(events, self._device)
         found = contention_in(events, BlockSeconds.of(self._seconds))
         if tightly:
@@ -221,7 +224,7 @@ class Profiler:
     def _learn_calls(self, recorder: CallRecorder) -> None:
         tree = recorder.tree()
         if recorder.under_autocast and self._waves.turns.recomputes:
-            self._blocks = (None,)  # a gate would lend the recomputation lock
+            self._blocks = (None,)  # waiting at a gate would lend the recomputation lock inside autocast
         elif self._wanted is None:
             self._blocks = tuple(block.module for block in find_blocks(tree))
         else:

@@ -25,12 +25,12 @@ _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 
 def guard_recomputation(recompute_lock: Callable[[], AbstractContextManager[None]]) -> AbstractContextManager[None]:
-    """Surround the life of a wave's thread, whose recomputations then hold ``recompute_lock()``."""
+    """Return a context for a wave's whole thread, in which each recomputation holds ``recompute_lock()``."""
     return guarding_recomputation(lambda plain, forks: _guarded(recompute_lock, plain, forks=forks))
 
 
 def note_recomputation(turns: OrderedTurns) -> AbstractContextManager[None]:
-    """Surround a backward in the caller's thread, and note in ``turns`` if it recomputes."""
+    """Return a context for a backward in the caller's thread, which notes in ``turns`` if the backward recomputes."""
 
     def note(plain: Any, forks: bool) -> Any:
         turns.recomputes = True
@@ -42,7 +42,8 @@ def note_recomputation(turns: OrderedTurns) -> AbstractContextManager[None]:
 def offer_between_blocks(turns: OrderedTurns, model: nn.Module) -> None:
     """Let the caller lend the recomputation lock at the block boundaries of a model that recomputes.
 
-    Not under autocast: leaving autocast in a recomputation would clear the casts that the caller's forward shares.
+    The lock is not lent under autocast, because leaving autocast in a recomputation would clear the casts that the
+    caller's forward shares.
     """
 
     def offer(module: nn.Module, inputs: Any) -> None:
@@ -55,9 +56,9 @@ def offer_between_blocks(turns: OrderedTurns, model: nn.Module) -> None:
 
 
 def blocks_of(model: nn.Module) -> list[nn.Module]:
-    """The children of ``model``, with ``Sequential``, ``ModuleList`` and ``ModuleDict`` opened; itself if it has none.
+    """Return the children of ``model``, with ``Sequential``, ``ModuleList`` and ``ModuleDict`` flattened.
 
-    Each module comes once, in the order of definition.
+    Each module appears once, in the order of definition. A model without children is its own only block.
     """
     children = list(model.children())
     if not children:
@@ -74,7 +75,7 @@ def _guarded(recompute_lock: Callable[[], AbstractContextManager[None]], plain: 
     with recompute_lock():
         before = RandomState()
         try:
-            with guarding_recomputation(None), plain:  # the lock is held, so not again inside
+            with guarding_recomputation(None), plain:  # the lock is held, so nested checkpoints need no guard
                 yield
         except StopRecomputationError:  # the checkpoint has all that it needs
             _refuse_draws(before, forks=forks)

@@ -26,11 +26,7 @@ _ADVICE = "pass replicate=, a function that builds a fresh model of the same str
 
 
 class Replica:
-    """A copy of the model with parameters, modules and buffers in the order of the original's.
-
-    Args:
-        model: the copy.
-    """
+    """A wave's copy of the model, with its parameters, modules and buffers listed in the original's order."""
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
@@ -46,7 +42,7 @@ class Replica:
         return loss, weight
 
     def set_attributes(self, attributes: Attributes) -> None:
-        """Take over what the user has changed."""
+        """Apply the user's changes to plain attributes."""
         if self._num_changes != attributes.num_changes:
             write(attributes.changed, self.modules)
             self._num_changes = attributes.num_changes
@@ -67,8 +63,8 @@ def check_model(model: nn.Module, *, num_waves: int) -> torch.device:
     """Check that a model can run in waves, and return its device.
 
     Raises:
-        ValueError: for lazy or meta parameters, parts made by torch.jit, several devices, no trainable parameter, or,
-            with several waves, collectives or random generators inside the model.
+        ValueError: The model has lazy or meta parameters, TorchScript submodules, several devices or no trainable
+            parameter. With several waves, collectives and random generators inside the model are rejected too.
     """
     _check_scripts(model)
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
@@ -151,16 +147,16 @@ def _extent(tensor: Tensor) -> int:
 def make_replicas(
     model: nn.Module, count: int, replicate: Callable[[], nn.Module] | None = None, *, compile: bool = False
 ) -> list[Replica]:
-    """Independent copies of ``model``: ties, frozen weights, modes, hooks and attributes of parameters kept.
+    """Return independent copies of ``model`` that keep its ties, frozen weights, modes, hooks and attributes.
 
     Args:
-        model: the original.
-        count: how many.
-        replicate: builds a fresh model of the same structure, for models that ``copy.deepcopy`` cannot copy.
-        compile: compile the copy's forward.
+        model: The user's model.
+        count: The number of copies.
+        replicate: A function that builds a fresh model of the same structure, if ``copy.deepcopy`` cannot copy it.
+        compile: Whether to compile each copy's forward.
 
     Raises:
-        ValueError: the model cannot be copied, or the copy is not independent or not alike.
+        ValueError: The model cannot be copied, or a copy shares state with it or differs in structure.
     """
     replicas: list[Replica] = []
     for _ in range(count):
@@ -182,11 +178,11 @@ def make_replicas(
 
 
 def _copied(model: nn.Module) -> nn.Module:
-    # deepcopy copies .grad too, which would hold one gradient a wave for nothing.
+    # deepcopy copies .grad too, which would waste the memory of one gradient per wave.
     gradients = [(parameter, parameter.grad) for parameter in model.parameters()]
     for parameter, _ in gradients:
         parameter.grad = None
-    # What a forward has left there to be looked at, such as an auxiliary loss: deepcopy refuses a result.
+    # deepcopy rejects non-leaf tensors that a forward has left in attributes, such as an auxiliary loss.
     left = {id(each): each.detach().clone() for _, each in plain_values(model, Tensor) if not each.is_leaf}
     try:
         return copy.deepcopy(model, left)
@@ -232,13 +228,13 @@ def _check_alike(model: nn.Module, fresh: nn.Module) -> None:
 
 
 def _copy_extras(old: nn.Parameter, new: nn.Parameter) -> None:
-    """What deepcopy drops: attributes set on a parameter, tensor hooks, post-accumulate hooks."""
+    """Copy what deepcopy drops from a parameter: its attributes, tensor hooks and post-accumulate hooks."""
     for name, value in vars(old).items():
         if name not in vars(new):
             setattr(new, name, value)
     if not (new.is_floating_point() or new.is_complex()):
         return  # it has no gradient, and so no hooks
-    new.requires_grad_(True)  # or no hook can be registered
+    new.requires_grad_(True)  # a frozen parameter accepts no hook
     for hook in gradient_hooks(old):
         new.register_hook(hook)
     for post_hook in (getattr(old, "_post_accumulate_grad_hooks", None) or {}).values():
@@ -277,9 +273,9 @@ def _hooks_of(module: nn.Module) -> Iterator[Any]:
 
 
 def _closed_over(function: Any) -> Iterator[Any]:
-    """What a function holds on to besides its globals: the cells of its closure and its defaults."""
+    """Yield the values in a function's closure and its default arguments."""
     for cell in getattr(function, "__closure__", None) or ():
-        with suppress(ValueError):  # still empty
+        with suppress(ValueError):  # the cell is still empty
             yield cell.cell_contents
     yield from getattr(function, "__defaults__", None) or ()
     yield from (getattr(function, "__kwdefaults__", None) or {}).values()

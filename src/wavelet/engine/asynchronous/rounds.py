@@ -23,19 +23,19 @@ class Rounds:
     """Counts the submitted parts, and says which wave runs the next and whether an update follows it.
 
     Args:
-        rule: whose rounds they are.
-        hyper_parameters: the user's, now.
+        rule: The update rule, which defines the rounds.
+        hyper_parameters: The user's current hyperparameters.
     """
 
     def __init__(self, rule: UpdateRule, hyper_parameters: HyperParameters) -> None:
         self._rule = rule
         self.num_batches = 0
-        self.num_parts = 0  # of these batches
-        self._position = 0  # in the open round
-        self._unit = 1.0  # what its first part counts
-        self._weight = self._samples = 0.0  # of its parts so far
-        self._trained: list[bool] = []  # which weights the coming update may have gradients for; none if not known
-        self._num_extended = 0  # parts that train what those before them in their round did not
+        self.num_parts = 0  # the total over all batches so far
+        self._position = 0  # the number of parts in the open round
+        self._unit = 1.0  # the weight of the round's first part
+        self._weight = self._samples = 0.0  # the totals of the round's parts so far
+        self._trained: list[bool] = []  # which weights the coming update may have gradients for; empty if unknown
+        self._num_extended = 0  # how many parts have trained a weight that earlier parts of their round did not
         self._hyper_parameters = [hyper_parameters] * rule.num_waves  # at each wave's last part
 
     @property
@@ -50,12 +50,12 @@ class Rounds:
 
     @property
     def updates(self) -> bool:
-        """Whether the weights of its wave are written after the next part."""
+        """Whether the next part is followed by an update or a prediction of its wave's weights."""
         return self._rule.updates_after(self._position)
 
     @property
     def is_open(self) -> bool:
-        """Whether the open round has a part."""
+        """Whether the current round has any part yet."""
         return self._position > 0
 
     def trains(self, trainable: list[bool]) -> None:
@@ -73,11 +73,12 @@ class Rounds:
         return self._rule.factor(self.wave, copy.copy(self).share(weight).size)
 
     def share(self, weight: float | None, samples: float | None = None) -> Share:
-        """How much the next part counts in its round.
+        """Add the next part's weight to the round's totals, and return the part's share.
 
         Args:
-            weight: beside the round's other parts; None if all count alike.
-            samples: if given, the round counts by these beside those of other ranks, and not by its weights.
+            weight: The part's weight relative to the round's other parts, or None if all count equally.
+            samples: The part's number of samples. If it is given, the round is weighted against other ranks by its
+                samples instead of its weights.
         """
         if not self._rule.whole_rounds or weight is None:
             return Share()
@@ -110,14 +111,14 @@ class Rounds:
     def updates_left(
         self, read: Callable[[int], HyperParameters], wait: Callable[[Callable[[], bool]], None]
     ) -> Iterator[tuple[int, HyperParameters]]:
-        """At a flush, yield each wave that still has to update, with the user's hyperparameters. All are idle.
+        """At a flush, yield each wave that still has to update, with its hyperparameters. All waves must be idle.
 
-        Those are the ones with parts of the open round; and where another rank has more batches than this one, the ones
-        that update with what it brings.
+        These are the waves that hold parts of the open round. If another rank has more batches than this one, they also
+        include the waves that update with that rank's gradients.
 
         Args:
-            read: lets a wave take over what the user has changed, and gives the hyper-parameters.
-            wait: returns once what it is given is true.
+            read: A function that applies the user's changes to a wave, and returns the hyperparameters.
+            wait: A function that blocks until its predicate is true.
         """
         rule = self._rule
         while rule.exchange.joins(wave := rule.next_update(self._position)):
@@ -130,7 +131,7 @@ class Rounds:
             yield wave, self._hyper_parameters[wave]
             self._position = rule.after_next_update(self._position)
         for wave in rule.pending():
-            read(wave)  # it may have had no part since a layer was frozen
+            read(wave)  # the wave may not have run since a layer was frozen
             self._begin_with_what_is_there(wave)
             yield wave, self._hyper_parameters[wave]
 
@@ -154,7 +155,7 @@ class Rounds:
         self.num_batches, self.num_parts = state["num_steps"], state["num_batches"]
         self._position, self._unit = state["position"], state["unit"]
         self._hyper_parameters = list(state["hyper_parameters"])
-        self._trained = state.get("trained", [])  # an earlier version did not say
+        self._trained = state.get("trained", [])  # an earlier version did not save this
 
     def _begin_with_what_is_there(self, wave: int) -> Count:
         given = self._rule.folded(wave)

@@ -1,4 +1,4 @@
-"""Computing a wave's gradient with the default rule's `Runner`, and so with its skipping, kernels and audits.
+"""Computes a wave's gradient with the default rule's `Runner`, and so with its skipping, kernels and audits.
 
 A rule decides which weights a batch sees and what becomes of its gradient, but not what runs at the same time. So each
 batch can have either of two schedules, and ranks need not agree on it:
@@ -42,7 +42,10 @@ from wavelet.waves.schedules import Schedule
 from wavelet.waves.schedules.schedule import WHOLE_BY_OPTIONS
 
 NUM_WATCHED_FORWARDS = 2
-"""Of each replica. The first may only set up the state that the second reads."""
+"""The number of each replica's first forwards that are checked for hidden state.
+
+The first may only initialize the state that the second reads.
+"""
 
 
 class ComputedPart(NamedTuple):
@@ -55,7 +58,7 @@ class ComputedPart(NamedTuple):
 def against_runners(options: Options, model: nn.Module, device: Device) -> str:
     """Return why all batches of an engine have the paper's schedule, or an empty string."""
     tuning = options.tuning
-    if not tuning.has_fast_path:  # which it has wherever batches may be split
+    if not tuning.has_fast_path:  # options that allow splitting always allow the fast path
         return WHOLE_BY_OPTIONS
     if setting := needs_plain_forwards(options, model):
         return f"an asynchronous rule has no fast path with {setting}"
@@ -68,13 +71,13 @@ class Runners:
     """One runner for each replica. They share their verdicts, so that a check or an audit of one holds for all.
 
     Args:
-        waves, device, options: the engine's.
-        obstacle: what `against_runners` has returned.
+        waves, device, options: The engine's waves, device and options.
+        obstacle: The reason from `against_runners` why no runner can be used, or an empty string.
 
     Attributes:
-        checkers: all that call the loss without training.
-        running: the runner that has the current batch, if one has.
-        schedule: how the last batch that was offered has run, apart from the other waves.
+        checkers: The runners' components that call the loss function without training.
+        running: The runner that is computing the current batch, or None.
+        schedule: The schedule of the last batch that was offered, without regard to the other waves.
     """
 
     def __init__(self, waves: WaveGroup, device: Device, options: Options, obstacle: str) -> None:
@@ -95,7 +98,7 @@ class Runners:
             self._warn_of_ignored_options(obstacle)
 
     def offer(self, wave: Wave, batch: Any, number: int, request: GradientRequest) -> ComputedPart | None:
-        """Compute the gradient of a wave's part of batch ``number``, unless that would be the plain loop's way."""
+        """Compute the gradient of a wave's part of batch ``number``, or return None if no feature would be used."""
         if not self._runners:
             return None
         runner = self._runners[wave.index]
@@ -118,7 +121,7 @@ class Runners:
         return None if shares is None else ComputedPart(shares, peers.last_loss)
 
     def note_outside(self, module: nn.Module) -> None:
-        """Have the attributes of a module that is no replica restored after each call that does not count."""
+        """Register a module outside the replicas, whose attributes are restored after each discarded call."""
         for runner in self._runners:
             runner.workspace.model.note_outside(module)
 
@@ -128,24 +131,24 @@ class Runners:
             runner.auditor.note_watched()
 
     def close(self) -> None:
-        """End their threads."""
+        """End the runners' threads."""
         for runner in self._runners:
             runner.close()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what decides how later batches run."""
+        """Return the runners' findings, which decide how later batches run."""
         return {"in_place": self._runners[0].findings()} if self._runners else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore that. Up to 0.5.0, an engine has saved at most its verdicts on splitting."""
+        """Restore the runners' findings. States up to 0.5.0 hold at most the verdicts on splitting."""
         if self._runners:
             self._runners[0].load_findings(state.get("in_place") or {"verdicts": state.get("verdicts", {})})
 
     def _against(self, runner: Runner, context: BatchContext) -> str:
-        """Return why the runner is not even asked, or an empty string."""
+        """Return why the batch is not offered to the runner, or an empty string."""
         if context.tuning.forces_microbatches:
             return ""
-        if runner.chooser.fast_paths.is_tiny(context):  # it would notice the change of threads
+        if runner.chooser.fast_paths.is_tiny(context):  # changing the thread count would slow down a tiny batch
             return TOO_SMALL.text
         return self._options.tool.against_extra_calls()
 
@@ -162,7 +165,7 @@ class Runners:
 
     @contextmanager
     def _running(self, runner: Runner) -> Iterator[None]:
-        """Keep the user's code on other threads still, since undoing a call of the loss would undo its changes too."""
+        """Pause user code on other threads, since undoing a call of the loss would undo that code's changes too."""
         caller = threading.get_ident()
 
         @contextmanager
@@ -196,7 +199,7 @@ class Runners:
 
 
 class _OtherWaves(Peers):
-    """No other rank sees an attempt, since a gradient is sent only after its verification."""
+    """The `Peers` of a wave's runner. No other rank sees an attempt, since only verified gradients are sent."""
 
     last_loss: Tensor | None = None
 

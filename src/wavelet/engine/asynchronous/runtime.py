@@ -49,7 +49,7 @@ class ReplicaRuntime(Runtime):
     On the fast path the backward runs on the caller's thread too; see `wavelet.engine.asynchronous.runners`.
 
     Args:
-        waves: how many, or a function that chooses them from the runtime and its first batch.
+        waves: The number of waves, or a function that chooses it from the runtime and the first batch.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class ReplicaRuntime(Runtime):
         check_fabric(model, on_replicas=True)
         super().__init__(model, optimizer, scheduler, options)
         self.waves, self._choose = 0, waves
-        self.exchange = Alone()  # the ranks meet once the number of waves is known
+        self.exchange = Alone()  # the ranks connect once the number of waves is known
         validation.check_asynchronous_microbatches(options, model)
         check_model(model, num_waves=1 if waves == 1 else 2)
         validation.check_optimizer_copies(optimizer, model)
@@ -79,9 +79,9 @@ class ReplicaRuntime(Runtime):
         usable: buffers and random state are as before that part, and only parts before it have been trained on.
 
         Raises:
-            ValueError: the batch cannot be divided, or the loss function gave no scalar that requires a gradient.
-            NoProgressError: nothing has moved for ``timeout`` seconds.
-            Exception: whatever was raised in a wave since the last call; all threads have ended then.
+            ValueError: The batch cannot be divided, or the loss function gave no scalar that requires a gradient.
+            NoProgressError: No wave has made progress for ``timeout`` seconds.
+            Exception: Whatever was raised in a wave since the last call; all threads have ended then.
         """
         with self._lifecycle.call(), noticing_other_threads():
             if self._is_undecided():
@@ -121,7 +121,7 @@ class ReplicaRuntime(Runtime):
         part = self._division.samples.cut(part)
         watch = self.memory.watch(wave, self._rounds.num_parts, part.batch, updates=updates)
         self._lifecycle.check()
-        if updates:  # behind all that may refuse the batch on this rank alone
+        if updates:  # announce it only after everything that could reject the batch on this rank alone
             self._begin_update(hyper_parameters)
         attempt = partial(self._forward_and_submit, wave, part, hyper_parameters, updates)
         with suppress(NewPath):
@@ -212,7 +212,7 @@ class ReplicaRuntime(Runtime):
         try:
             return self._forward.run(wave, part, watch.forward(), self._rounds.factor)
         except Exception as error:
-            self._lifecycle.check()  # what a gate raises is a wave's failure
+            self._lifecycle.check()  # if a gate raised, report the wave's failure that caused it
             if self.exchange.num_ranks > 1:  # the other ranks have begun the exchange of this batch
                 self._turns.fail(error)
                 self._lifecycle.check()
@@ -361,7 +361,7 @@ class ReplicaRuntime(Runtime):
         return bool(self.waves) and model in (wave.replica.model for wave in self._waves.waves)
 
     def last_norm(self) -> float | None:
-        """The gradient norm of the newest update, before clipping. All waves must be idle."""
+        """Return the gradient norm of the newest update, before clipping. All waves must be idle."""
         norm = self._rule.optimizer_of(self._rule.newest).grad_norm
         return None if norm is None else norm.item()
 
@@ -390,7 +390,7 @@ class ReplicaRuntime(Runtime):
             check_state(self, state)
             self._rule.check_state(state)
             self._lifecycle.settle()
-            with torch.inference_mode(False):  # tensors made in it could not be trained with
+            with torch.inference_mode(False):  # inference tensors could not be trained
                 state = on_device(state, self._device)
                 for part in (self._rule, self._forward, self._rounds):
                     part.load_state_dict(state)

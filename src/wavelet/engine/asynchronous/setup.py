@@ -31,7 +31,10 @@ from wavelet.exchange.transport.fsdp import is_sharded
 from wavelet.waves.buffers_and_attributes import BufferSlots
 
 _MIN_FUSED_ELEMENTS = 2**20
-"""The update of a smaller model takes about a millisecond either way, so it keeps the bits of the user's optimizer."""
+"""The smallest model whose updates are fused.
+
+A smaller one takes about a millisecond either way, so its results stay bitwise equal to those of the user's optimizer.
+"""
 
 
 class Machinery(NamedTuple):
@@ -50,7 +53,7 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     """Connect to the other ranks and build the components. With ``waves="auto"``, rank 0's number of waves is used.
 
     Raises:
-        ValueError: the model cannot run in waves, or the ranks differ.
+        ValueError: The model cannot run in waves, or the ranks differ.
     """
     model = user_state.model
     where = check_model(model, num_waves=num_waves)
@@ -76,7 +79,7 @@ def make_machinery(options: Options, user_state: UserState, num_waves: int) -> M
     rule.exchange = exchange
     if (after_update := options.after_update) is not None:
         rule.after_update = lambda wave: after_update(replicas[wave].model)
-    elif not sharded:  # what is gathered has its place in memory
+    elif not sharded:  # FSDP2 gathers from fixed storage, which must not be replaced
         rule.share_frozen()
     user_state.attach(rule, buffers)
     waves = WaveGroup(replicas, rule, device, options.timeout)

@@ -18,7 +18,7 @@ from wavelet.exchange.transport.fsdp import send_both_ways
 
 
 def in_shards(replicas: Sequence[Replica], timeout: float) -> list[Replica]:
-    """Wrap the replicas of a sharded model. A rank that does not respond for ``timeout`` seconds is given up."""
+    """Wrap the replicas of a sharded model. Their collectives wait up to ``timeout`` seconds for another rank."""
     ranks = new_group(replicas[0].parameters[0])
     return [ShardedReplica(replica.model, ranks, timeout) for replica in replicas]
 
@@ -26,13 +26,13 @@ def in_shards(replicas: Sequence[Replica], timeout: float) -> list[Replica]:
 class ShardedReplica(Replica):
     """A replica whose parameters are this rank's shards, as plain parameters in the same memory.
 
-    Weights are gathered and gradients reduced in a process group of the wave's own. So no order is needed among the
-    collectives of several waves, whose threads run as they like on each rank.
+    Each wave gathers weights and reduces gradients in its own process group. The collectives of different waves
+    therefore need no common order, and their threads run independently on each rank.
 
     Args:
-        model: the copy.
-        ranks: the group for what updates exchange, which come one at a time.
-        timeout: seconds after which a rank that does not take part is given up.
+        model: The wave's copy of the sharded model.
+        ranks: The process group for collectives inside updates. All waves share it, since updates run one at a time.
+        timeout: The seconds to wait for an unresponsive rank.
     """
 
     def __init__(self, model: nn.Module, ranks: dist.ProcessGroup, timeout: float) -> None:
@@ -48,7 +48,10 @@ class ShardedReplica(Replica):
             parameter.requires_grad_(requires_grad)
 
     def tied(self, loss: Tensor, weight: float | None) -> tuple[Tensor, float | None]:
-        """Reduced gradients are plain means over the ranks, so a loss counts more here where its weight is larger."""
+        """Connect the loss to the local shards, and scale it by its weight relative to the ranks' mean weight.
+
+        The scaling is needed because FSDP2 reduces gradients with an unweighted mean.
+        """
         if any(parameter.grad is not None for parameter in self._spread):
             raise ValueError("a loss of a sharded model must not run a backward of its own: return all of the loss.")
         if weight is not None:
@@ -61,10 +64,10 @@ class ShardedReplica(Replica):
         return held, weight
 
     def take_gradients(self) -> Gradients:
-        """This rank's parts of the gradients that a backward has left.
+        """Remove and return this rank's shards of the gradients.
 
         Raises:
-            ValueError: the ranks have trained different parameters, whose gradients FSDP2 has then mixed up.
+            ValueError: The ranks have trained different parameters, whose gradients FSDP2 has then mixed up.
         """
         found = [None if each.grad is None else local(each.grad) for each in self._spread]
         print_ = zlib.crc32(bytes(each is not None for each in found)) % 2**20
@@ -82,7 +85,7 @@ class ShardedReplica(Replica):
 
 
 class _Through(torch.autograd.Function):
-    """A loss as a function of this rank's parts: its backward is that of the model, which leaves their gradients."""
+    """Presents a loss as a function of the local shards. Its backward runs the model's, and returns their gradients."""
 
     @staticmethod
     def forward(ctx: Any, loss: list[Tensor], replica: ShardedReplica, value: Tensor, *_: nn.Parameter) -> Tensor:
@@ -98,7 +101,7 @@ class _Through(torch.autograd.Function):
 
 
 def new_group(spread: Any) -> dist.ProcessGroup:
-    """Another process group of the ranks that a parameter is spread over."""
+    """Create another process group of the ranks over which the parameter ``spread`` is sharded."""
     return private_group(spread.device_mesh.get_group())
 
 

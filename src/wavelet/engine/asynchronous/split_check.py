@@ -44,7 +44,10 @@ LEAST_TO_NORMALIZE = 24
 MOST_ELEMENTS = 2**20
 """The largest number of gradient elements that are compared."""
 TOLERATED, ROUGHLY = 0.001, 0.05
-"""Tolerances relative to the gradient's norm, in fp32 on a CPU and in other cases. Above them, rounding is measured."""
+"""The tolerances relative to the gradient's norm, for fp32 on a CPU and for all other cases.
+
+A larger difference is compared with the measured rounding error.
+"""
 
 
 def check_parts(
@@ -52,25 +55,26 @@ def check_parts(
 ) -> SplitFindings:
     """Check that a few samples' gradient is the mean of their halves', and find the outputs that are not per sample.
 
-    On a copy of the model in eval mode, where samples meet nowhere but in the loss; or, for a model that has no loss
-    there, with such layers alone in that mode. Where both fail, nothing is known.
+    The check runs on a copy of the model in eval mode, where samples interact only in the loss. If the model gives no
+    loss in eval mode, only its leaf modules are put into that mode. If both attempts fail, nothing is found.
 
     Args:
-        model: an idle wave's.
-        options: the engine's.
-        part: a batch of at least two samples that is divided.
-        samples: knows where the batch has them.
-        device: where it runs.
-        known: from an earlier batch. Then nothing is refused, as that would end a run, and nothing said twice.
+        model: The replica of an idle wave.
+        options: The engine's options.
+        part: The whole batch that is being divided, with at least two samples.
+        samples: The helper that locates and selects the batch's samples.
+        device: The device that runs the check.
+        known: The findings from an earlier batch, if any. With them, no error is raised, since it would end a run
+            midway, and no warning is repeated.
 
     Raises:
-        ValueError: the loss is a sum over the samples.
+        ValueError: The loss is a sum over the samples.
     """
-    if is_sharded(model):  # of which no rank has the whole gradient
+    if is_sharded(model):  # no rank has the whole gradient
         return SplitFindings()
     assert part.samples is not None
     for uncommon, keep_apart in itertools.product((True, False), (_keep_samples_apart, _keep_layers_apart)):
-        with suppress(Exception):  # a loss of pairs may want an even number
+        with suppress(Exception):  # a pairwise loss, for example, may need an even number of samples
             few = samples.some(part.batch, SAMPLES_TO_TRY, uncommon=uncommon)
             found = _compare(model, options, few, samples.divide(few.batch, 2), device, keep_apart)
             break
@@ -101,16 +105,17 @@ def check_counters(
 ) -> Counts | None:
     """Check on a few samples what the counters count, in a model whose forward changes more than running means.
 
-    The arguments are those of `check_parts` and `find_counts`. None if the forward fails with so few samples.
+    The arguments are those of `check_parts` and `find_counts`. The result is None if the forward fails with so few
+    samples.
     """
-    if is_sharded(model):  # and cannot be copied
+    if is_sharded(model):  # a sharded model cannot be copied
         return None
     few = samples.some(part.batch, SAMPLES_TO_TRY)
 
     def run(part: Part) -> None:
         with autocasting(device.device, options.autocast):
             loss, *_ = split_result(options.loss(replica.model, move(part.batch, device.device, copy=True)))
-        loss.backward()  # which lets go of what the forward has kept
+        loss.backward()  # frees the tensors that the forward has saved
 
     counts, shaped = None, list[str]()
     with suppress(Exception), _copied(model, options, device) as (replica, _):
@@ -130,7 +135,7 @@ class _Found(NamedTuple):
     is_sum: bool = False
     unlike: str = ""  # why the loss is not the mean over parts; empty where it seems to be
     single: frozenset[str] = frozenset()
-    normalizes: bool = False  # over samples alone, where an image has many places
+    normalizes: bool = False  # whether BatchNorm averages over samples only, without spatial positions
 
 
 def _compare(
@@ -156,9 +161,9 @@ def _compare(
             parts.append(attempt(half))
             draws_alike &= after.is_current()
         random_state.restore()
-        again = attempt(few)  # on every rank alike, as a loss may have collectives
+        again = attempt(few)  # runs unconditionally on every rank, since a loss may contain collectives
         tolerated = ROUGHLY if whole.clues.is_rough else TOLERATED
-        # Near a minimum those of the halves cancel, and leave rounding.
+        # Use the largest norm, since near a minimum the halves' gradients cancel and leave only rounding error.
         size = max(float(each.gradient.norm()) for each in (whole, *parts))
         is_steady = draws_alike and _distance(again.gradient, whole.gradient, size) < tolerated
         mean = sum(each.gradient * each.weight for each in parts) / sum(each.weight for each in parts)
@@ -185,12 +190,12 @@ def _compare(
 
 
 def _is_sum(whole: _Tried, parts: Sequence[_Tried], *, is_steady: bool, samples: int) -> bool:
-    """Whether the loss of all samples is that of their halves together; about, if it has noise of its own each time."""
+    """Return whether the whole loss is the sum of its halves' losses. A noisy loss need only match roughly."""
     gradient = sum((part.gradient for part in parts), torch.zeros(()))
     is_exact = _distance(gradient, whole.gradient, float(whole.gradient.norm())) < ROUGHLY
     if is_exact or is_steady or samples < LEAST_WITH_NOISE:
         return is_exact
-    # Both shares are about 1 of a sum, and a half of a mean.
+    # Both ratios are about 1 for a summed loss, and about 0.5 for a mean.
     share = float(whole.loss / sum(part.loss for part in parts))
     return 0.8 < share < 1.25 and float(whole.gradient @ gradient / gradient.square().sum()) > 0.6
 
@@ -203,7 +208,7 @@ def _copied(model: nn.Module, options: Options, device: Device) -> Iterator[tupl
         with eager():  # compiling would take longer than the whole check
             replica = make_replicas(model, 1, options.replicate)[0]
             if options.compile:
-                vars(replica.model).pop("forward", None)  # a copy has that of the wave, which trains the wave's weights
+                vars(replica.model).pop("forward", None)  # the copied forward would still train the wave's weights
             yield replica, random_state
     finally:
         random_state.restore()
@@ -227,7 +232,7 @@ def _try(
         weight = num_targets(loss)
     try:
         gradients = torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True, retain_graph=True)
-    except RuntimeError:  # a reentrant checkpoint has no other way
+    except RuntimeError:  # reentrant checkpointing does not support autograd.grad
         loss.backward()
         gradients = tuple(torch.zeros_like(each) if each.grad is None else each.grad for each in parameters)
         model.zero_grad()
@@ -239,10 +244,10 @@ def _try(
 class _SameNoise(TorchDispatchMode):
     """Gives every sample the same random numbers, whatever else is in the batch, and preserves the random state.
 
-    What is drawn for a batch as a whole, such as an order of its samples, is drawn as ever.
+    Draws for the batch as a whole, such as a permutation of its samples, are left unchanged.
 
     Args:
-        samples: in the batch.
+        samples: The number of samples in the batch.
     """
 
     def __init__(self, samples: int) -> None:
@@ -269,7 +274,7 @@ class _SameNoise(TorchDispatchMode):
         return torch.cat(drawn) if isinstance(drawn[0], Tensor) else tuple(map(torch.cat, zip(*drawn, strict=True)))
 
     def _has_samples(self, value: Any) -> bool:
-        """Whether it is a tensor with one entry per sample, or the shape of one."""
+        """Whether ``value`` is a tensor with one entry per sample, or the shape of one."""
         return isinstance(value, (Tensor, list)) and list(getattr(value, "shape", value))[:1] == [self._samples]
 
     def _of_one(self, sample: int, value: Any) -> Any:
@@ -284,15 +289,15 @@ class _Clues(TorchFunctionMode):
     """Collects signs in a forward that the loss weights samples unequally, which the first samples may not show.
 
     Args:
-        model: a copy that runs inside; its modules for sequences are asked how long those are.
+        model: The copy of the model that runs. Its RNN and attention modules are hooked to record sequence lengths.
     """
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.is_weighted = self.counts_unlike = False
         self.normalizes_samples = False
-        self.is_rough = not next(model.parameters()).is_cpu  # a GPU may compute in fewer bits than it shows
-        self.counted: list[float] = []  # by each mean over targets: these, each times the weight of its class
+        self.is_rough = not next(model.parameters()).is_cpu  # a GPU may use less precision than the dtype says
+        self.counted: list[float] = []  # the class-weighted number of targets of each mean cross-entropy
         self.lengths: list[int] = []
         for module in model.modules():
             if isinstance(module, (nn.RNNBase, nn.MultiheadAttention)):
@@ -330,7 +335,7 @@ def _cuts_time(whole: _Tried, parts: Sequence[_Tried], words: Words) -> str:
 def _weighs_unlike(tried: Sequence[_Tried], words: Words) -> str:
     if not tried[0].clues.counts_unlike:
         return ""
-    if tried[0].clues.is_weighted:  # by what a loss counts? A model may have one of its own that nobody uses
+    if tried[0].clues.is_weighted:  # see if the weight matches any cross-entropy; the model may compute unused ones
         weights = [each.weight for each in tried]
         for counted in zip(*(each.clues.counted for each in tried), strict=False):
             shares = [weight / count for weight, count in zip(weights, counted, strict=True) if count]
@@ -363,7 +368,7 @@ def _distance(found: Tensor | float, wanted: Tensor, size: float) -> float:
 def _keep_samples_apart(model: nn.Module) -> None:
     model.eval()
     for module in model.modules():
-        if isinstance(module, nn.RNNBase):  # of which cuDNN has no backward in eval mode
+        if isinstance(module, nn.RNNBase):  # cuDNN has no RNN backward in eval mode
             module.training, module.dropout = True, 0.0
 
 

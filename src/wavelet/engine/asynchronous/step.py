@@ -22,10 +22,10 @@ class SubmittedPart:
     """A part of a batch whose forward has run.
 
     Args:
-        task: what a wave does with it.
-        numbers: of its samples in a batch that was divided.
-        loss: of this part; None where it has no samples.
-        outputs: what else the loss function gave, detached.
+        task: The backward and update that a wave runs for this part.
+        numbers: The indices of the part's samples, if the batch was divided.
+        loss: The part's loss, or None if it has no samples.
+        outputs: The loss function's other outputs, detached.
     """
 
     task: WaveTask
@@ -35,17 +35,17 @@ class SubmittedPart:
 
 
 class StepInFlight(Step):
-    """What ``engine.step(batch)`` returns, after the forward at the earliest.
+    """The result of ``engine.step(batch)``, whose forward has run but whose backward and update may be pending.
 
     Attributes:
-        number: the batch's number, from 0.
+        number: The batch's number, from 0.
     """
 
     def __init__(
         self, number: int, parts: Sequence[SubmittedPart], turns: Turns, hook_lock: HookLock, single: Collection[str]
     ) -> None:
         self.number = number
-        self._single = single  # outputs that have no entry a sample
+        self._single = single  # the names of outputs that are not per sample
         self._parts = parts
         self._last = parts[-1].task.number
         self._turns = turns
@@ -53,10 +53,10 @@ class StepInFlight(Step):
 
     @property
     def loss(self) -> float:
-        """The loss of the whole batch, not scaled; ``nan`` where the model gave that. Waits for the forward alone.
+        """The unscaled loss of the whole batch, which may be ``nan``. Reading it waits only for the forward.
 
         Raises:
-            LostBatchError: the batch was lost in a failure, which is the error's cause.
+            LostBatchError: The batch was lost in a failure, which is the error's cause.
         """
         self._raise_if_lost()
         losses = [
@@ -70,8 +70,8 @@ class StepInFlight(Step):
     def outputs(self) -> Mapping[str, Any]:
         """The other entries of the mapping that the loss function returned, detached; empty for a plain loss.
 
-        Of a batch that was divided, tensors and lists with an entry per sample are put together again. Of anything
-        else, such as an accuracy, there is one value per part: take their mean, or their sum.
+        If the batch was divided, per-sample tensors and lists are reassembled. Any other output, such as an accuracy,
+        has one value per part: take their mean or their sum.
         """
         parts = [part for part in self._parts if part.loss]
         if len(parts) < 2:
@@ -87,10 +87,10 @@ class StepInFlight(Step):
     def grad_norm(self) -> float | None:
         """The norm of the gradient in the update that the batch ends, before clipping. Waits for that update.
 
-        None for a batch that ends none, and without ``clip_grad_norm``, as nobody then computes it.
+        It is None if the batch does not end an update, or without ``clip_grad_norm``, since it is then not computed.
 
         Raises:
-            LostBatchError: the batch was lost in a failure, which is the error's cause.
+            LostBatchError: The batch was lost in a failure, which is the error's cause.
         """
         self.wait()
         norm = self._parts[-1].task.grad_norm
@@ -102,14 +102,14 @@ class StepInFlight(Step):
         return all(part.task.done for part in self._parts)
 
     def wait(self) -> None:
-        """Return when the batch's backward is done and, outside an open round, its update.
+        """Block until the batch's backward is done, and its update too if the batch ends one.
 
-        Any thread may wait. Where the model recomputes (activation checkpointing), threads other than the one that
-        submits batches wait until that one is in the engine again.
+        Any thread may wait. With activation checkpointing, other threads keep waiting until the thread that submits
+        batches calls the engine again.
 
         Raises:
-            LostBatchError: the batch was lost in a failure, which is the error's cause.
-            NoProgressError: nothing has moved for the engine's ``timeout`` seconds.
+            LostBatchError: The batch was lost in a failure, which is the error's cause.
+            NoProgressError: No wave has made progress for the engine's ``timeout`` seconds.
         """
         with nullcontext() if self.done else self._hook_lock.lent():
             self._turns.wait(lambda: self.done or self._turns.lost(self._last), lambda: f"batch {self.number}")

@@ -34,10 +34,10 @@ class UserState:
     guarded, so that using one drains the engine.
 
     Args:
-        model: the user's model.
-        optimizer: the user's, or their several as one.
-        newest: a method that publishes, or raises; called when either is used between two drains. Its owner is not
-            kept alive.
+        model: The user's model.
+        optimizer: The user's optimizer, or a wrapper that combines several.
+        newest: A bound method that publishes the newest state or raises. It is called when the model or the optimizer
+            is used between two drains, and is held by a weak reference.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, newest: Callable[[], None]) -> None:
@@ -54,7 +54,7 @@ class UserState:
         self._shards = is_sharded(model)
         self.optimizers = members(optimizer)
         self._hooks = [hook for each in self.optimizers for hook in _before_use(each, show)]
-        if self._shards:  # whose forward reads weights past any guard
+        if self._shards:  # an FSDP2 forward reads its weights without passing the guard
             self._hooks.append(model.register_forward_pre_hook(lambda *_: show(), prepend=True))
             self._hooks.append(model.register_state_dict_pre_hook(lambda *_: show()))
         self._seen = self._wanted = read_hyper_parameters(optimizer)
@@ -66,8 +66,8 @@ class UserState:
         """Connect to the state that the waves train.
 
         Args:
-            rule: owns the newest weights.
-            buffers: those that the last forward left.
+            rule: The update rule, which owns the newest weights.
+            buffers: The buffers as the last forward left them.
         """
         self._rule, self._newest_buffers = rule, buffers
 
@@ -96,7 +96,7 @@ class UserState:
         """Let every wave adopt the loaded optimizer, or the added groups. All waves must be idle.
 
         Raises:
-            ValueError: an added group holds a parameter that is not in the model.
+            ValueError: An added group holds a parameter that is not in the model.
         """
         if not self._groups_fit():
             raise ValueError(
@@ -118,17 +118,17 @@ class UserState:
         """Copy the modes, ``requires_grad`` and plain attributes of the user's model to an idle wave's replica."""
         self.attributes.look()
         replica.set_attributes(self.attributes)
-        with without_subclass_overrides():  # which the guard is asked by
+        with without_subclass_overrides():  # bypasses the guard
             trainable = [parameter.requires_grad for parameter in self.parameters]
         replica.set_modes(training=[module.training for module in self._modules], trainable=trainable)
 
-    # At a drain, and when going on after it.
+    # Called at a drain, and when training resumes.
 
     def publish(self) -> None:
         """Give the user's objects the newest weights (the same storage), optimizer state, buffers and loss scale.
 
         Raises:
-            ValueError: the user has replaced parameters meanwhile.
+            ValueError: The user has replaced parameters meanwhile.
         """
         self._show()
         self._states = self._optimizer_state()
@@ -151,7 +151,7 @@ class UserState:
             self.read_buffers()
         self._guard.lower()
         for parameter, newest in zip(self.parameters, rule.weights[rule.newest], strict=True):
-            if self._shards:  # what is gathered has its place in memory
+            if self._shards:  # FSDP2 gathers from fixed storage, which must not be replaced
                 local(parameter).copy_(newest.detach())
             elif parameter.data_ptr() != newest.data_ptr() or parameter.numel() == 0:
                 parameter.data = newest.data
@@ -176,7 +176,7 @@ class UserState:
         """Let every wave take over what the user wrote since `publish`: weights, states, buffers, loss scale.
 
         Raises:
-            ValueError: the model's parameters are other objects or have other shapes than before.
+            ValueError: The model's parameters are other objects or have other shapes than before.
         """
         self._check_parameters()
         rule = self._rule
@@ -211,14 +211,14 @@ class UserState:
         self._states = []
 
     def read_buffers(self) -> None:
-        """While the waves run: take over buffers that the user has replaced by others."""
+        """Adopt the buffers that the user has replaced while the waves run."""
         self.take_buffers(self._buffers.values(), self._shown_buffers)
 
     def take_buffers(self, now: Values, before: Values) -> None:
-        """While the waves run: take over those buffers that the user, or a forward, has replaced by others.
+        """Adopt the buffers that the user or a forward has replaced while the waves run.
 
-        The user's model then shows others too, so that it is seen if what it had is put back. That keeps its last
-        value.
+        The user's model gets a new tensor for each of them too, so that putting the old tensor back is noticed. The old
+        tensor keeps its last value.
         """
         if all(map(operator.is_, now, before)):
             return
@@ -243,7 +243,7 @@ class UserState:
             raise ValueError("the model's parameters were replaced by others: make a new engine for the new model.")
 
     def _optimizer_state(self) -> list[tuple[Any, int]]:
-        """Every value in the optimizer's state, and how often it was written."""
+        """Return every value in the optimizer's state, with its version counter."""
         return [(value, _version(value)) for value in _values_in(list(self.optimizer.state.values()))]
 
     def _remember_groups(self) -> None:
@@ -253,11 +253,11 @@ class UserState:
     def _groups_fit(self) -> bool:
         known = {id(parameter) for parameter in self.parameters}
         groups = self._group_members()
-        added = len(self.optimizers) > 1 and len(groups) != len(self._members)  # maybe between two others
+        added = len(self.optimizers) > 1 and len(groups) != len(self._members)  # it may shift later optimizers' groups
         return not added and all(member in known for group in groups for member in group)
 
     def _loaded(self) -> bool:
-        """``load_state_dict`` gives an optimizer a new list of groups."""
+        """Return whether ``load_state_dict`` was called, which gives an optimizer a new list of groups."""
         lists = [each.param_groups for each in self.optimizers]
         return not all(map(operator.is_, lists, self._group_lists))
 
@@ -285,7 +285,7 @@ def _are_same(now: list[tuple[Any, int]], before: list[tuple[Any, int]]) -> bool
 
 
 def _before_use(optimizer: Optimizer, show: Callable[[], None]) -> list[RemovableHandle]:
-    """Call ``show`` before it saves its state, or loads another, beside which those of others must be the newest."""
+    """Call ``show`` before the optimizer saves or loads a state. A load needs the other optimizers to be current."""
 
     def call(used: Optimizer, *_: Any) -> None:
         if used is optimizer:  # the waves' copies have the same hooks
@@ -295,7 +295,7 @@ def _before_use(optimizer: Optimizer, show: Callable[[], None]) -> list[Removabl
 
 
 def _without_owner(method: Callable[[], None]) -> Callable[[], None]:
-    """A bound method that does not keep its object alive."""
+    """Wrap a bound method without keeping its object alive."""
     found = weakref.WeakMethod(method)
 
     def call() -> None:

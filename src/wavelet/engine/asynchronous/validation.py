@@ -30,7 +30,7 @@ def check_optimizer_copies(optimizer: Optimizer, model: nn.Module) -> None:
     """Reject an optimizer that cannot be copied for the replicas.
 
     Raises:
-        ValueError: for an optimizer that needs a closure, or that updates parameters outside ``model``.
+        ValueError: The optimizer needs a closure, or updates parameters outside ``model``.
     """
     if not isinstance(optimizer, Optimizer):
         raise ValueError(f"optimizer is a {type(optimizer).__name__}: it must be a torch.optim.Optimizer.")
@@ -115,7 +115,7 @@ def check_draws(before: RandomState) -> None:
     """Refuse a backward or an update that drew random numbers since ``before`` was taken.
 
     Raises:
-        ValueError: the random state has changed.
+        ValueError: The random state has changed.
     """
     if not before.is_current():
         raise ValueError(
@@ -125,20 +125,20 @@ def check_draws(before: RandomState) -> None:
 
 
 class Leaves:
-    """Looks through the graphs of losses for tensors of the user's whose gradient a backward would write.
+    """Searches the autograd graph of a loss for leaves outside the model whose ``.grad`` the backward would write.
 
-    That takes up to a millisecond. So a graph of as many nodes as one before it is taken to be alike, and only looked
-    at again after twice as many forwards: what joins the loss later brings nodes.
+    A search takes up to a millisecond. A graph with as many nodes as an earlier one is therefore assumed to be the
+    same, and searched again only when the number of forwards has doubled. A term that joins the loss later adds nodes.
 
     Args:
-        num_waves: with a single wave the backward runs in the caller's thread, where any tensor may be trained.
+        num_waves: The number of waves. With one, the backward runs in the caller's thread and may train any tensor.
     """
 
     def __init__(self, num_waves: int) -> None:
         self._num_waves = num_waves
         self._num_forwards = self._began = 0
-        self._known: set[int] = set()  # numbers of nodes
-        self._open: set[int] = set()  # of graphs with tensors that may be the user's
+        self._known: set[int] = set()  # the node counts of graphs that have passed the search
+        self._open: set[int] = set()  # the node counts of graphs with leaves that may be the user's
         self._met: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
     def begin(self) -> None:
@@ -146,18 +146,18 @@ class Leaves:
         self._began = next_node_number()
 
     def check(self, loss: Tensor, own: Iterable[Tensor], batch: Any) -> bool:
-        """Whether nothing may run beside the backward of ``loss``, for it is not known yet what it trains.
+        """Return whether the backward of ``loss`` must run alone, because it has leaves of unknown origin.
 
-        A tensor that is no parameter may have been made by the loss itself, as for a gradient penalty: it is the user's
-        if the loss has it a second time.
+        A leaf that is not a parameter may have been created by the loss itself, as for a gradient penalty. It counts as
+        the user's only if it appears in a second forward.
 
         Args:
-            loss: of the forward that has begun.
-            own: the parameters of the replica that gave it.
-            batch: as it was given, and on the device; its tensors may require gradients.
+            loss: The loss of the forward since `begin`.
+            own: The parameters of the replica that computed the loss.
+            batch: The batch, both as it was given and on the device. Its tensors may require gradients.
 
         Raises:
-            ValueError: the loss trains a tensor outside the model.
+            ValueError: The loss trains a tensor outside the model.
         """
         if self._num_waves == 1:
             return False

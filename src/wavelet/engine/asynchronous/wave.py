@@ -25,25 +25,25 @@ from wavelet.waves.turns import NoProgressError, Stopped
 
 
 def wave_name(index: int) -> str:
-    """``tick-wave``, ``tock-wave``, then ``wave 2``, ``wave 3``, …"""
+    """Return a wave's name in messages: ``tick-wave``, ``tock-wave``, then ``wave 2``, ``wave 3``, …"""
     return ("tick-wave", "tock-wave")[index] if index < 2 else f"wave {index}"
 
 
 @dataclass
 class WaveTask:
-    """A batch whose forward has run.
+    """The work that is left for a wave after the forward of one part of a batch: the backward and any update.
 
     Args:
-        number: its place in the order of turns, from 0.
-        batch: the number of the batch that it is a part of.
-        loss: the scalar to differentiate, already scaled; dropped once backward has run. None if it has none to run.
-        share: how much it counts in its update.
-        hyper_parameters: those that its update uses.
-        updates: whether this part is the last before its wave's weights are written.
-        held: the batch, and buffers: kept referenced until the device has done with them.
-        watcher: receives the events of its backward and update.
-        done: whether nothing is left to do.
-        grad_norm: of the update that follows it, before clipping; None without one, or without clipping.
+        number: The task's position in the order of turns, from 0.
+        batch: The number of the batch that the part belongs to.
+        loss: The scaled loss to differentiate, or None if no backward is left to run.
+        share: The part's weight in its update.
+        hyper_parameters: The hyperparameters for the update.
+        updates: Whether this part is the last before its wave's weights are written.
+        held: The batch and buffers, which are kept alive until the device has finished with them.
+        watcher: The receiver of the backward and update events.
+        done: Whether nothing is left to do.
+        grad_norm: The update's gradient norm before clipping, or None without an update or without clipping.
     """
 
     number: int
@@ -66,7 +66,7 @@ class Wave:
         self.name = wave_name(index)
         self.replica = replica
         self.doing = "waiting for a batch"
-        self.num_batches = self.num_steps = 0  # the second counts batches of all waves, up to its last one
+        self.num_batches = self.num_steps = 0  # num_steps counts all waves' batches, up to this wave's latest
         self._has_updated = False
         self.thread: threading.Thread | None = None
         self._alone = rule.num_waves == 1
@@ -85,7 +85,7 @@ class Wave:
 
     @property
     def has_gradients(self) -> bool:
-        """Whether its parameters hold the gradients of an open round, while it is idle."""
+        """Whether this idle wave's parameters hold accumulated gradients of an open round."""
         return not self._rule.whole_rounds and self._rule.folded(self.index) > 0
 
     def start(self) -> None:
@@ -122,11 +122,14 @@ class Wave:
                 self._attempt(lambda: self._work(task))
 
     def close_round(self, hyper_parameters: HyperParameters) -> None:
-        """All waves idle: update with what the wave has of an open round."""
+        """Update with the gradients that this wave has accumulated in the open round. All waves must be idle."""
         self.alone("finishing the accumulation", lambda: self._rule.update(self.index, hyper_parameters))
 
     def alone(self, doing: str, work: Callable[[], None]) -> None:
-        """In the caller's thread, all waves idle: ``work`` as in a turn of this wave."""
+        """Run ``work`` in the caller's thread as a turn of this wave.
+
+        All waves must be idle, and ``doing`` describes the work in error messages.
+        """
 
         def take_turn() -> None:
             with self._device.running(self.index):
@@ -218,10 +221,10 @@ class WaveGroup:
     """K waves that share a rule, a device and their turns.
 
     Args:
-        replicas: one a wave.
-        rule: what becomes of their gradients.
-        device: where they run.
-        timeout: seconds without progress before a wait raises.
+        replicas: One replica per wave.
+        rule: The update rule that consumes the waves' gradients.
+        device: The device on which the waves run.
+        timeout: The seconds without progress after which a wait raises.
     """
 
     def __init__(self, replicas: Sequence[Replica], rule: UpdateRule, device: Device, timeout: float) -> None:
@@ -259,7 +262,7 @@ class WaveGroup:
         return self.turns.caller == threading.get_ident()
 
     def take_over(self) -> bool:
-        """Make this the thread that submits batches, unless the previous one is still alive; return whether it is."""
+        """Make this thread the one that submits batches. Return False if another such thread is still alive."""
         if self.turns.caller in {thread.ident for thread in threading.enumerate()} - {threading.get_ident()}:
             return False
         self.turns.caller = threading.get_ident()
@@ -285,14 +288,15 @@ class WaveGroup:
         """In the caller's thread: wait until ``ready()`` or until something has failed.
 
         Raises:
-            NoProgressError: nothing has moved for ``timeout`` seconds; says what each wave is doing.
+            NoProgressError: No wave has made progress for ``timeout`` seconds. The message says what each is doing.
         """
         self.turns.wait(ready)
 
     def finish(self) -> None:
         """Let the batches under way finish, if this thread may wait for them.
 
-        It may not in a wave, nor beside the thread that submits batches. In a process that was forked no wave runs.
+        A wave's thread may not wait, nor may any other while the submitting thread is alive. In a forked process no
+        wave runs.
         """
         run = [wave.thread is None or wave.thread.is_alive() for wave in self.waves]
         if all(run) and not self.is_wave_thread() and self.take_over():

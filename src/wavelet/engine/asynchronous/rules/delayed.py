@@ -39,7 +39,7 @@ class Delayed(UpdateRule):
     @torch.no_grad()
     def _update(self, wave: int, gradients: Gradients | None, hyper_parameters: HyperParameters) -> None:
         target, newest = self.weights[wave], self.weights[self.newest]
-        # What was never trained, or written after an update, is the same in every buffer.
+        # A weight that was never trained, nor written by `after_update`, is equal in all waves and needs no copy.
         writes = self.after_update is not None
         trained = zip(self._ever_trained, target, strict=True)
         self._ever_trained = [ever or writes or p.requires_grad for ever, p in trained]

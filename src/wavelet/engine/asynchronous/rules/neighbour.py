@@ -83,7 +83,7 @@ class Neighbour(UpdateRule):
 
 
 def _is_averaged(name: str, value: object, parameter: nn.Parameter) -> bool:
-    """State tensors such as moments, not scalars such as Adam's step."""
+    """Return whether a resync averages this optimizer state: true for moments, false for scalars like Adam's step."""
     if not isinstance(value, Tensor) or not (value.is_floating_point() or value.is_complex()):
         return False
     return value.dim() > 0 or (parameter.dim() == 0 and name != "step")

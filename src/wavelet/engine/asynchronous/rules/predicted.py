@@ -87,7 +87,7 @@ class WholeRounds(UpdateRule):
     def load_kept(self, kept: dict[str, Any]) -> None:
         super().load_kept(kept)
         self._total, self._share = list(kept["total"]), Share(*kept["share"])
-        if any(self._total[index] is not None for index in self.shared):  # frozen since, and still to be moved
+        if any(self._total[index] is not None for index in self.shared):  # frozen, but with a gradient still to apply
             self.separate()
 
     def _take(self, wave: int) -> tuple[Gradients, Share]:
@@ -160,7 +160,8 @@ class Predicted(WholeRounds):
             total, divisor = self.exchange.finish(wave, total, self._share)
             if (numbers := self.exchange.numbers(wave)) is not None:
                 hyper_parameters = self._numbers.replaced(hyper_parameters, numbers)
-        if total is self._total and not (divisor == 1 and self._predictor.only_reads()):  # it is still needed
+        # The real update still needs the sum.
+        if total is self._total and not (divisor == 1 and self._predictor.only_reads()):
             total = [None if each is None else each.clone() for each in total]
         gradients = self._mean(total, divisor)
         self._note_trained(wave, gradients)
@@ -181,8 +182,9 @@ class Predicted(WholeRounds):
             self.loss_scale.follow(wave)
 
     def _note_trained(self, wave: int, gradients: Gradients | None) -> None:
-        """What nobody ever trains, or writes after an update, is the same in every wave, and need not be copied."""
+        """Record which weights may have changed. The others are equal in all waves, and need not be copied."""
         writes = self.after_update is not None
-        given = [each is not None for each in gradients or [None] * len(self._ever_trained)]  # for what is frozen since
-        trained = [parameter.requires_grad for parameter in self.weights[wave]]  # maybe by another rank alone
+        # These include weights that were frozen after their backward.
+        given = [each is not None for each in gradients or [None] * len(self._ever_trained)]
+        trained = [parameter.requires_grad for parameter in self.weights[wave]]  # perhaps used only by another rank
         self._ever_trained = [writes or any(each) for each in zip(self._ever_trained, given, trained, strict=True)]

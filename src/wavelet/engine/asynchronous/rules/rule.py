@@ -27,20 +27,21 @@ from wavelet.waves.update_rules import UpdateSettings
 class UpdateRule(ABC):
     """Owns the weights of all waves and the optimizers that change them. Its methods run one at a time, in batch order.
 
-    A wave sums the gradients of its own A batches in its parameters' ``.grad``, oldest first, and then updates;
-    `WholeRounds` overrides that.
+    A *part* is a batch, or the piece of a batch that one wave computes. In a *round*, each of the K waves runs its
+    parts and then has its weights updated once. By default a wave sums the gradients of its own ``accumulate`` batches
+    in its parameters' ``.grad``, oldest first, and updates with those. `WholeRounds` overrides that.
 
     Args:
-        weights: each wave's parameters, in the order of the user's ``model.parameters()``.
-        user_parameters: the parameters of the user's model.
-        optimizer: the user's optimizer, which is copied.
-        settings: see `UpdateSettings`.
-        loss_scale: the scale of fp16 losses, if any.
-        device: where the waves run.
+        weights: Each wave's parameters, in the order of the user's ``model.parameters()``.
+        user_parameters: The parameters of the user's model.
+        optimizer: The user's optimizer, which is copied.
+        settings: The settings for accumulation, clipping and resynchronization.
+        loss_scale: The scale of fp16 losses, if any.
+        device: The device on which the waves run.
     """
 
     name: ClassVar[str]
-    exchange: Exchange  # given once the ranks have met
+    exchange: Exchange  # assigned once the ranks are connected
     whole_rounds: ClassVar[bool] = False
     """Whether an update uses the weighted gradients of all waves, rather than those of its own wave alone."""
 
@@ -61,7 +62,7 @@ class UpdateRule(ABC):
         self._device = device
         self.shared: list[int] = []
         """The weights that have not been trained yet, for which all waves share one storage."""
-        self.after_update: Callable[[int], object] | None = None  # of a wave whose weights are the newest
+        self.after_update: Callable[[int], object] | None = None  # called with the wave that has just been updated
         self._is_fused = False
         self.hook_lock = HookLock()
         self._num_folded = [0] * self.num_waves
@@ -70,11 +71,11 @@ class UpdateRule(ABC):
 
     @abstractmethod
     def _make_optimizers(self, user_parameters: list[nn.Parameter], optimizer: Optimizer) -> list[OptimizerCopy]:
-        """One optimizer a wave, or a single one; also sets up what the rule keeps."""
+        """Create one optimizer copy per wave or a single shared one, and initialize the rule's own state."""
 
     @abstractmethod
     def _update(self, wave: int, gradients: Gradients | None, hyper_parameters: HyperParameters) -> None:
-        """Update ``wave`` with its mean gradient; None: it was not finite and counts as missing."""
+        """Update ``wave`` with its mean gradient. None means that the gradient was not finite, and is skipped."""
 
     @property
     def round_size(self) -> int:
@@ -82,7 +83,7 @@ class UpdateRule(ABC):
         return self.num_waves * self.settings.accumulate
 
     def num_parts(self, position: int) -> int:
-        """Into how many parts to divide the batch that begins at ``position`` of a round."""
+        """Return the number of parts into which the batch at ``position`` of a round is divided."""
         return 1
 
     def updates_after(self, position: int) -> bool:
@@ -90,7 +91,7 @@ class UpdateRule(ABC):
         return position >= self.round_size - self.num_waves
 
     def steps_after(self, position: int) -> bool:
-        """Whether what the user calls an update follows, after which a scheduler steps."""
+        """Whether the part at ``position`` ends an optimizer step as the user sees it, so that a scheduler steps."""
         return self.updates_after(position)
 
     @property
@@ -103,11 +104,11 @@ class UpdateRule(ABC):
         return True
 
     def pending(self) -> list[int]:
-        """The waves that would update if the round were closed now, in that order."""
+        """Return the waves that would update if the round were closed now, in that order."""
         return [wave for wave, count in enumerate(self._num_folded) if count]
 
     def share_frozen(self) -> None:
-        """Let all waves have one storage for each weight that nobody trains; not if `after_update` may write it."""
+        """Let all waves share the storage of each frozen weight. Do not call this if `after_update` may write one."""
         for index, parameter in enumerate(self.weights[0]):
             if not parameter.requires_grad:
                 self.shared.append(index)
@@ -115,7 +116,7 @@ class UpdateRule(ABC):
                     wave[index].data = parameter.data
 
     def fuse_steps(self) -> None:
-        """Make updates in fewer passes over memory, as with the fused kernel where the default rule would use it."""
+        """Reduce the updates' passes over memory, such as by using the fused kernel wherever the default rule would."""
         self._is_fused = True
         for copy in self.optimizers:
             copy.fuse_steps()
@@ -138,23 +139,23 @@ class UpdateRule(ABC):
         return 1.0 if self.loss_scale is None else self.loss_scale.inverse(wave)
 
     def given_after(self, position: int) -> int:
-        """How many parts a rank has given to the update after ``position`` of a round."""
+        """Return how many parts a rank contributes to the update that follows ``position`` of a round."""
         return self.settings.accumulate
 
     def folded(self, wave: int) -> int:
-        """How many parts the next update of ``wave`` has so far."""
+        """Return how many parts have been accumulated for the next update of ``wave``."""
         return self._num_folded[wave]
 
     def next_update(self, position: int) -> int:
-        """The wave of the next update, ``position`` parts into a round."""
+        """Return the wave that updates next, after ``position`` parts of a round."""
         return max(0, position - (self.round_size - self.num_waves))
 
     def after_next_update(self, position: int) -> int:
-        """The position once the next update has been made with what there is."""
+        """Return the position in the round after a flush has made the next update with the parts so far."""
         return (self.round_size - self.num_waves + self.next_update(position) + 1) % self.round_size
 
     def scaled(self, wave: int, loss: Tensor, share: Share) -> Tensor:
-        """The loss of a part for ``wave``, times what it counts and the loss scale."""
+        """Return a part's loss multiplied by its share and by the loss scale of ``wave``."""
         counted = loss if share.size == 1 else loss * share.size
         return counted if self.loss_scale is None else self.loss_scale.scale(counted, wave)
 
@@ -163,7 +164,7 @@ class UpdateRule(ABC):
         return size * (1.0 if self.loss_scale is None else 1 / self.loss_scale.inverse(wave))
 
     def add_left(self, wave: int, left: Gradients, factor: float) -> None:
-        """Add a multiple of gradients that were computed on the caller's thread to those of ``wave``."""
+        """Add ``factor`` times the gradients ``left``, which the caller's thread computed, to those of ``wave``."""
         if factor != 1:
             multiply_(left, factor)
         total = take_gradients(self.weights[wave])
@@ -176,11 +177,11 @@ class UpdateRule(ABC):
         """Announce to the other ranks that the next update of ``wave`` is that of batch ``number``.
 
         Args:
-            wave: that updates.
-            number: of the last batch in it.
-            count: of this rank's parts in it.
-            hyper_parameters: those that this rank wants.
-            trained: which weights it may have gradients for.
+            wave: The wave that updates.
+            number: The number of the update's last batch.
+            count: The number of parts that this rank contributes.
+            hyper_parameters: This rank's hyperparameters for the update.
+            trained: Whether each weight may get a gradient.
         """
         rate = max(float(group.get("lr", 0.0)) for group in hyper_parameters)
         return self.exchange.begins(wave, number, count, self._numbers.read(hyper_parameters), rate, trained)
@@ -197,7 +198,7 @@ class UpdateRule(ABC):
         if (numbers := self.exchange.numbers(wave)) is not None:
             hyper_parameters = self._numbers.replaced(hyper_parameters, numbers)
         gradients = self._mean(total, divisor)
-        self.optimizer_of(wave).grad_norm = None  # of an update that may not be made
+        self.optimizer_of(wave).grad_norm = None  # the update may be skipped
         # What the update frees may belong to another stream, which would reuse it while this one still reads it.
         self._device.share(self.optimizer_of(wave).replaceable())
         with self._calling_hooks(wave):
@@ -214,24 +215,24 @@ class UpdateRule(ABC):
         return take_gradients([self.weights[wave][index] for index in indexes])
 
     def share_with(self, share: Share) -> Share:
-        """How much the parts of the open round count, together with one more that counts ``share``."""
+        """Return the total share of the open round after adding a part with ``share``."""
         return share
 
     def adopt_optimizer(self, optimizer: Optimizer) -> None:
         """Take over groups and states of the user's optimizer."""
-        self._device.synchronize()  # what is given up here may be taken at once for the next copy
+        self._device.synchronize()  # the state that is freed here may be reused at once for the next copy
         for copy in self.optimizers:
             copy.adopt(optimizer)
         self._numbers = Numbers(read_hyper_parameters(optimizer), self._numbers.room)
 
     def regroup(self, optimizer: Optimizer) -> None:
-        """Take over which parameters are in which group of the user's optimizer."""
+        """Adopt the user's current assignment of parameters to groups."""
         for copy in self.optimizers:
             copy.regroup(optimizer)
         self._numbers = Numbers(read_hyper_parameters(optimizer), self._numbers.room)
 
     def optimizer_of(self, wave: int) -> OptimizerCopy:
-        """The optimizer whose state belongs to the weights of ``wave``."""
+        """Return the optimizer whose state belongs to the weights of ``wave``."""
         return self.optimizers[wave % len(self.optimizers)]
 
     def has_hooks(self, wave: int) -> bool:
@@ -247,7 +248,7 @@ class UpdateRule(ABC):
 
     @torch.no_grad()
     def join_waves(self) -> None:
-        """After a flush: let every wave go on from the newest weights, which are those that the user sees."""
+        """Copy the newest weights, which the user sees, to every wave after a flush."""
         newest = self.weights[self.newest]
         for wave in self.weights:
             if wave is not newest:
@@ -272,7 +273,7 @@ class UpdateRule(ABC):
         """Reject the state of another model or optimizer, before anything is changed.
 
         Raises:
-            ValueError: saying what differs.
+            ValueError: The parameters, the optimizer or the use of a loss scale differ.
         """
         for saved, own in zip(state["weights"], self.weights, strict=True):
             if [tuple(tensor.shape) for tensor in saved] != [tuple(parameter.shape) for parameter in own]:
@@ -301,7 +302,7 @@ class UpdateRule(ABC):
             self.loss_scale.load_state_dict(state["loss_scale"])
 
     def kept(self) -> dict[str, Any]:
-        """What is held between updates, for saving: the tensors themselves, not copies."""
+        """Return the rule's own state between updates for a checkpoint, without copying its tensors."""
         gradients = [[parameter.grad for parameter in wave] for wave in self.weights]
         return {"gradients": gradients, "num_folded": list(self._num_folded), "newest": self.newest}
 
