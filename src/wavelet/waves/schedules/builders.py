@@ -1,4 +1,4 @@
-"""The schedules that run on the user's own model."""
+"""Builds the schedules of the default, synchronous rule, which run on the user's own model."""
 
 from __future__ import annotations
 
@@ -51,21 +51,25 @@ def tick_tock(microbatches: int, threads: int, waves: int = 2, tail: Tail = "sha
 
 
 def over_batches(schedule: Schedule, batches: int) -> Schedule:
-    """Describe a whole batch that has run in a schedule of so many, whose actions take batches for microbatches."""
+    """Return the schedule to report for one of ``batches`` whole batches that have overlapped.
+
+    ``schedule`` is the one that ran, whose actions treat each batch as a microbatch.
+    """
     if batches < 2:
         return Schedule("serial")
     return Schedule("tick-tock", 1, 2, schedule.actions, batches=batches)
 
 
 def recomputation(microbatches: int, threads: int, waves: int) -> Schedule:
-    """Recompute each microbatch of a module, with two waves beside the backward of the one before it."""
+    """Recompute each microbatch of a module. With two waves, this overlaps the previous microbatch's backward."""
     return tick_tock(microbatches, threads, waves, "alone") if waves > 1 else serial(microbatches, threads)
 
 
 def inside_modules(calls: Sequence[tuple[str, Schedule]], threads: int, *, sharded: bool) -> Schedule:
-    """Take all microbatches through each module in turn, and then back through them, each by its `recomputation`.
+    """Run all microbatches forward through each module in turn, and then backward through the modules in reverse.
 
-    In a ``sharded`` model they pass through a unit while it is gathered, which is the paper's model-parallel schedule.
+    ``calls`` holds each module's name and its `recomputation` schedule. In a ``sharded`` model, the microbatches pass
+    through an FSDP2 unit while it is gathered, which is the paper's model-parallel schedule.
     """
     actions = [Action("forward", at, threads, module=name) for name, each in calls for at in range(each.microbatches)]
     actions += [action._replace(module=name) for name, each in reversed(calls) for action in each.actions]
@@ -77,8 +81,8 @@ def inside_modules(calls: Sequence[tuple[str, Schedule]], threads: int, *, shard
 def split_backward(threads: int) -> Schedule:
     """Keep the batch whole; a second wave computes weight gradients while the first computes input gradients.
 
-    The caller's thread keeps its number of threads if a wave has several, since OpenMP would end and start the others
-    in every batch, and torch would clear its cache of convolutions.
+    If a wave has several threads, the backward runs on a wave too, so that the caller's thread count never changes.
+    Otherwise OpenMP would stop and start threads in every batch, and torch would clear its cache of convolutions.
     """
     share = max(1, threads // 2)
     backward = Action("backward", 0, share, 1 if share > 1 else None)

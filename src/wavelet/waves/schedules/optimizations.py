@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 
 class Optimization(NamedTuple):
-    """One optimization that suits the model, in one batch.
+    """The status, in one batch, of an optimization that suits the model.
 
     Args:
-        name: such as ``"skipping"``, ``"microbatches"`` or ``"fast convolutions"``.
-        is_on: whether it has run.
-        cause: why it has not, as a clause that can follow "because".
-        remedy: a sentence that says how to get it. It is empty if the optimization would gain nothing.
+        name: The optimization's name, such as ``"skipping"``, ``"microbatches"`` or ``"fast convolutions"``.
+        is_on: Whether the optimization was used.
+        cause: The reason why the optimization is off, as a clause that can follow "because".
+        remedy: A sentence that says how to enable the optimization. It is empty if that would gain nothing.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""A schedule, its actions, and its rules. Breaking one would lose a gradient, add it twice, or hang a wave."""
+"""Defines a schedule and its actions, and the rules without which a gradient is lost or doubled, or a wave hangs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from wavelet.waves.schedules.optimizations import Optimization
 _DIFFERS = r"the (gradient|loss) of microbatches differs from the whole batch's by \S+ of its size"
 _STATISTICS = r"BatchNorm [^;]*uses the statistics of the whole batch|the forward updates running statistics"
 _AT_START = r"(?:^|(?<=; ))"
-"""Excludes a finding that has not prevented a split. It follows the option with which the user has forced the split, or
-the name of another feature that it prevents."""
+"""Matches only at the start of a clause.
+
+This excludes a finding that has not prevented a split, since that one follows the option that forced the split, or the
+name of another feature that it prevents.
+"""
 _CONCLUSIONS = {
     rf"{_AT_START}{_DIFFERS}": r"splitting the batch would change the \1",
     rf"{_AT_START}({_STATISTICS})": r"splitting would change the training, since \1",
@@ -21,27 +24,29 @@ _CONCLUSIONS = {
     r"nothing is skipped because": "no further tokens are skipped because",
     r"activations that would be skipped": r"\g<0>, such as those of the padding",
 }
-"""What a check has found, and what follows for the user. Saved states hold the findings, so only printing rewords
-them."""
+"""Maps the pattern of a check's finding to its consequence for the user.
+
+Saved states hold the findings, so they are reworded only for printing.
+"""
 WHOLE_BY_OPTIONS = "the options ask for whole batches"
 _PASSED = "the gradient check passed"
 _WOULD_NOT_PAY = ("microbatches would not be faster", "too few tokens can be skipped")
-"""Beside a gain, these leave the user nothing to do."""
+"""Findings that are not printed if the batch gains anyway, since the user cannot act on them."""
 
 
 class Action(NamedTuple):
     """One piece of a batch's work. The caller's thread starts the actions in the order in which they are listed.
 
     Args:
-        kind: ``"weights"`` lets a wave compute weight gradients for the backward of the same microbatch, which must be
-            listed after it and have the same number of threads.
-        microbatch: its index in the batch.
-        threads: the number of intra-op threads. It is fixed here because it changes the last bits of a result.
-        wave: the wave whose thread runs the action after its earlier ones; None for the caller's thread.
-        after: the microbatches whose backward must have finished first.
-        joins: earlier microbatches without a backward of their own. This one takes them through each layer with it.
-        module: the name of the module that it runs, if the microbatches are inside the model. Its first forward of a
-            microbatch keeps only the outputs, and its second recomputes.
+        kind: ``"forward"``, ``"backward"`` or ``"weights"``. The last lets a wave compute weight gradients for the
+            backward of the same microbatch, which must be listed after it and have the same number of threads.
+        microbatch: The index of the microbatch in its batch.
+        threads: The number of intra-op threads. It is fixed here because it changes the last bits of a result.
+        wave: The wave whose thread runs the action after its earlier ones; None for the caller's thread.
+        after: The microbatches whose backward must have finished first.
+        joins: The earlier microbatches that have no backward of their own, and go through each layer with this one.
+        module: The name of the module to run, if the batch is split inside the model. The module's first forward of a
+            microbatch keeps only the outputs, and its second recomputes the activations.
     """
 
     kind: Literal["forward", "backward", "weights"]
@@ -54,12 +59,12 @@ class Action(NamedTuple):
 
 
 class Audit(NamedTuple):
-    """A comparison of a batch with the plain loop that has passed.
+    """The result of a successful comparison of a batch with the plain loop.
 
     Args:
-        batch: the number of that batch, counting from 0.
-        error: the largest relative difference in its gradient, loss, outputs and buffers.
-        share: of its samples that were compared. It is below 1 if the memory or the disk had no room for all.
+        batch: The number of the audited batch, counting from 0.
+        error: The largest relative difference in the gradient, loss, outputs and buffers.
+        share: The fraction of the samples that were compared. It is below 1 if memory or disk had no room for all.
     """
 
     batch: int
@@ -78,24 +83,27 @@ class Schedule:
     Attributes:
         name: ``"serial"``, ``"tick-tock"``, ``"split backward"``, ``"layer by layer"``, ``"inside modules"``,
             ``"model parallel"`` or ``"asynchronous"``; ``"undecided"`` before the first batch.
-        microbatches: the number of microbatches; 1 for a whole batch. Inside modules, the most that one call has.
-        waves: the number of waves that overlap.
-        actions: what the executor runs; empty under an asynchronous rule.
-        trimmed: whether padding is removed from the microbatches, or skipped inside the model.
-        reason: why this schedule was chosen, with details of the checks that the printed line leaves out.
-        computed: the share of the tokens that skipping has left to the linear layers, weighted by their sizes.
-        rewritten: which of ``"fast dropout"``, ``"fast attention"``, ``"packed attention"``, ``"fast products"``,
+        microbatches: The number of microbatches; 1 for a whole batch. Inside modules, the maximum over all module
+            calls.
+        waves: The number of waves that overlap.
+        actions: The actions that the executor runs; empty under an asynchronous rule.
+        trimmed: Whether padding is removed from the microbatches, or skipped inside the model.
+        reason: Why this schedule was chosen, with details of the checks that the printed line leaves out.
+        computed: The fraction of the tokens that the linear layers still compute after skipping, weighted by the
+            layers' sizes.
+        rewritten: Which of ``"fast dropout"``, ``"fast attention"``, ``"packed attention"``, ``"fast products"``,
             ``"widened products"``, ``"fused GELU"``, ``"chunked loss"``, ``"channels-last"``, ``"shared prefixes"``,
             ``"fast convolutions"``, ``"fused heads"`` and ``"quantized layers"`` have changed an operator.
-        audit: the last one that this kind of batch has passed, if any has. What runs as in the plain loop needs none.
-        kept: the share of the tokens, padding included, that trimming has left. ``computed`` is a share of these.
-            What the model does not compute on, such as the labels of audio, counts as left.
-        batches: how many whole batches of one update have overlapped, this one included. The ``microbatch`` of an
+        audit: The last audit that this kind of batch has passed, or None. A batch that runs as in the plain loop needs
+            no audit.
+        kept: The fraction of the tokens, padding included, that remain after trimming. ``computed`` is a fraction of
+            these. Tokens that the model does not compute on, such as the labels of audio, count as remaining.
+        batches: How many whole batches of one update have overlapped, this one included. The ``microbatch`` of an
             action is then the index of a batch.
-        overlap: under an asynchronous rule, what is left of a batch when the next one begins. With ``"backward"``,
-            the paper's schedule, that is its backward and all that follows. With ``"exchange"``, it has had all threads
-            for its forward and backward, and at most its exchange and update are left. It is empty if nothing can be.
-        optimizations: all that suit the model, each with whether it is on, or else its own cause and remedy.
+        overlap: The work of a batch that overlaps the next batch under an asynchronous rule. ``"backward"``, the
+            paper's schedule, means the backward and all that follows. ``"exchange"`` means at most the exchange and the
+            update, after a forward and backward with all threads. It is empty if nothing can overlap.
+        optimizations: The optimizations that suit the model. Each says that it is on, or gives a cause and a remedy.
     """
 
     name: str
@@ -164,7 +172,7 @@ class Schedule:
 
 
 def validate(schedule: Schedule, *, microbatches: int | None = None, bounded: bool = False) -> None:
-    """Raise a ValueError unless the executor can run ``schedule``, if need be for so many ``microbatches``.
+    """Raise a ValueError unless the executor can run ``schedule``, and it has ``microbatches`` if that is given.
 
     1. Each action has at least one thread.
     2. Each microbatch has one forward. The forwards run in order, on the caller's thread.
@@ -193,7 +201,7 @@ def validate(schedule: Schedule, *, microbatches: int | None = None, bounded: bo
 
 
 class _Progress:
-    """Follows the actions in their order. Its methods say which rule one breaks, or return an empty string."""
+    """Validates actions in order. Its methods return the rule that an action breaks, or an empty string."""
 
     def __init__(self, schedule: Schedule, *, bounded: bool) -> None:
         self._schedule = schedule
@@ -252,7 +260,7 @@ class _Progress:
         return ""
 
     def _finish(self, awaited: int) -> None:
-        """A wave runs its backwards in order, so the earlier ones of that wave have finished too."""
+        """Mark the backward of ``awaited`` as finished, and its wave's earlier ones, which ran before it."""
         if (wave := self._running.get(awaited)) is not None:
             self._running = {
                 microbatch: other
