@@ -1,1 +1,1 @@
-"""What lets the forward of one whole batch run beside the backward of another."""
+"""The safeguards that let the forward of one whole batch overlap the backward of another."""

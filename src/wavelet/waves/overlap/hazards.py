@@ -1,6 +1,6 @@
-"""Keeping a forward from disturbing the backward of the batch before it.
+"""Keeps a forward from disturbing the backward of the batch before it.
 
-In the plain loop that backward has ended when the forward begins. Beside it, the forward must not:
+In the plain loop that backward has ended when the forward begins. If the two overlap, the forward must not:
 
 1. Write to memory that the backward reads, as ``self.codebook.data.lerp_(means, 0.01)`` does, or replace its data. That
    includes activations, which the next forward reaches if it carries a state over.
@@ -49,15 +49,15 @@ _ON_PARAMETERS = {
 _MAY_RENORMALIZE = frozenset({F.embedding, F.embedding_bag})
 _NORMS = frozenset({F.batch_norm, F.instance_norm})
 _AS_GOOD_AS_WRITES = frozenset({Tensor.data.__set__, Tensor.numpy, Tensor.__array__})  # type: ignore[attr-defined]
-"""The first gives a saved tensor other memory. The others hand its memory to NumPy, whose writes no call shows."""
+"""Setting ``.data`` gives a saved tensor other memory. The others expose it to NumPy, whose writes are invisible."""
 
 
 class Hazards:
-    """What one backward reads. Its methods raise `Refused` for the forward that runs beside it.
+    """Tracks the memory that one backward reads, and raises `Refused` if the overlapping forward would disturb it.
 
     Args:
-        nodes: of its graph; none before the first forward.
-        weights: the storages of the model's parameters. No forward may write to those, since an audit of two batches
+        nodes: The nodes of the backward's graph with their saved tensors; empty before the first forward.
+        weights: The storages of the model's parameters. No forward may write to those, since an audit of two batches
             could not undo what NumPy writes.
     """
 
@@ -78,7 +78,7 @@ class Hazards:
             self._copies += ((tensor, tensor.clone()) for tensor in hidden)
 
     def before_call(self, func: Any, args: Any, kwargs: dict[str, Any]) -> None:
-        """Look at a call of the forward before it runs."""
+        """Check a torch call of the forward before it runs."""
         if func in _ON_ANY_TENSOR:
             _refuse(_ON_ANY_TENSOR[func])
         if func in _ON_PARAMETERS and isinstance(args[0], nn.Parameter):
@@ -96,7 +96,7 @@ class Hazards:
                 self._require_unread(storages_of(_written_without_saying(func, args, kwargs)))
 
     def after_forward(self, alarms: Alarms) -> None:
-        """Look for the writes that no call has shown. The backward may have read what they wrote."""
+        """Detect writes that no torch call revealed, whose results the backward may have read."""
         if any(version_of(parameter) != version for parameter, version in self._versions):
             _refuse(_WRITES)
         for tensor, earlier in self._copies:
@@ -108,7 +108,7 @@ class Hazards:
 
 
 def storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
-    """Return the storages of those that are dense."""
+    """Return the storages of the dense tensors among ``tensors``."""
     return {tensor.untyped_storage() for tensor in tensors if has_own_storage(tensor)}
 
 

@@ -1,4 +1,4 @@
-"""The interlock between whole batches: a forward takes only the memory that the backward before it has freed.
+"""Limits the memory of overlapping batches: a forward takes only what the previous batch's backward has freed.
 
 It needs no measurement and no budget. The graph of each batch tells how many bytes its backward holds at each node, and
 stands in for the next forward, which is taken to grow in the same way. That forward waits before any call that would
@@ -26,25 +26,29 @@ from wavelet.waves.progress_events import Watcher
 from wavelet.waves.turns import Stopped, Turns
 
 MARGIN = 0.15
-"""What two waves may hold beyond the peak of one. It leaves a tenth for what a graph does not show, so that the
-measured peak stays within 1.25 times one wave's."""
+"""The fraction by which two waves may exceed the peak of one.
+
+It leaves a tenth for memory that the graph does not show, so that the measured peak stays within 1.25 times one wave's.
+"""
 _TEMPORARIES = 3
-"""So many tensors of a node's largest size are taken to exist beside the activations while it runs. A convolution
-reorders both its input and its result."""
+"""The number of temporaries that a running node is assumed to have, each as large as its largest tensor.
+
+A convolution reorders both its input and its result.
+"""
 _STEPS = 32
-"""A backward reports its progress about so often. Each report costs it the GIL."""
+"""The approximate number of progress reports per backward. Each report needs the GIL."""
 
 
 class Valley(Watcher):
-    """The memory of one batch, whose backward opens the gates of the next forward.
+    """Tracks how one batch's memory falls during its backward, so that the next forward can wait for room.
 
     Args:
-        nodes: of its graph.
-        stops: the numbers of nodes that its forward had made at each of the calls at which it could have waited.
-        turns, streams: where to wait, on the host and on a GPU.
+        nodes: The nodes of the batch's autograd graph, with their saved tensors.
+        stops: The number of nodes that the batch's forward had created at each call at which it could have waited.
+        turns, streams: The objects through which a forward waits, on the host and on a GPU.
 
     Attributes:
-        peak: the most bytes that the batch holds.
+        peak: The batch's peak memory in bytes.
     """
 
     def __init__(self, nodes: Sequence[SavedByNode], stops: Sequence[int], turns: Turns, streams: Streams) -> None:
@@ -54,10 +58,10 @@ class Valley(Watcher):
         self._numbers = [saved.number for saved in nodes]
         held, largest = _sizes_of(nodes)
         at_nodes = (total + _TEMPORARIES * size for total, size in zip(held, largest, strict=True))
-        # The most that the forward holds up to each node, and the backward from that node on.
+        # The peak memory of the forward up to each node, and of the backward from that node on.
         self._highest = [0, *accumulate(at_nodes, max)]
         self.peak = self._highest[-1]
-        self._reached: list[tuple[int, object]] = [(self.peak, None)]  # the bytes, each with its mark on a GPU
+        self._reached: list[tuple[int, object]] = [(self.peak, None)]  # (bytes still held, GPU stream mark)
         self._awaited = -math.inf
         self._followed = math.inf
         self._room = math.inf
@@ -72,18 +76,21 @@ class Valley(Watcher):
 
     @property
     def was_awaited_to_its_end(self) -> bool:
-        """Whether a forward has needed more room than the backward frees before it ends. Timing has no part in that."""
+        """Whether a forward has needed more room than the backward frees before it ends.
+
+        Timing does not affect this.
+        """
         return self._room < self._lowest
 
     def rising_after(self, num_nodes: int) -> int:
-        """Return the most that the forward has held from the point of so many nodes until its next stop."""
+        """Return this batch's peak memory up to the first stop after its forward had created ``num_nodes`` nodes."""
         later = bisect_right(self._stops, num_nodes)
         if later == len(self._stops):
             return self._highest[-1]
         return self._highest[bisect_left(self._numbers, self._stops[later])]
 
     def wait_until_within(self, room: float) -> None:
-        """On the caller's thread: return once the backward holds no more than so many bytes."""
+        """Block the caller's thread until the backward holds at most ``room`` bytes."""
         room = max(0, room)
         if not self._streams.share_memory:
             return
@@ -119,16 +126,16 @@ class Valley(Watcher):
 
 
 class Gates:
-    """Holds back one forward.
+    """Makes one forward wait until the previous batch's backward has freed enough memory.
 
     Args:
-        previous: of the batch whose backward runs beside it, if any does.
-        largest: the highest peak among the batches so far.
-        threads: how many the forward takes once it has had to wait for the end of that backward.
+        previous: The `Valley` of the batch whose backward overlaps this forward, or None.
+        largest: The highest peak memory among the batches so far.
+        threads: The number of threads that the forward takes once it has had to wait for that backward's end.
 
     Attributes:
-        first_node: the number of the forward's first node.
-        stops: for its own `Valley`.
+        first_node: The number of the forward's first node.
+        stops: The node counts at which this forward could have waited, for its own `Valley`.
     """
 
     def __init__(self, previous: Valley | None, largest: int, threads: int) -> None:
@@ -146,7 +153,8 @@ class Gates:
         self.stops.append(num_nodes)
         previous = self._previous
         if previous is not None and previous.peak:
-            needed = previous.rising_after(num_nodes) * self._largest / previous.peak  # its size is not known yet
+            # Assume that this batch, whose size is not known yet, is as large as the largest.
+            needed = previous.rising_after(num_nodes) * self._largest / previous.peak
             previous.wait_until_within((1 + MARGIN) * self._largest - needed)
             if previous.was_awaited_to_its_end:
                 use_threads(self._threads)
@@ -169,7 +177,7 @@ def _sizes_of(nodes: Sequence[SavedByNode]) -> tuple[list[int], list[int]]:
                 total += tensor.untyped_storage().nbytes()
         held.append(total)
         sizes = [tensor.nbytes for tensor in saved.activations if tensor.requires_grad]
-        if type(saved.node).__name__ == "ConvolutionBackward0":  # it reorders its weight, and that one's gradient
+        if type(saved.node).__name__ == "ConvolutionBackward0":  # it reorders its weight and the weight's gradient
             sizes += (parameter.nbytes for parameter in saved.parameters)
         largest.append(max(sizes, default=0))
     return held, largest
