@@ -11,11 +11,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 HyperParameters = tuple[dict[str, Any], ...]
-"""For each parameter group its entries, ``params`` left out: a snapshot that nobody writes to."""
+"""A read-only snapshot of each parameter group's entries, without ``params``."""
 
 
 def read_hyper_parameters(optimizer: Optimizer, before: HyperParameters | None = None) -> HyperParameters:
-    """The entries of ``optimizer``'s groups now; the very object ``before`` if nothing has changed."""
+    """Return a snapshot of the optimizer's hyperparameters, or ``before`` itself if nothing has changed."""
     groups = optimizer.param_groups
     if before is not None and len(before) == len(groups) and all(map(_unchanged, groups, before)):
         return before
@@ -23,12 +23,12 @@ def read_hyper_parameters(optimizer: Optimizer, before: HyperParameters | None =
 
 
 def changed_entries(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
-    """The entries of ``new`` that ``old`` lacks or has with another value."""
+    """Return the entries of ``new`` that are missing from ``old`` or have another value there."""
     return {name: value for name, value in new.items() if name not in old or not same_value(old[name], value)}
 
 
 def same_value(old: Any, new: Any) -> bool:
-    """Equality that also works for tensors (by value) and for objects whose ``==`` is not a bool."""
+    """Compare two values, including tensors (by their elements) and objects whose ``==`` is not a bool."""
     if old is new:
         return True
     if isinstance(old, Tensor) or isinstance(new, Tensor):
@@ -40,11 +40,12 @@ def same_value(old: Any, new: Any) -> bool:
 
 
 class Numbers:
-    """Packs the numeric hyperparameters, such as learning rates, into a list, so that all ranks can use the same.
+    """Packs the numeric hyperparameters, such as learning rates, into a list that the ranks can average.
 
     Args:
-        first: the entries now, which say where the numbers are as long as the groups are the same.
-        room: in the lists, so that those of added groups have a place; at least. It doubles where that is too little.
+        first: The current hyperparameters. They fix the list's layout for as long as the groups stay the same.
+        room: The minimum length of the list, which leaves space for groups that are added later. It is doubled until
+            all values fit.
     """
 
     def __init__(self, first: HyperParameters, room: int = 32) -> None:
@@ -58,14 +59,14 @@ class Numbers:
 
     def read(self, hyper_parameters: HyperParameters) -> list[float]:
         """Return all numeric hyperparameters in one list, which always has the same length."""
-        last, numbers = self._last  # at once: several threads come here
+        last, numbers = self._last  # one atomic read, since several threads call this
         if hyper_parameters is not last:
             numbers = self._read(hyper_parameters)
             self._last = hyper_parameters, numbers
         return numbers
 
     def replaced(self, hyper_parameters: HyperParameters, numbers: Sequence[float]) -> HyperParameters:
-        """The entries with these numbers; the very same object if they are those that it has."""
+        """Return the hyperparameters with their values replaced by ``numbers``, or the same object if none differs."""
         if numbers == self.read(hyper_parameters):
             return hyper_parameters
         groups, rest = [dict(group) for group in hyper_parameters], iter(numbers)
@@ -85,19 +86,19 @@ class Numbers:
 
 
 def _entry(groups: Sequence[dict[str, Any]], index: int, name: str) -> list[float]:
-    """The numbers there; none in what was read before the group was added."""
+    """Return the numbers of one group's entry, or an empty list if the snapshot predates that group."""
     return _numbers(groups[index].get(name)) if index < len(groups) else []
 
 
 def _as(value: Any, numbers: list[float]) -> Any:
-    """An entry of the kind of ``value`` with other numbers."""
+    """Convert ``numbers`` to the form of ``value``: a tensor, a tuple, a list or a scalar."""
     if isinstance(value, Tensor):
         return torch.full_like(value, numbers[0])
     return type(value)(numbers) if isinstance(value, (tuple, list)) else numbers[0]
 
 
 def _numbers(value: Any) -> list[float]:
-    """Those that an entry has; none if it is something else."""
+    """Return a hyperparameter's values as floats, or an empty list unless they are all finite numbers."""
     if isinstance(value, Tensor):
         return [float(value)] if value.numel() == 1 and isfinite(value) else []
     parts = value if isinstance(value, (tuple, list)) else (value,)

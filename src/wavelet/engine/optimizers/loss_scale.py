@@ -16,11 +16,11 @@ _LARGEST = float(numpy.finfo(numpy.float32).max)
 
 
 class LossScale:
-    """Batch n uses the scale after update n−K, which is the scale after its wave's own last update.
+    """Tracks each wave's loss scale. With K waves, batch n uses the scale after update n−K, its own wave's last.
 
     Args:
-        scaler: the user's scaler; shows the newest scale after `publish`.
-        num_waves: the number of waves.
+        scaler: The user's GradScaler, which receives the newest scale in `publish`.
+        num_waves: The number of waves.
     """
 
     def __init__(self, scaler: torch.amp.GradScaler, num_waves: int) -> None:
@@ -33,16 +33,16 @@ class LossScale:
 
     @classmethod
     def of(cls, scaler: torch.amp.GradScaler | None, num_waves: int) -> LossScale | None:
-        """The scale that ``scaler`` gives; None where it is missing or disabled."""
+        """Return the loss scale for ``scaler``, or None if the scaler is None or disabled."""
         return None if scaler is None or not scaler.is_enabled() else cls(scaler, num_waves)
 
     def scale(self, loss: Tensor, wave: int) -> Tensor:
-        """The loss of a batch of ``wave`` times its scale, in at least 32 bits, where the scale fits."""
+        """Multiply ``loss`` by the scale of ``wave``, in at least float32 so that the scale does not overflow."""
         wide = loss if loss.dtype in (torch.float32, torch.float64) else loss.float()
         return wide * self._scales[wave]
 
     def value(self, wave: int) -> float:
-        """The scale of ``wave``."""
+        """Return the scale of ``wave``."""
         return self._scales[wave]
 
     def unscale_(self, gradients: Gradients, wave: int) -> None:
@@ -50,7 +50,7 @@ class LossScale:
         multiply_(gradients, self.inverse(wave))
 
     def inverse(self, wave: int) -> float:
-        """One over the scale of ``wave``, in 32 bits."""
+        """Return the reciprocal of the scale of ``wave``, rounded to float32."""
         return float(numpy.float32(1 / self._scales[wave]))
 
     def updated(self, waves: Sequence[int], *, finite: bool) -> None:
@@ -69,15 +69,15 @@ class LossScale:
             self._scales[wave] = state["scale"]
 
     def follow(self, wave: int) -> None:
-        """The next part of ``wave`` uses the newest scale."""
+        """Make the next batch of ``wave`` use the newest scale."""
         self._scales[wave] = self._state["scale"]
 
     def join_waves(self) -> None:
-        """After a flush: the next batch of every wave uses the newest scale."""
+        """Make the next batch of every wave use the newest scale, after a flush."""
         self._scales = [self._state["scale"]] * self._num_waves
 
     def adopt(self) -> None:
-        """Take over the user's scaler if it was changed since it last showed ours."""
+        """Adopt the state of the user's scaler, if the user has changed it since `publish`."""
         if (marks := scaler_marks(self._scaler)) == self._marks:  # reading its state would wait for a GPU
             return
         now, self._marks = self._scaler.state_dict(), marks
@@ -87,12 +87,12 @@ class LossScale:
             self._scales = [now["scale"]] * self._num_waves
 
     def publish(self) -> None:
-        """Show the newest scale in the user's scaler."""
+        """Write the newest scale into the user's scaler."""
         self._scaler.load_state_dict(dict(self._state))
         self._shown, self._marks = dict(self._state), scaler_marks(self._scaler)
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain numbers: the newest state and each wave's scale."""
+        """Return the newest scaler state and each wave's scale, as plain numbers."""
         return {"newest": dict(self._state), "waves": list(self._scales)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -12,10 +12,10 @@ from wavelet.engine.optimizers.several import kind, members
 
 
 def check_optimizer_state(optimizer: Optimizer, saved: dict[str, Any], saved_kind: str | None) -> None:
-    """Refuse the state of another optimizer; an earlier version did not say of which kind.
+    """Reject a state that another optimizer has saved. ``saved_kind`` names its class, or is None in old states.
 
     Raises:
-        ValueError: saying what differs.
+        ValueError: The number of optimizers, their classes or their parameter groups differ.
     """
     if len(saved.get("members", [saved])) != len(members(optimizer)):
         raise ValueError(
@@ -23,10 +23,10 @@ def check_optimizer_state(optimizer: Optimizer, saved: dict[str, Any], saved_kin
             "optimizers, or give its model the weights alone."
         )
     own = optimizer.param_groups
-    groups = saved.get("param_groups", own)  # not all have them
+    groups = saved.get("param_groups", own)  # some optimizers save no groups
     settings, own_settings = ([set(group) for group in each] for each in (groups, own))
     own_kind = kind(optimizer)
-    if saved_kind not in (None, own_kind) and settings != own_settings:  # Adam's state does for AdamW
+    if saved_kind not in (None, own_kind) and settings != own_settings:  # Adam's state also fits AdamW
         raise ValueError(
             f"the state was saved with {saved_kind}, this engine has {own_kind}: give it the same optimizer, or "
             "give its model the weights alone."
@@ -39,7 +39,7 @@ def check_optimizer_state(optimizer: Optimizer, saved: dict[str, Any], saved_kin
 
 
 def load_optimizer_state(whole: Optimizer, saved: dict[str, Any]) -> None:
-    """Load, and keep the types that were saved: torch casts to the parameter's, so fp32 beside bf16 is lost."""
+    """Load a state and keep its dtypes. Torch would cast the fp32 state of a bf16 parameter to bf16."""
     parts = members(whole)
     for optimizer, own in zip(parts, saved["members"] if len(parts) != 1 else [saved], strict=True):
         optimizer.load_state_dict(own)

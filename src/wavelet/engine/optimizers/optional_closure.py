@@ -1,4 +1,4 @@
-"""The step of an optimizer that declares ``closure=None`` as all others do, but needs one, as SAM does.
+"""Steps an optimizer that declares ``closure=None`` like all others, but requires a closure, as SAM does.
 
 Such an optimizer starts from the gradient in ``.grad``, moves the weights, and calls the closure for a second gradient.
 Most optimizers would call a closure too, and so compute the first gradient twice. Only an error tells the two apart.
@@ -19,7 +19,7 @@ def step_with_optional_closure(optimizer: Optimizer, closure: Callable[[], Any] 
     """Step without the closure, and again with it if the optimizer has asked for one before it has changed anything.
 
     Raises:
-        ValueError: it needs one, and there is none or it is too late.
+        ValueError: The optimizer needs a closure, but none was given or the step cannot safely be repeated.
     """
     if type(optimizer).__module__.startswith("torch."):
         optimizer.step()

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 Optimizers = Optimizer | Sequence[Optimizer]
-"""As users give them: each of several steps once an update, in their order."""
+"""The user's ``optimizer`` argument. Several optimizers each step once per update, in order."""
 
 
 class Several(Optimizer):
@@ -46,7 +46,7 @@ def together(optimizers: Optimizers | None) -> Optimizer:
     """Return one optimizer that steps all of the given ones.
 
     Raises:
-        ValueError: one is no optimizer, or two would update the same parameter.
+        ValueError: The list is empty, an item is not an optimizer, or two optimizers share a parameter.
     """
     if optimizers is None:
         return Several([])
@@ -65,7 +65,7 @@ def together(optimizers: Optimizers | None) -> Optimizer:
 
 
 def members(optimizer: Optimizer) -> Sequence[Optimizer]:
-    """The user's optimizers in what `together` gave, or in a copy of that."""
+    """Return the individual optimizers in a result of `together`, or in a copy of one."""
     return optimizer.members if isinstance(optimizer, Several) else [optimizer]
 
 

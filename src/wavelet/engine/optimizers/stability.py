@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 Numbers = NDArray[np.float64]
 Step = Callable[[float, float], tuple[float, float]]
-"""From an optimizer's speed and a gradient the next speed, and what the weight changes by for a rate of 1."""
+"""Maps the momentum buffer and a gradient to the new buffer and the step for a learning rate of 1."""
 
 
 def largest_stable(
@@ -23,9 +23,9 @@ def largest_stable(
     """Return the largest product of learning rate and curvature at which SGD converges.
 
     Args:
-        update: the rule; ``"synchronous"`` is the plain loop.
-        waves: K.
-        momentum, dampening, nesterov: of ``torch.optim.SGD``.
+        update: The name of the update rule; ``"synchronous"`` is the plain loop.
+        waves: The number of waves.
+        momentum, dampening, nesterov: The arguments of ``torch.optim.SGD``.
     """
     step = partial(_sgd, momentum, dampening, nesterov)
     low, high = 0.0, 2 * (1 + momentum) / (1 - dampening) + 1e-6  # the plain loop's limit bounds every rule
@@ -39,10 +39,10 @@ def contraction(update: str, waves: int, rate: float, step: Step | None = None) 
     """Return the factor by which a round shrinks the distance to the minimum; above 1 the rule diverges.
 
     Args:
-        update: the rule.
-        waves: K.
-        rate: times the curvature.
-        step: of the optimizer; by default that of SGD without momentum.
+        update: The name of the update rule.
+        waves: The number of waves.
+        rate: The learning rate times the curvature.
+        step: The optimizer's step function. The default is SGD without momentum.
     """
     start = np.eye(3 * waves)
     ends = start.copy()
@@ -58,7 +58,8 @@ def _sgd(momentum: float, dampening: float, nesterov: bool, speed: float, gradie
     return speed, gradient + momentum * speed if nesterov else speed
 
 
-# One round of each rule for h = 1: weights and speeds of the waves, and the last gradients, are written in place.
+# Each function runs one round of a rule for h = 1. It updates the waves' weights, momentum buffers and last gradients
+# in place.
 
 
 def _synchronous(weights: Numbers, speeds: Numbers, _: Numbers, rate: float, step: Step) -> None:
@@ -77,7 +78,7 @@ def _predicted(weights: Numbers, speeds: Numbers, _: Numbers, rate: float, step:
 
 def _neighbour(weights: Numbers, speeds: Numbers, gradients: Numbers, rate: float, step: Step) -> None:
     for wave in range(len(weights)):
-        gradients[wave] = weights[wave]  # in the place of the oldest
+        gradients[wave] = weights[wave]  # replaces the oldest gradient
         speeds[wave], change = step(speeds[wave], gradients.mean())
         weights[wave] -= rate * change
 
