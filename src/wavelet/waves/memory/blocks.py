@@ -22,11 +22,11 @@ class Call:
     """One call of a module in a forward.
 
     Args:
-        name: the module's, as ``named_modules`` has it; the outermost call, of the loss, has none.
-        started: bytes held when it started.
-        ended: bytes held when it ended.
-        is_only: whether the module is called just once in the whole step, backward included.
-        children: the calls inside, in order.
+        name: The module's name in ``named_modules``; empty for the outermost call, which is the loss function's.
+        started: The bytes allocated when the call started.
+        ended: The bytes allocated when the call ended.
+        is_only: Whether the module is called just once in the whole step, backward included.
+        children: The nested calls, in order.
     """
 
     name: str
@@ -37,9 +37,9 @@ class Call:
 
 
 class CallRecorder(Watcher):
-    """Watches one step, inside `recording`; `tree` then gives the module calls that its forward made.
+    """Records the module calls of a forward. Run the step inside `recording`, and then read `tree`.
 
-    ``under_autocast`` is then whether any of them was made under autocast.
+    ``under_autocast`` then says whether any of the calls ran under autocast.
     """
 
     def __init__(self, model: nn.Module, device: torch.device) -> None:
@@ -74,7 +74,7 @@ class CallRecorder(Watcher):
         self._heap.mark(_FORWARD_DONE)
 
     def tree(self) -> Call:
-        """The outermost call."""
+        """Return the outermost call, with all others nested in it."""
         return _tree(self._heap.marks)
 
 
@@ -96,7 +96,7 @@ def _tree(marks: list[Mark]) -> Call:
 
 
 BLOCKS = 24
-"""A block should hold no more than this share of the bytes: then the steps of the interlock are fine enough."""
+"""The target number of blocks. With at most 1/BLOCKS of the activations in each, waits are fine-grained enough."""
 
 
 @dataclass(frozen=True)
@@ -104,8 +104,8 @@ class ModelBlock:
     """A part of the forward, from the call of a module to the start of the next block.
 
     Args:
-        module: the name of the module whose call starts it; None for the first block, which starts with the forward.
-        saved: bytes that it leaves behind for the backward.
+        module: The name of the module whose call starts it; None for the first block, which starts with the forward.
+        saved: The bytes that the block saves for the backward.
     """
 
     module: str | None
@@ -113,11 +113,11 @@ class ModelBlock:
 
 
 def find_blocks(forward: Call) -> list[ModelBlock]:
-    """The blocks of a recorded forward.
+    """Divide a recorded forward into blocks of similar activation memory.
 
-    A block starts where a module is called, if that module is called once in the step: so loops, shared modules and
-    what a checkpoint runs again lie inside one block. Work before the first call belongs to the first block, work
-    between calls and the loss to the block before.
+    A block can start only at a module that is called once per step, so loops, shared modules and checkpointed code lie
+    inside one block. Work before the first call belongs to the first block. Work between calls, and the loss, belong to
+    the preceding block.
     """
     limit = max(forward.ended, 1) / BLOCKS
     starts = [("", 0), *((call.name, call.started) for call in _starts(forward, limit))]
@@ -133,7 +133,7 @@ def find_blocks(forward: Call) -> list[ModelBlock]:
 
 
 def _starts(call: Call, limit: float) -> Iterator[Call]:
-    """The calls inside ``call`` at which a block may start; calls that hold much are opened."""
+    """Yield the nested calls at which a block may start, descending into those that save over ``limit`` bytes."""
     for child in call.children:
         if child.is_only and child.name:  # the model as a whole starts no block
             yield child
@@ -142,10 +142,10 @@ def _starts(call: Call, limit: float) -> Iterator[Call]:
 
 
 def order_blocks(forward: Call, names: Iterable[str]) -> list[str]:
-    """The modules that a user named as starts of blocks, in the order of their calls.
+    """Sort the names of the modules that the user chose as block starts by their call order.
 
     Raises:
-        ValueError: one of them is not called exactly once in a step.
+        ValueError: A named module is not called exactly once per step.
     """
     calls = {call.name: number for number, call in enumerate(_all_calls(forward)) if call.is_only}
     for name in names:

@@ -22,14 +22,14 @@ _ADVICE = "use 'auto', a ratio such as '1.25x', or bytes such as '2GiB'"
 
 @dataclass(frozen=True)
 class Budget:
-    """Either a ratio, of step memory to that of one wave alone, or bytes of resting and step memory together."""
+    """A memory limit: a ``ratio`` to one wave's step memory, or ``bytes`` for resting and step memory together."""
 
     ratio: float | None = None
     bytes: int | None = None
     is_auto: bool = False
 
     def resolved(self, device: torch.device, held: int) -> Budget:
-        """Give ``"auto"`` its bytes: the ``held`` ones of the model, and three quarters of what is free."""
+        """Resolve ``"auto"`` to the model's ``held`` bytes plus three quarters of the available memory."""
         if not self.is_auto or self.bytes is not None:
             return self
         total = held + 3 * available_bytes(device) // 4
@@ -38,10 +38,10 @@ class Budget:
 
     @classmethod
     def of(cls, value: object) -> Budget:
-        """The budget that a user wrote: ``"1.25x"``, ``"2GiB"`` or a number of bytes.
+        """Parse the user's budget: ``"auto"``, ``"1.25x"``, ``"2GiB"`` or a number of bytes.
 
         Raises:
-            ValueError: it is none of these, not above 0, or a ratio below 1.
+            ValueError: The value has another form, is not positive, or is a ratio below 1.
         """
         if isinstance(value, Budget):
             return value

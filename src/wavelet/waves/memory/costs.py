@@ -8,11 +8,11 @@ from wavelet.waves.memory.seconds import seconds_per_batch
 from wavelet.waves.update_rules import rule_named
 
 SMALL_BYTES = 3 * 2**17
-"""Allowed on top for Python's objects and libraries that allocate on their own."""
+"""An allowance for Python objects, and for libraries that allocate outside torch."""
 
 
 def chain_of(profile: Profile, waves: int) -> Chain:
-    """Return the chain of a profile, with the times of one wave among ``waves``."""
+    """Return the profile's memory and time per block, with the times that apply when ``waves`` waves run."""
     timing = profile.timing(waves)
     first, *others = timing.seconds.forward
     forward = (first + timing.between, *others)
@@ -21,7 +21,7 @@ def chain_of(profile: Profile, waves: int) -> Chain:
 
 
 def one_wave_bytes(profile: Profile) -> int:
-    """The peak of step memory with one wave alone."""
+    """Return the peak step memory of one wave running alone."""
     return profile.peak + overhead_bytes(profile)
 
 
@@ -34,10 +34,10 @@ def resting_bytes(profile: Profile, waves: int, update: str, accumulate: int) ->
     """Return the bytes of replicas, optimizer states and buffers, and of what rule and exchange keep between updates.
 
     Args:
-        profile: says how large one of each is.
-        waves: the number of waves.
-        update: the rule.
-        accumulate: batches for one update.
+        profile: The profile, which has the size of one copy of each.
+        waves: The number of waves.
+        update: The name of the update rule.
+        accumulate: The number of batches per update.
     """
     weights, states, gradients = rule_named(update).holds(waves, accumulate)
     return (
@@ -45,8 +45,8 @@ def resting_bytes(profile: Profile, waves: int, update: str, accumulate: int) ->
         + profile.shared_bytes
         + states * profile.optimizer_bytes
         + gradients * profile.gradient_bytes
-        + (waves + 2) * profile.buffer_bytes  # of the replicas, the user's model and the snapshot between forwards
-        + (waves + 1 if waves > 1 else 1) * profile.library_bytes  # of the waves' threads and the caller's
+        + (waves + 2) * profile.buffer_bytes  # one copy per replica, the user's model and the snapshot
+        + (waves + 1 if waves > 1 else 1) * profile.library_bytes  # one per wave's thread, and the caller's
         + profile.exchange_bytes
     )
 
@@ -60,7 +60,7 @@ def predict(profile: Profile, interlock: Interlock, update: str, accumulate: int
 
 
 def waiting_round(waves: int, update: str, accumulate: int) -> int:
-    """How many parts pass until all wait for one update; 0 where nobody does."""
+    """Return the number of microbatches after which all waves wait for an update, or 0 if they never do."""
     return waves * -(-accumulate // waves) if rule_named(update).shares_weights else 0
 
 

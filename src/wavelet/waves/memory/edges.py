@@ -26,12 +26,13 @@ class BlockEdges:
     that a checkpoint runs again in backward, do not.
 
     Args:
-        model: a replica.
-        starts: the name of the module whose call starts each block; None for the first, which starts with the forward.
-        paths: that were measured: how often each calls each module. A forward that fits into none is reported; None: no
-            call is watched.
-        blocks: those whose start is reported besides the first; None for all.
-        positions: those that are reported; None for all. Each costs the backward's thread the interpreter's lock.
+        model: The model or replica to instrument.
+        starts: The name of the module whose call starts each block; None for the first, which starts with the forward.
+        paths: The number of calls to each module, for each profiled path through the model. A forward that exceeds all
+            paths is reported. None disables that check.
+        blocks: The blocks whose start is reported, besides the first; None for all.
+        positions: The backward positions (numbers of finished blocks) to report; None for all. Each report makes the
+            backward's thread take the GIL.
     """
 
     def __init__(
@@ -46,9 +47,9 @@ class BlockEdges:
         self._watcher = Watcher()
         self._in_forward = False
         self.calls: dict[str, int] = {}
-        """Of the last forward, if calls are watched: how often it has called each module."""
+        """The number of calls to each watched module in the last forward."""
         self._paths = paths
-        self._path: Mapping[str, int] = {}  # one that the forward fits into, so far
+        self._path: Mapping[str, int] = {}  # a profiled path that covers the forward so far
         self._num_blocks = len(starts)
         numbers = {name: block for block, name in enumerate(starts, start=1) if block > 1}
         self._forwards = WatchedForwards()
@@ -76,11 +77,11 @@ class BlockEdges:
             self._in_forward = False
 
     def remove(self) -> None:
-        """Leave the model as it was."""
+        """Remove the instrumentation from the model."""
         self._forwards.remove()
 
     def _position(self, block: int) -> int:
-        """That of a backward which has left ``block``."""
+        """Return the position of a backward that has just finished ``block``."""
         return self._num_blocks - block + 1
 
     def _count(self, name: str) -> int:
@@ -126,16 +127,16 @@ After = Callable[[], None]
 
 
 class WatchedForwards:
-    """Puts a function around the ``forward`` of modules, until `remove`.
+    """Wraps the ``forward`` of modules with callbacks, until `remove`.
 
-    A hook makes torch take the slow way through ``Module.__call__``, and does not see ``module.forward(x)``.
+    A forward hook would put ``Module.__call__`` on its slow path, and would miss ``module.forward(x)``.
     """
 
     def __init__(self) -> None:
         self._modules: list[tuple[nn.Module, Any]] = []
 
     def watch(self, module: nn.Module, before: Before, after: After | None = None) -> None:
-        """Call ``before(inputs, named inputs)`` before each forward, and ``after()`` behind it, also if it raises."""
+        """Call ``before(args, kwargs)`` before each forward of ``module``, and ``after()`` even if it raises."""
         as_watched = module.forward
         is_method = "forward" not in vars(module) and isinstance(as_watched, MethodType)
 
@@ -155,7 +156,7 @@ class WatchedForwards:
         vars(module)["forward"] = watched  # a wrapper's __setattr__ may pass it on to the wrapped module
 
     def remove(self) -> None:
-        """Give every module its own forward back; the last first, as one may have been watched twice."""
+        """Restore each module's forward, in reverse order, since a module may have been wrapped twice."""
         for module, own in reversed(self._modules):
             if own is None:
                 del vars(module)["forward"]

@@ -23,19 +23,19 @@ from wavelet.waves.memory.profile import Shapes
 from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 _SIMILAR = 1.3
-"""Shapes within this factor of measured ones are not measured again. A lower one tightens bounds and costs time."""
+"""Shapes within this factor of measured ones are not measured again. Lowering it tightens bounds and costs time."""
 
 
 @dataclass
 class Footprint:
-    """What was measured of one kind of batch, with a given number of recomputed blocks.
+    """The memory measurements for one kind of batch, with a given number of recomputed blocks.
 
     Args:
-        blocks: as in `wavelet.Profile`; empty before the first measurement.
-        measured: shapes with their bytes; None where the activations alone exceeded the budget.
-        paths: the module calls of every way through the model that was seen. The bytes are those of the first.
-        surcharge: how much more the most expensive way takes.
-        timed: the elements of a microbatch, and its seconds. They serve predictions only, and never a decision.
+        blocks: The modules that start the blocks, as in `wavelet.Profile`; empty before the first measurement.
+        measured: The measured shapes, each with its bytes, or with None if the activations alone exceeded the budget.
+        paths: The module call counts of each path through the model seen so far. The stored bytes are the first path's.
+        surcharge: The factor by which the most expensive path exceeds the first.
+        timed: The number of elements in one microbatch, and its times. They serve only predictions, never a decision.
     """
 
     blocks: tuple[str | None, ...] = ()
@@ -53,7 +53,7 @@ class Footprint:
         return _scaled(block_bytes, growth * self.surcharge)
 
     def peak(self, shapes: Shapes) -> float:
-        """Return the peak of that bound; infinite without one."""
+        """Return the peak bytes of the bound for these shapes, or infinity if there is no bound."""
         bound = self.bound(shapes)
         return math.inf if bound is None else peak_of(bound)
 
@@ -64,7 +64,7 @@ class Footprint:
         return any(_is_similar(shapes, measured_shapes) for measured_shapes, _ in self.measured)
 
     def add(self, shapes: Shapes, block_bytes: BlockBytes, path: Mapping[str, int]) -> None:
-        """Take in a measurement, given the module calls that its forward has made."""
+        """Record a measurement, given the module calls that its forward has made."""
         nearest = self._nearest(shapes)
         is_other_path = bool(self.paths) and path != self.paths[0]
         if is_other_path and nearest is not None:
@@ -81,11 +81,11 @@ class Footprint:
         self.measured.append((shapes, block_bytes))
 
     def divide(self, blocks: tuple[str | None, ...]) -> None:
-        """Say where the blocks start, before the first measurement."""
+        """Set the modules that start the blocks, before the first measurement."""
         self.blocks = blocks
 
     def note_seconds(self, size: int, seconds: BlockSeconds) -> None:
-        """Keep the seconds of a microbatch of ``size`` elements."""
+        """Record the times of a microbatch of ``size`` elements."""
         self.timed = size, seconds
 
     def seconds(self, size: float) -> BlockSeconds:
@@ -102,7 +102,7 @@ class Footprint:
         return [model.get_submodule(name) for name in self.blocks if name is not None]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the measurements as plain values."""
         measured = [
             (shapes, None if block_bytes is None else astuple(block_bytes)) for shapes, block_bytes in self.measured
         ]
@@ -129,7 +129,7 @@ class Footprint:
         return cls(state["blocks"], measured, state["paths"], state["surcharge"], timed)
 
     def _nearest(self, shapes: Shapes) -> tuple[float, BlockBytes] | None:
-        """Return the measurement that gives the lowest bound, after the factor by which it must be scaled."""
+        """Return (growth factor, measured bytes) for the measurement that gives the lowest bound, or None."""
         candidates = []
         for measured_shapes, block_bytes in self.measured:
             if block_bytes is None:
@@ -141,12 +141,12 @@ class Footprint:
 
 
 def single_block(peak: int, saved: int = 0) -> BlockBytes:
-    """Describe what is measured as a whole."""
+    """Return the bytes of a model that was measured as one block."""
     return BlockBytes(saved=(saved,), gradients=(0,), rising=(peak,), falling=(peak,), turn=0)
 
 
 def peak_of(block_bytes: BlockBytes) -> int:
-    """Return the most that a microbatch holds."""
+    """Return the peak memory of a microbatch."""
     return max(*block_bytes.rising, *block_bytes.falling, block_bytes.turn)
 
 

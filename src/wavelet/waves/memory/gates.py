@@ -22,18 +22,18 @@ class NewPath(BaseException):
 class Passage(Watcher):
     """Tracks one batch: its forward waits at the gates, and its backward opens the gates of later batches.
 
-    A position is written without a lock. Whoever is to wait for one says so first, under the lock; then the thread that
-    reaches it takes the lock too, and wakes the other.
+    The backward's position is written without a lock. A thread that wants to wait for a position announces that first,
+    and then waits under the lock. The thread that reaches the position then takes the lock too, and wakes the waiter.
 
     Args:
-        number: the batch's.
-        wave: its wave.
-        interlock: says where to wait.
-        ahead: the passages of the K−1 batches before it, the newest first; fewer at the beginning.
-        turns: where to wait.
-        device: whose launches must be ordered as well.
-        log: where to write what happens, if anybody wants to know.
-        chain: this batch's own bytes for the log, where batches differ in size.
+        number: The number of the batch.
+        wave: The wave that runs the batch.
+        interlock: The table of what the forward waits for before each block.
+        ahead: The passages of the previous K−1 batches, for K waves, newest first. The first batches have fewer.
+        turns: The object through which threads wait for each other.
+        device: The device, whose kernel launches must follow the same order.
+        log: The list that receives this batch's events, or None for no logging.
+        chain: This batch's own memory per block, for the log, if batches differ in size.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Passage(Watcher):
 
     def left(self, position: int) -> None:
         if position > self.position:
-            self._note("left", position)  # before anybody is let through, so that the log has it in this order
+            self._note("left", position)  # log first, so that this precedes the events of the forward that it releases
             self._reach(position)
 
     def backward_done(self) -> None:
@@ -91,15 +91,15 @@ class Passage(Watcher):
         self._reach(self._done)
 
     def wait_for(self, position: int, *, casting: bool) -> None:
-        """In the caller's thread: return when this batch has reached ``position``.
+        """Block the caller's thread until this batch has reached ``position``.
 
         Args:
-            position: how far its backward must be; see `wavelet.waves.memory.interlock`.
-            casting: the waiting forward is inside an autocast.
+            position: The position that the backward must reach; see `wavelet.waves.memory.interlock`.
+            casting: Whether the waiting forward is inside autocast.
 
         Raises:
-            ValueError: it is ``casting``, and a backward wants to recompute.
-            BaseException: what has failed meanwhile.
+            ValueError: A backward needs to recompute while the forward waits inside autocast.
+            BaseException: A wave has failed with this error meanwhile.
         """
         self._wanted = position
         self._turns.wait(

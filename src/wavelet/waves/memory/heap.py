@@ -20,12 +20,12 @@ _DISCOUNT = "discount "
 
 @dataclass(frozen=True)
 class Mark:
-    """A moment in the recorded work.
+    """The allocated memory at one moment of a recording.
 
     Args:
-        name: as given.
-        held: bytes given out since recording started and not yet given back.
-        peak: most of them since the mark before.
+        name: The name that was passed to ``mark``.
+        held: The bytes that were allocated since the recording started, and not yet freed.
+        peak: The maximum of ``held`` since the previous mark.
     """
 
     name: str
@@ -34,29 +34,29 @@ class Mark:
 
 
 def record_heap(device: torch.device) -> HeapRecord | GpuHeapRecord:
-    """A record, to be entered, of what is taken from torch's allocator for ``device``.
+    """Return a context manager that records torch's allocations on ``device``.
 
     Raises:
-        ValueError: it cannot be had now.
+        ValueError: Another profiler is running, or the GPU's allocator keeps no statistics.
     """
     return HeapRecord(device) if device.type == "cpu" else GpuHeapRecord(device)
 
 
 class GpuHeapRecord:
-    """The same as `HeapRecord` on a GPU, by the allocator's own counts: ``cudaMallocAsync`` tells the profiler nothing.
+    """A `HeapRecord` for GPUs. It reads allocator statistics, since the profiler does not see ``cudaMallocAsync``.
 
-    All threads count, and torch's peak statistics begin again at each mark.
+    The allocations of all threads count, and each mark resets torch's peak statistics.
 
     Raises:
-        ValueError: the allocator does not count.
+        ValueError: The allocator keeps no statistics.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.marks: list[Mark] = []
         self._peak = self._elsewhere = 0
-        with suppress(RuntimeError):  # an allocator of the user's own
-            if torch.cuda.memory_allocated(device) > 0:  # the model, at least
+        with suppress(RuntimeError):  # a custom allocator may raise
+            if torch.cuda.memory_allocated(device) > 0:  # at least the model must be allocated
                 return
         raise ValueError(
             "this GPU's allocator does not say how much memory is in use, so no budget can be kept: use torch's native "
@@ -64,13 +64,13 @@ class GpuHeapRecord:
         )
 
     def mark(self, name: str) -> None:
-        """Set a mark."""
+        """Record the current and the peak memory under ``name``."""
         held = self._look()
         self.marks.append(Mark(name, held, self._peak))
         self._peak = held
 
     def discount(self, count: int) -> None:
-        """From now on, ``count`` of the bytes that are held count elsewhere."""
+        """Exclude ``count`` allocated bytes from later marks, because they are accounted for elsewhere."""
         self._look()
         self._elsewhere += count
 
@@ -86,24 +86,24 @@ class GpuHeapRecord:
             self.mark("end")
 
     def _look(self) -> int:
-        """The bytes that are held now; the peak takes in what was since the last look."""
-        torch.cuda.synchronize(self._device)  # or what is freed late would count
+        """Return the bytes that are allocated now, and update the peak with the time since the last call."""
+        torch.cuda.synchronize(self._device)  # otherwise memory with a pending free would count
         self._peak = max(self._peak, torch.cuda.max_memory_allocated(self._device) - self._elsewhere)
         torch.cuda.reset_peak_memory_stats(self._device)
         return torch.cuda.memory_allocated(self._device) - self._elsewhere
 
 
 class HeapRecord:
-    """As a context manager: records what this thread, and backwards that it starts, take from torch's allocator.
+    """A context manager that records torch's allocations in this thread, and in the backwards that it starts.
 
-    Libraries that allocate on their own are not seen, and on the CPU memory from before that is given back meanwhile
-    is not either. ``marks`` holds, after leaving, what was set by `mark`, and a last one, ``"end"``.
+    It does not see libraries that allocate outside torch, nor, on a CPU, the freeing of memory that was allocated
+    earlier. After the context exits, ``marks`` holds one entry per call of `mark`, and a last one named ``"end"``.
 
     Args:
-        device: whose memory counts.
+        device: The device whose memory is recorded.
 
     Raises:
-        ValueError: another profiler of torch runs.
+        ValueError: Another torch profiler is running.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -118,20 +118,20 @@ class HeapRecord:
         self.marks: list[Mark] = []
 
     def mark(self, name: str) -> None:
-        """Set a mark. Only those of the recording thread count."""
+        """Record the current and the peak memory under ``name``. Calls from other threads are ignored."""
         if self._thread == threading.get_ident():
             with recording_ranges(is_on=True), torch.profiler.record_function(_PREFIX + name):
                 pass
 
     def discount(self, count: int) -> None:
-        """From now on, ``count`` of the bytes that are held count elsewhere."""
+        """Exclude ``count`` allocated bytes from later marks, because they are accounted for elsewhere."""
         self.mark(f"{_DISCOUNT}{count}")
 
     def __enter__(self) -> HeapRecord:
         with ExitStack() as stack:
             stack.enter_context(quiet_profiler())
             stack.enter_context(self._profiler)
-            stack.enter_context(recording_ranges(is_on=False))  # reading the operators takes longer than running them
+            stack.enter_context(recording_ranges(is_on=False))  # parsing operator events takes longer than running them
             self._recording = stack.pop_all()
         self._thread = threading.get_ident()
         self.mark("start")
@@ -149,11 +149,11 @@ class HeapRecord:
 
 def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
     marks: list[Mark] = []
-    # By address. The profiler's own sizes are not enough: where it saw an address given out in an earlier recording, it
-    # takes whatever lies there now for that.
+    # The size of each live allocation, by address. The profiler's sizes for frees are unreliable: if an earlier
+    # recording saw an allocation at an address, the profiler mistakes whatever lies there now for it.
     sizes: dict[int, int] = {}
     held = peak = 0
-    for event in sorted(events, key=lambda event: event.start_time_ns):  # stable: one moment keeps its order
+    for event in sorted(events, key=lambda event: event.start_time_ns):  # stable, so ties keep their order
         kind, what = event.typed
         name = "" if kind == ALLOCATION_EVENT else event.name
         if kind == ALLOCATION_EVENT:
@@ -177,7 +177,7 @@ def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
 
 
 def _all_in(events: list[Any]) -> Iterator[Any]:
-    """``events`` and those inside them, in order."""
+    """Yield ``events`` and their descendants, depth first."""
     waiting = events[::-1]
     while waiting:
         event = waiting.pop()

@@ -18,15 +18,15 @@ class Chain:
     """The memory and time of one batch, block by block.
 
     Args:
-        rising: bytes that a batch holds at most while it runs block j forward: entry j, from 0 (not begun: 0) to L.
-        falling: bytes that it holds at most from position i until the next: i counts the blocks that its backward has
-            left, from 0 to L; the last entry, L+1, is 0: its turn is done, and what it held is given back.
-        forward_seconds: of each block, in forward order.
-        backward_seconds: of each block, in forward order.
-        update_seconds: of the turn (exchange and update).
+        rising: The peak bytes during the forward of each block j, from 1 to L. Entry 0, before the forward, is 0.
+        falling: The peak bytes from each position i until the next, where i, from 0 to L, counts the blocks that the
+            backward has finished. Entry L+1 is 0, since the batch frees everything after its turn.
+        forward_seconds: The duration of each block's forward, in forward order.
+        backward_seconds: The duration of each block's backward, in forward order.
+        update_seconds: The duration of the turn (exchange and update).
 
     Raises:
-        ValueError: no block, entries of different lengths, or a negative entry.
+        ValueError: There is no block, the lengths do not match, or an entry is negative.
     """
 
     rising: tuple[int, ...]
@@ -58,17 +58,17 @@ class Chain:
         backward_seconds: Sequence[float] | None = None,
         update_seconds: float = 0.0,
     ) -> Chain:
-        """A chain from what each block adds and takes away, in forward order.
+        """Build a chain from the memory that each block allocates and frees. All sequences are in forward order.
 
         Args:
-            saved: bytes that a block's forward keeps for its backward.
-            gradients: bytes of parameter gradients that a block's backward leaves until the batch's turn.
-            forward_transient: bytes that a block's forward needs on top while it runs.
-            backward_transient: bytes that a block's backward needs on top of what is held when it starts.
-            update_transient: bytes that the turn needs on top of the gradients.
-            forward_seconds: as in `Chain`; 0 where left out.
-            backward_seconds: as in `Chain`; 0 where left out.
-            update_seconds: as in `Chain`.
+            saved: The bytes that each block's forward saves for its backward.
+            gradients: The bytes of the parameter gradients that each block's backward leaves until the batch's turn.
+            forward_transient: The temporary bytes of each block's forward.
+            backward_transient: The bytes that each block's backward needs beyond those held when it starts.
+            update_transient: The bytes that the turn needs beyond the gradients.
+            forward_seconds: The duration of each block's forward; zeros by default.
+            backward_seconds: The duration of each block's backward; zeros by default.
+            update_seconds: The duration of the turn.
         """
         nothing = [0] * len(saved)
         rising = [held + extra for held, extra in zip(accumulate(saved), forward_transient or nothing, strict=True)]
@@ -94,16 +94,18 @@ class Chain:
 
     @property
     def peak(self) -> int:
-        """Bytes that one batch alone holds at most."""
+        """The peak bytes of one batch running alone."""
         return max(*self.rising, *self.falling)
 
 
 @dataclass(frozen=True)
 class Interlock:
-    """The table: ``entries[j − 1]`` has K−1 positions for block j. Later blocks never wait for less.
+    """The wait table: ``entries[j − 1]`` holds the positions that the previous K−1 batches must reach before block j.
+
+    Later blocks never wait for less.
 
     Raises:
-        ValueError: entries of different lengths, positions outside 0..L+1, or entries that decrease.
+        ValueError: The entries differ in length, have positions outside 0..L+1, or decrease.
     """
 
     entries: tuple[tuple[int, ...], ...]
@@ -127,18 +129,18 @@ class Interlock:
         return len(self.entries)
 
     def gates(self) -> set[int]:
-        """The blocks that wait for more than the block before them."""
+        """Return the blocks that wait for more than the block before them."""
         before = (0,) * (self.num_waves - 1)
         return {block for block, (old, new) in enumerate(pairwise((before, *self.entries)), start=1) if old != new}
 
 
 @dataclass(frozen=True)
 class State:
-    """Where the batches in flight are.
+    """The progress of all batches in flight at one moment.
 
     Args:
-        block: the block that the newest batch runs forward, or 0 once its forward is done.
-        positions: of the batches whose forward is done, newest first.
+        block: The block that the newest batch runs forward, or 0 once its forward is done.
+        positions: The positions of the batches whose forward is done, newest first.
     """
 
     block: int
@@ -150,9 +152,9 @@ class State:
 
 
 def states(interlock: Interlock) -> Iterator[State]:
-    """Every state that ``interlock`` allows with K batches in flight; with fewer, the missing ones count as done.
+    """Yield every state that ``interlock`` allows with K batches in flight. Missing batches count as done.
 
-    A batch starts only after its wave's batch before has had its turn, one forward runs at a time, and turns go in
+    A batch starts only after its wave's previous batch has had its turn, one forward runs at a time, and turns go in
     batch order.
     """
     num_blocks, last = interlock.num_blocks, interlock.entries[-1]
@@ -184,7 +186,7 @@ def passed_gates(positions: Sequence[int], last: Sequence[int]) -> bool:
 
 
 def worst_state(chain: Chain, interlock: Interlock) -> State:
-    """The state with the most bytes of all that ``interlock`` allows."""
+    """Return the state with the highest memory among those that ``interlock`` allows."""
     return max(states(interlock), key=lambda state: state.bytes(chain))
 
 

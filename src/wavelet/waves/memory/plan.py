@@ -155,7 +155,7 @@ def make_plan(
     for count in sorted(profile.timings):
         try:
             plan = _plan_for(profile, allowed, count, update, accumulate)
-        except BudgetError as error:  # replicas of more waves may leave too little
+        except BudgetError as error:  # the replicas of more waves may leave too little step memory
             refusal = refusal or error
             continue
         if best is None or plan.samples_per_second > WORTH_A_WAVE * best.samples_per_second:
@@ -204,7 +204,7 @@ def _too_small(profile: Profile, allowed: int, one_wave: int, resting: int) -> s
 
 
 def _samples_that_fit(profile: Profile, allowed: int) -> int | None:
-    """From two batch sizes: bytes are about linear in the samples."""
+    """Estimate how many samples fit in ``allowed`` bytes, linearly from two profiled batch sizes, or return None."""
     if profile.smaller is None or profile.smaller.samples >= profile.samples:
         return None
     each = (profile.peak - profile.smaller.peak) / (profile.samples - profile.smaller.samples)
@@ -214,7 +214,7 @@ def _samples_that_fit(profile: Profile, allowed: int) -> int | None:
 
 
 def at_least(count: int) -> str:
-    """Bytes as MiB with a unit, rounded up: so many are enough."""
+    """Format bytes as MiB, rounded up so that the printed amount suffices."""
     return f"{math.ceil(count / 2**20 * 10) / 10:,.1f} MiB"
 
 
@@ -275,7 +275,7 @@ def schedule_table(plan: Plan) -> Table:
 
 
 def verdict(plan: Plan) -> str:
-    """One sentence on what the waves gain over one wave."""
+    """Return one sentence on what the waves gain over one wave."""
     alone = plan.one_wave_samples_per_second
     if alone is None:
         return ""

@@ -22,10 +22,10 @@ from wavelet.waves.memory.recorders import BlockBytes, BlockSeconds
 
 @contextmanager
 def reading(fields: object, what: str) -> Iterator[dict[str, Any]]:
-    """The fields as a dict; whatever goes wrong with them inside is a ValueError that says what ``what`` must be.
+    """Yield the JSON ``fields`` of the class named ``what``, and turn errors in reading them into a clear ValueError.
 
     Raises:
-        ValueError: they are no mapping, or not those that ``to_json`` gave.
+        ValueError: The fields are not a mapping, or not a result of ``to_json``.
     """
     if not isinstance(fields, Mapping):
         kind = "text: json.loads() makes a mapping of it" if isinstance(fields, str) else f"a {type(fields).__name__}"
@@ -41,11 +41,7 @@ def reading(fields: object, what: str) -> Iterator[dict[str, Any]]:
 
 
 def check_numbers(names: Mapping[str, object], *, least: float = 0) -> None:
-    """Refuse what is no finite number from ``least`` on.
-
-    Raises:
-        ValueError: naming the first.
-    """
+    """Raise a ValueError that names the first value that is not a finite number of at least ``least``."""
     for name, value in names.items():
         good = isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
         if not good or value < least:  # type: ignore[operator]
@@ -53,7 +49,7 @@ def check_numbers(names: Mapping[str, object], *, least: float = 0) -> None:
 
 
 def _reason(error: Exception) -> str:
-    """What our own checks say; Python's errors about the inside of a conversion help nobody."""
+    """Return the message of one of our own checks, or a generic one for Python's unhelpful conversion errors."""
     return str(error) if isinstance(error, ValueError) and str(error).startswith(("'", "its ")) else "a field is broken"
 
 
@@ -72,14 +68,14 @@ NO_CONTENTION = Contention()
 
 @dataclass(frozen=True)
 class Timing:
-    """Seconds of one batch among K waves.
+    """The timing of one batch for a given number of waves.
 
     Args:
-        threads: intra-op threads of each wave.
-        seconds: of its work alone.
-        contention: how much it is slowed down beside the other waves', running freely.
-        tight: the same under the interlock of the smallest budget, where waves hand memory to each other.
-        between: seconds of the caller's own between two forwards.
+        threads: The number of intra-op threads per wave.
+        seconds: The time of each block when no other wave runs.
+        contention: The slowdown beside other waves that run without waiting.
+        tight: The slowdown under the smallest budget, where waves hand memory to each other.
+        between: The seconds that the caller's own code takes between two forwards.
     """
 
     threads: int
@@ -90,7 +86,7 @@ class Timing:
 
 
 class Smaller(NamedTuple):
-    """A smaller batch: its samples, and the most bytes that it holds."""
+    """The number of samples and the peak bytes of a second, smaller batch."""
 
     samples: int
     peak: int
@@ -185,11 +181,7 @@ class Profile:
             return loaded
 
     def _check(self) -> None:
-        """Refuse numbers that cannot have been measured.
-
-        Raises:
-            ValueError: naming what is wrong.
-        """
+        """Raise a ValueError if a loaded profile is inconsistent, or has numbers that cannot have been measured."""
         rows = (self.bytes.saved, self.bytes.gradients, self.bytes.rising, self.bytes.falling)
         named = all(block is None or isinstance(block, str) for block in self.blocks)
         if not self.blocks or not named or any(len(row) != len(self.blocks) for row in rows):
@@ -222,7 +214,7 @@ def _timing(entry: Mapping[str, Any]) -> Timing:
 
 
 def model_print(model: nn.Module) -> str:
-    """Short text that differs between models with other modules, parameters or buffers; values do not matter."""
+    """Return a hash of the model's module types and of its tensors' names, shapes and dtypes, but not their values."""
     tensors: Sequence[tuple[str, Tensor]] = [*model.named_parameters(), *model.named_buffers()]
     outline = [
         *(f"{name}: {type(module).__qualname__}" for name, module in model.named_modules()),
@@ -232,7 +224,7 @@ def model_print(model: nn.Module) -> str:
 
 
 def shapes_in(batch: Any) -> Shapes:
-    """The shapes of the tensors in a batch, in a fixed order.
+    """Return the shapes of the tensors in a batch, in a fixed order.
 
     A batch without token ids may be tokenized or padded by the loss. Its arrays and lists of texts then count too.
     """
@@ -243,7 +235,7 @@ def shapes_in(batch: Any) -> Shapes:
 
 
 def _other_shapes(value: Any) -> Iterator[tuple[int, ...]]:
-    """Yield that of each array; for a list of strings or of lists of ids, its length and the greatest length in it."""
+    """Yield each array's shape, and (count, longest length) for each list of strings or of token id lists."""
     if is_array_of_numbers(value):
         yield value.shape
         return
@@ -270,7 +262,7 @@ def _text_length(sample: Any) -> int:
 
 
 def fits(shapes: Shapes, measured: Iterable[Shapes]) -> bool:
-    """Whether a batch of these shapes is nowhere larger than one of those measured."""
+    """Return whether some measured batch is at least as large as ``shapes`` in every dimension."""
     return any(
         len(shapes) == len(others)
         and all(
@@ -282,12 +274,12 @@ def fits(shapes: Shapes, measured: Iterable[Shapes]) -> bool:
 
 
 def profile_text(profile: Profile) -> str:
-    """The table of blocks, and what a step holds besides."""
+    """Format the table of blocks, followed by the costs of the update and the model's sizes."""
     return as_text(block_table(profile)) + "\n".join(_about(profile))
 
 
 def block_table(profile: Profile) -> Table:
-    """One row a block, in forward order; seconds are those with the fewest waves that were measured."""
+    """Return a table with one row per block, in forward order, and the times for the fewest measured waves."""
     timing = profile.timings[min(profile.timings)]
     blocks, threads = profile.num_blocks, timing.threads
     table = Table(

@@ -18,19 +18,22 @@ from wavelet.waves.memory.heap import record_heap
 from wavelet.waves.progress_events import Watcher
 
 NODE_BYTES = 1300
-"""Of a node of autograd, or of a gradient, with what hangs on it; measured with memray on models of 29 to 2,700."""
+"""The overhead of one autograd node or gradient, with its attached objects.
+
+It was measured with memray on models with 29 to 2,700 of them.
+"""
 
 
 @dataclass(frozen=True)
 class BlockBytes:
-    """Bytes of one batch, in forward order.
+    """The memory of one batch in bytes, for each of the model's L blocks.
 
     Args:
-        saved: what a block's forward adds to what is held.
-        gradients: of the parameters whose gradients a block's backward makes.
-        rising: the most that is held while block j runs forward.
-        falling: the most that is held from position i until the next, i from 0 to L−1.
-        turn: the most that is held from the end of the backward to that of the turn.
+        saved: The memory that each block's forward adds, in forward order.
+        gradients: The size of the parameter gradients that each block's backward computes, in forward order.
+        rising: The peak during each block's forward, in forward order.
+        falling: The peak after the backward has finished i blocks and until it finishes the next, for i from 0 to L−1.
+        turn: The peak during the exchange and update that follow the backward.
     """
 
     saved: tuple[int, ...]
@@ -40,7 +43,7 @@ class BlockBytes:
     turn: int
 
     def most(self, other: BlockBytes) -> BlockBytes:
-        """The larger of each entry; the blocks are the same."""
+        """Return the elementwise maximum with another measurement of the same blocks."""
         saved, gradients, rising, falling = (
             tuple(map(max, mine, its)) for mine, its in zip(self._rows(), other._rows(), strict=True)
         )
@@ -51,14 +54,14 @@ class BlockBytes:
 
 
 class BytesRecorder(Watcher):
-    """Watches one step, inside `recording`, all of it in this thread; `result` then has the bytes.
+    """Measures each block's memory. Run a whole step in this thread inside `recording`, and then read `result`.
 
     Args:
-        model: whose blocks are watched.
-        num_blocks: L.
-        device: whose memory counts.
-        batch_bytes: what the batch itself takes, where it was there before the step.
-        gradients_stay: they do not end with the turn, and count as resting memory.
+        model: The model whose blocks are measured.
+        num_blocks: The number of blocks.
+        device: The device whose memory is measured.
+        batch_bytes: The size of the batch, if it was on the device before the step.
+        gradients_stay: Whether the gradients outlive the step, and therefore count as resting memory.
     """
 
     def __init__(
@@ -71,11 +74,11 @@ class BytesRecorder(Watcher):
         self._gradients = [0] * num_blocks
         self._there = {id(parameter) for parameter in model.parameters() if parameter.grad is not None}
         self._gradients_stay = gradients_stay
-        self._nodes = [0] * (num_blocks + 1)  # of autograd, made before the end of block j; the first: before all
+        self._nodes = [0] * (num_blocks + 1)  # autograd's node counter at the start, and at the end of each block
 
     @contextmanager
     def recording(self, *, hooked: bool = True) -> Iterator[None]:
-        """Wrap the whole step. Unless it is ``hooked``, the caller must `count` each gradient."""
+        """Wrap the whole step. With ``hooked=False``, the caller must pass each parameter to `count` itself."""
         hooks = [each.register_post_accumulate_grad_hook(self.count) for each in self._trainable(self._model) if hooked]
         try:
             with self._heap:
@@ -104,7 +107,7 @@ class BytesRecorder(Watcher):
         self._move(-2 - self._num_blocks)
 
     def result(self) -> BlockBytes:
-        """The bytes; what the batch itself takes is held until its backward is done."""
+        """Return the measured memory. The batch's own tensors count until its backward is done."""
         rising = [0] * self._num_blocks
         falling: dict[int, int] = {}
         held = [0] * (self._num_blocks + 1)
@@ -115,9 +118,9 @@ class BytesRecorder(Watcher):
             elif place >= -1 - self._num_blocks:
                 falling[-1 - place] = mark.peak
         for position in range(1, self._num_blocks + 1):
-            falling.setdefault(position, falling[position - 1])  # never seen: still where it was before
+            falling.setdefault(position, falling[position - 1])  # an unreported position keeps the previous peak
         graph = self._graph()
-        always = self._batch_bytes + graph[-1]  # the graph goes as a whole, when the backward is done
+        always = self._batch_bytes + graph[-1]  # the graph is freed as a whole, after the backward
         return BlockBytes(
             saved=tuple(after - before for before, after in pairwise(held)),
             gradients=tuple(self._gradients),
@@ -127,7 +130,7 @@ class BytesRecorder(Watcher):
         )
 
     def _graph(self) -> list[int]:
-        """Bytes of the graph itself, by the end of each block: torch's allocator does not see them."""
+        """Return the size of the autograd graph itself at the end of each block, which torch's allocator misses."""
         first, *later = self._nodes
         made = [max(number - first, 0) for number in later]
         whole = (made[-1] + len(self._trainable(self._model))) * NODE_BYTES  # each parameter has a node too
@@ -138,7 +141,7 @@ class BytesRecorder(Watcher):
         self._places.append(place)
 
     def count(self, parameter: torch.Tensor) -> None:
-        """The backward has made a parameter's gradient."""
+        """Record that the backward has computed this parameter's gradient."""
         self._gradients[max(0, self._num_blocks - 1 - self._position)] += parameter.nbytes
         if self._gradients_stay and id(parameter) not in self._there and parameter.grad is not None:
             self._heap.discount(bytes_of(parameter.grad))
@@ -149,8 +152,8 @@ class BytesRecorder(Watcher):
 
 
 def _nodes_so_far() -> int:
-    """Of autograd, in this thread: they are numbered."""
-    with torch.enable_grad(), without_modes():  # the kernels would take it for a look at a gradient
+    """Return this thread's autograd sequence number, which counts the nodes created so far."""
+    with torch.enable_grad(), without_modes():  # the fast kernels would mistake this for a read of a gradient
         node = torch.zeros((), requires_grad=True, device="cpu").neg().grad_fn
     assert node is not None
     return node_number(node)
@@ -158,12 +161,12 @@ def _nodes_so_far() -> int:
 
 @dataclass(frozen=True)
 class BlockSeconds:
-    """Seconds of one batch's work, alone, in forward order; of the turn, with the update.
+    """The times of one batch in seconds, when no other wave runs.
 
     Args:
-        forward: of each block.
-        backward: of each block.
-        update: of the turn.
+        forward: The duration of each block's forward, in forward order.
+        backward: The duration of each block's backward, in forward order.
+        update: The duration of the exchange and update.
     """
 
     forward: tuple[float, ...]
@@ -172,7 +175,7 @@ class BlockSeconds:
 
     @classmethod
     def of(cls, steps: Sequence[BlockSeconds]) -> BlockSeconds:
-        """The least seconds of each block, and the mean of the turns, which differ where not every batch updates."""
+        """Combine steps into each block's minimum time and the mean update time, since not every batch updates."""
         return cls(
             tuple(map(min, *(step.forward for step in steps))) if len(steps) > 1 else steps[0].forward,
             tuple(map(min, *(step.backward for step in steps))) if len(steps) > 1 else steps[0].backward,
@@ -181,7 +184,7 @@ class BlockSeconds:
 
 
 class SecondsRecorder(Watcher):
-    """Watches one step that runs alone, all of it in this thread; `result` then has the seconds."""
+    """Measures each block's time in a step that runs alone and entirely in this thread. Then read `result`."""
 
     def __init__(self, num_blocks: int, device: Device) -> None:
         self._num_blocks, self._device = num_blocks, device
@@ -189,7 +192,7 @@ class SecondsRecorder(Watcher):
         self._moments: dict[int, float] = {0: self._now()}
 
     def restart(self) -> None:
-        """The step begins now."""
+        """Set the start of the step to now."""
         self._moments[0] = self._now()
 
     def starts(self, block: int) -> None:
@@ -211,7 +214,7 @@ class SecondsRecorder(Watcher):
         self._moments[2 * self._num_blocks + 1] = self._now()
 
     def result(self) -> BlockSeconds:
-        """The seconds; a position that was never seen takes none."""
+        """Return the measured times. A block whose start was never reported gets 0."""
         seconds = [0.0] * (2 * self._num_blocks + 1)
         for (here, start), (_, end) in pairwise(sorted(self._moments.items())):
             seconds[here] = end - start

@@ -16,12 +16,12 @@ from wavelet.waves.memory.search import check_waves
 
 @dataclass(frozen=True)
 class Request:
-    """What the user asked for.
+    """The user's memory settings, which are either a budget or a plan.
 
     Args:
-        budget: as in `wavelet.plan`; None with a plan.
-        plan: made before; None to make one while training.
-        blocks: names of the modules whose calls start the blocks after the first; None to find them.
+        budget: The memory limit, as in `wavelet.plan`, or None if a plan is given.
+        plan: An existing plan, or None to make one while training.
+        blocks: The names of the modules that start each block after the first, or None to find them automatically.
     """
 
     budget: Budget | None
@@ -30,10 +30,10 @@ class Request:
 
     @classmethod
     def of(cls, model: nn.Module, waves: int | str, budget: object, plan: object, blocks: object) -> Request | None:
-        """The request, or None where nothing was asked for.
+        """Validate the engine's arguments and return their request, or None if there is no budget and no plan.
 
         Raises:
-            ValueError: an argument makes no sense.
+            ValueError: An argument is invalid.
         """
         if plan is not None and not isinstance(plan, Plan):
             raise ValueError(f"plan is a {type(plan).__name__}: it must come from wavelet.plan().")
@@ -50,10 +50,10 @@ class Request:
 
 
 def block_names(model: nn.Module, blocks: object) -> tuple[str, ...] | None:
-    """The names of modules that a user gave, as names or as modules of ``model``; None for None.
+    """Convert the user's ``blocks``, which are submodules or their names, to names. None stays None.
 
     Raises:
-        ValueError: it is no list of these.
+        ValueError: ``blocks`` is not a list of the model's submodules or their names.
     """
     if blocks is None:
         return None

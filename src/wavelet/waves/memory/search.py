@@ -13,31 +13,27 @@ MOST_WAVES = 3
 Entry = tuple[int, ...]
 
 GROUPS = 10
-"""With three waves a search over many blocks takes minutes: of a longer chain so many groups are searched."""
+"""The number of groups into which blocks are merged for three waves, since searching many blocks takes minutes."""
 
 WEIGHTS = (0.0, 0.25, 0.5, 0.75, 1.0)
-"""With three waves a block can wait more for one predecessor or more for the other: the shares that are tried."""
+"""The trade-offs that are tried with three waves, where a block can wait longer for either of two earlier batches."""
 
 
 def check_waves(waves: int | str) -> None:
-    """Refuse a number of waves that cannot be planned for.
-
-    Raises:
-        ValueError: it is not ``"auto"`` and not from 1 to 3.
-    """
+    """Raise a ValueError unless ``waves`` is ``"auto"`` or a number from 1 to 3, for which a plan can be made."""
     if waves != "auto" and (not isinstance(waves, int) or isinstance(waves, bool) or not 1 <= waves <= MOST_WAVES):
         raise ValueError(f"waves={waves!r} cannot be planned for: use 1 to {MOST_WAVES}, or 'auto'.")
 
 
 def best_interlock(chain: Chain, num_waves: int, budget: int) -> Interlock:
-    """The fastest interlock under which no state holds more than ``budget`` bytes; no entry of it can be lowered.
+    """Return the fastest interlock that never exceeds ``budget`` bytes. None of its entries can be lowered.
 
-    With two waves each block has one least position, and their table is the fastest, as less waiting never makes a
-    schedule slower. With three there are several such tables: a few are made, for at most `GROUPS` groups of blocks,
-    and simulated.
+    With two waves, each block has a unique minimal position. The table of those is the fastest, since less waiting
+    never slows a schedule down. With three waves there are several minimal tables, so a few are built for at most
+    `GROUPS` groups of blocks, and simulated.
 
     Raises:
-        ValueError: the budget is below what one batch alone needs.
+        ValueError: The budget is below what one batch alone needs.
     """
     if budget < chain.peak:
         raise ValueError(f"one batch alone needs {chain.peak:,} bytes, more than the {budget:,} allowed.")
@@ -52,20 +48,20 @@ def best_interlock(chain: Chain, num_waves: int, budget: int) -> Interlock:
 
 
 def interlock_between(earlier: Chain, later: Chain, budget: int) -> Interlock:
-    """Return the least that ``later`` must wait for ``earlier`` to stay within ``budget``, which each fits alone."""
+    """Return the minimal waits of ``later`` for ``earlier`` that keep both within ``budget``. Each must fit alone."""
     still_held = list(accumulate(reversed(earlier.falling), max))[::-1]
     needed = accumulate((*later.rising[1:-1], later.peak), max)  # there is no gate after the last block's
     return Interlock(tuple((sum(held + each > budget for held in still_held),) for each in needed))
 
 
 def _group_sizes(num_blocks: int) -> list[int]:
-    """How many blocks each group has, in forward order."""
+    """Return the number of blocks in each group, in forward order."""
     groups = min(num_blocks, GROUPS)
     return [num_blocks * (group + 1) // groups - num_blocks * group // groups for group in range(groups)]
 
 
 def _merged(chain: Chain, sizes: Sequence[int]) -> Chain:
-    """The chain of groups of blocks: each holds what the fullest of its blocks holds."""
+    """Merge consecutive blocks into groups of these ``sizes``, each with the highest peak among its blocks."""
     ends = list(accumulate(sizes))
     starts = [0, *ends[:-1]]
     last = chain.num_blocks
@@ -78,7 +74,7 @@ def _merged(chain: Chain, sizes: Sequence[int]) -> Chain:
 
 
 def _spread(table: Interlock, sizes: Sequence[int]) -> Interlock:
-    """The table of groups as one of blocks: whoever waits for groups waits for all of their blocks."""
+    """Expand a table of groups into a table of blocks. Waiting for a group means waiting for all its blocks."""
     positions = [0, *accumulate(reversed(sizes)), sum(sizes) + 1]
     entries = [tuple(positions[group] for group in entry) for entry in table.entries]
     return Interlock(tuple(entry for entry, size in zip(entries, sizes, strict=True) for _ in range(size)))
@@ -91,9 +87,9 @@ class _Search:
         self._done = chain.num_blocks + 1
 
     def table(self, weight: float) -> Interlock:
-        """A table that fits and in which no entry can be lowered, with that preference among least entries."""
+        """Return a table that fits and has no entry that can be lowered. ``weight`` chooses among minimal entries."""
         entries: list[Entry] = []
-        freely = (0,) * self._older  # as if batches had passed no gates: more states than there are
+        freely = (0,) * self._older  # assuming no gates were passed overestimates the reachable states
         for block in range(1, self._chain.num_blocks + 1):
             floor = entries[-1] if entries else freely
             options = product(*(range(position, self._done + 1) for position in floor))
@@ -113,7 +109,7 @@ class _Search:
         return Interlock(tuple(entries))
 
     def _lower(self, entries: list[Entry]) -> bool:
-        """Lower one entry where that still fits, from the last block to the first; False if none can be."""
+        """Lower one entry within the budget, trying the last block first. Return False if none can be lowered."""
         for block in range(self._chain.num_blocks, 0, -1):
             floor = entries[block - 2] if block > 1 else (0,) * self._older
             for back in range(self._older):
@@ -127,7 +123,7 @@ class _Search:
     def _may_replace(self, entries: list[Entry], block: int, entry: Entry) -> bool:
         if block < self._chain.num_blocks:
             return self._forward_fits(block, entry, entries[-1])
-        lowered = [*entries[:-1], entry]  # the last gate bounds what the older ones can be doing meanwhile
+        lowered = [*entries[:-1], entry]  # the last gate limits where the older batches can be
         return self._backwards_fit(entry) and all(
             self._forward_fits(number, each, entry) for number, each in enumerate(lowered, start=1)
         )
@@ -151,5 +147,5 @@ class _Search:
 
 
 def _weighted(entry: Sequence[int], weight: float) -> float:
-    """The nearest predecessor's position against the others'."""
+    """Return an entry's cost: the previous batch's position weighted by 1 − ``weight``, the others' by ``weight``."""
     return (1 - weight) * entry[0] + weight * sum(entry[1:])

@@ -14,13 +14,16 @@ from wavelet.waves.memory.recorders import BlockSeconds
 from wavelet.waves.progress_events import Event
 
 WARM_UP, MEASURED = 12, 24
-"""Batches; a multiple of 1, 2 and 3 waves. Schedules are periodic after a few rounds."""
+"""The numbers of discarded and of measured batches, which divide by 1, 2 and 3 waves.
+
+A schedule is periodic after a few rounds.
+"""
 
 Kind = Literal["forward", "backward", "turn"]
 
 
 class Span(NamedTuple):
-    """Work on one batch: of a block, forward or backward, or its turn (block 0)."""
+    """The time span of one block's forward or backward, or of a batch's turn (exchange and update), with block 0."""
 
     batch: int
     kind: Kind
@@ -41,16 +44,16 @@ class _Work:
 def simulate(
     chain: Chain, interlock: Interlock, contention: Contention = NO_CONTENTION, *, num_batches: int, round_size: int = 0
 ) -> list[Span]:
-    """The work on batches 0, 1, …, in the order in which it ends.
+    """Simulate batches 0, 1, …, and return their spans in the order in which they end.
 
     Forwards run one after the other, each wave's backward after its forward, turns in batch order.
 
     Args:
-        chain: bytes do not matter; its seconds are those of work alone.
-        interlock: of the same number of blocks.
-        contention: how much work is slowed down beside other work.
-        num_batches: how many are submitted.
-        round_size: batches after which all waves must be idle before the next forward; 0 for never.
+        chain: The time of each block without contention. Its bytes are ignored.
+        interlock: The wait table, with the same number of blocks.
+        contention: The slowdown of work that overlaps other work.
+        num_batches: The number of batches to simulate.
+        round_size: The number of batches after which all waves must be idle before the next forward; 0 for never.
     """
     return _Simulation(chain, interlock, contention, num_batches, round_size).run()
 
@@ -78,7 +81,7 @@ class _Simulation:
         self._positions = [-1] * num_batches  # -1: the forward is not done
         self._done = chain.num_blocks + 1
         self._next = (0, 1)  # the batch and block whose forward is next
-        self._oldest = 0  # whose turn is not done
+        self._oldest = 0  # the oldest batch whose turn is not done
         self._running: list[_Work] = []
         self._now = 0.0
 
@@ -158,14 +161,14 @@ LIMITS = (0.8, 8.0)
 
 
 def contention_in(events: Sequence[Event], seconds: BlockSeconds) -> Contention:
-    """Seconds of work beside other work over its seconds alone.
+    """Estimate the factors by which forwards and backwards slow down when they overlap other work.
 
-    A batch's work takes its seconds alone; what of it fell beside no other work went at that speed, and the rest is
-    what the seconds beside other work were spent on.
+    Work that overlapped nothing is assumed to have run at full speed. The factor is the time spent overlapping, divided
+    by the time that the remaining work would have taken alone.
 
     Args:
-        events: of whole batches.
-        seconds: of one batch alone.
+        events: The logged events of complete batches.
+        seconds: The times of one batch running alone.
     """
     forwards, backwards = _work(events)
     everything = [*forwards, *backwards]
@@ -176,7 +179,7 @@ def contention_in(events: Sequence[Event], seconds: BlockSeconds) -> Contention:
 
 
 def seconds_between(events: Sequence[Event], num_waves: int) -> float:
-    """The caller's own time between two forwards, the wave being free: the median."""
+    """Return the median time that the caller's own code takes between two forwards, once the wave is free."""
     forward_done: dict[int, float] = {}
     update_done: dict[int, float] = {}
     started: dict[int, float] = {}
@@ -196,7 +199,7 @@ def seconds_between(events: Sequence[Event], num_waves: int) -> float:
 
 
 def _work(events: Iterable[Event]) -> tuple[list[list[Interval]], list[list[Interval]]]:
-    """Of each batch, the intervals in which its forward ran, and its backward and turn."""
+    """Return each batch's intervals of forward work, and each batch's intervals of backward and turn."""
     batches: dict[int, list[Event]] = defaultdict(list)
     for event in sorted(events):
         batches[event.batch].append(event)
@@ -221,14 +224,14 @@ def _slowdown(mine: list[list[Interval]], everything: list[list[Interval]], alon
             covered = _covered(start, end, others)
             beside += covered
             free += end - start - covered
-    worked = alone * len(mine) - free  # what was done beside others, in seconds alone
+    worked = alone * len(mine) - free  # the time that the overlapped work would take alone
     if worked <= 0.1 * alone * len(mine):
-        return 1.0  # too little of it to say anything
+        return 1.0  # too little overlap for an estimate
     return min(max(beside / worked, LIMITS[0]), LIMITS[1])
 
 
 def _covered(start: float, end: float, others: Iterable[Interval]) -> float:
-    """How much of an interval lies in any of the others."""
+    """Return the length of the part of an interval that any of the ``others`` covers."""
     covered, reached = 0.0, start
     for first, last in sorted(others):
         until = min(last, end)

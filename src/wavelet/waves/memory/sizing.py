@@ -1,4 +1,4 @@
-"""Finding how many samples fit in some memory, by measuring ever more of them.
+"""Finds how many samples fit in a given amount of memory, by measuring growing numbers of them.
 
 A measurement takes memory too. So a `Search` starts with few samples, and its caller ends it, or shortens its next
 step, before a size that may not fit. The caller judges that by the bounds of a `Footprint`, or by the line through the
@@ -14,20 +14,20 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 
 GROWTH = 4
-"""How many times as many samples the next measurement may have. Larger steps need fewer, but extrapolate further."""
+"""The maximum growth factor between measured sizes. A larger one needs fewer measurements but extrapolates further."""
 _SAFETY = 1.2
 """Memory may grow somewhat faster than the samples, as the scores of a contrastive loss do."""
 
 Bound = Callable[[list[int]], float]
-"""Returns the most bytes that some samples take together."""
+"""Maps a list of sample indices to an upper bound on their memory as one microbatch."""
 
 
 class Search:
     """The numbers of samples to measure, from ``first`` up to ``total``, and the line through the last two results.
 
     Attributes:
-        size, peak: the samples and the bytes of the last measurement; 0 before the first.
-        per_sample: the slope of the line; 0 before the second measurement.
+        size, peak: The number of samples and the peak bytes of the last measurement; 0 before the first.
+        per_sample: The bytes per sample, which is the line's slope; 0 before the second measurement.
     """
 
     def __init__(self, first: int, total: int) -> None:
@@ -47,11 +47,11 @@ class Search:
                 return
 
     def limit_next(self, max_size: int) -> None:
-        """Shorten the next step."""
+        """Limit the next measurement to ``max_size`` samples."""
         self._next_size = min(self._next_size, max_size)
 
     def note(self, size: int, peak: float) -> None:
-        """Take in a measurement."""
+        """Record that ``size`` samples had a peak of ``peak`` bytes."""
         if self.size:
             self.per_sample = max(0.0, peak - self.peak) / (size - self.size)
         self.size = size
@@ -101,7 +101,7 @@ def num_fitting(samples: list[int], limit: float, bound: Bound) -> int:
 def cut_evenly(samples: list[int], min_rows: int, limit: float, *, bound: Bound, tightened: Bound) -> list[list[int]]:
     """Cut samples, the longest first, into about equal groups that stay within ``limit`` if any can.
 
-    ``bound`` returns what is known, and ``tightened`` first measures if that is above the limit.
+    ``bound`` uses only existing measurements. ``tightened`` first measures again if that bound exceeds the limit.
     """
     groups = []
     while len(samples) >= 2 * min_rows and tightened(samples) > limit:
