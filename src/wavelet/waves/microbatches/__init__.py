@@ -1,1 +1,1 @@
-"""Splitting a batch into microbatches whose weighted gradients add up to the whole batch's."""
+"""Splits a batch into microbatches whose weighted gradients add up to the whole batch's."""

@@ -7,15 +7,15 @@ It makes three comparisons, of which the first two include the loss's terms and 
 3. If anything is trimmed, the gradient of a sample that is mostly padding against that of the same sample trimmed.
 
 If a budget leaves room for only a part of the batch, the second comparison takes that part, and then compares two
-partitions of the whole batch with each other. If an audit of the same microbatches follows, that makes the second and
-the third instead.
+partitions of the whole batch with each other. If an audit of the same microbatches follows, the audit makes the second
+and third comparisons instead.
 
-What the loss is a mean over is not known, so every weighting is tried, and those that match in both are kept. For
-example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches have the shapes (1, 5) and
-(2, 20). Weighing by samples gives them the shares 1/3 and 2/3, and weighing by labels 5/34 and 29/34. Only the latter
-reproduces the gradient of a mean over tokens.
+What the loss is a mean over is not known, so every weighting is tried, and those that match in the first two
+comparisons are kept. For example, take three texts with 5, 9 and 20 labels, padded to shape (3, 22). The microbatches
+have the shapes (1, 5) and (2, 20). Weighing by samples gives them the shares 1/3 and 2/3, and weighing by labels 5/34
+and 29/34. Only the latter reproduces the gradient of a mean over tokens.
 
-A difference above the tolerance still passes if other rounding moves the unsplit result about as far.
+A difference above the tolerance still passes if rounding differently changes the unsplit result about as much.
 """
 
 from __future__ import annotations
@@ -47,16 +47,25 @@ from wavelet.waves.microbatches.weighting import SUM, all_shares, known_shares
 from wavelet.waves.refusal import Code, Mismatch, Refused
 
 _WIDE_ENOUGH = 32
-"""Microbatches are trimmed no further than the checked ones were, since a model may need some columns. This many are
-taken to be enough for any."""
+"""The width that is assumed to suffice for any model.
+
+Below it, microbatches are trimmed no further than the checked ones were, since a model may need a minimum number of
+columns.
+"""
 _MIN_REMOVED = 0.02
-"""Trimming must remove this share of the tokens to show how much of the work follows them."""
+"""The fraction of the tokens that trimming must remove to show how much of the work depends on them."""
 _NEARLY_ALL = 0.9
-"""Layers that run once for each sample, such as a classifier, are no work on tokens."""
+"""If this fraction of the work shrinks with trimming, all of it counts.
+
+The rest is layers that run once per sample, such as a classifier.
+"""
 _MIN_REPEATED, _REPEATED_PART = 4, 4
-"""A repeat compares the losses of a quarter of the batch, but of at least four samples."""
+"""A repeated check compares the losses of a quarter of the batch, but of at least four samples."""
 _SAMPLES_IN_PIECE = 16
-"""Samples that must only be apart from their neighbours run in pieces of similar lengths, which have less padding."""
+"""The size of the pieces in which samples run apart from their neighbours.
+
+Each piece has samples of similar lengths, and so less padding.
+"""
 
 
 Grouper = Callable[[Rows, Evidence, bool], list[list[int]]]
@@ -66,13 +75,15 @@ Grouper = Callable[[Rows, Evidence, bool], list[list[int]]]
 class Check:
     """The comparisons of one check. Each raises `Refused` if it fails.
 
-    A comparison that is tried again in another way uses the same samples, so that it cannot pass by their luck.
+    A comparison that is tried again in another way uses the same samples, so that it cannot pass through a lucky
+    choice.
 
     Args:
-        runs: makes its calls of the loss.
-        padding_ids: the token ids that may mean padding.
-        needs_outputs: whether an output that cannot be merged fails the check.
-        is_repeat: whether the losses of a part of the batch, in two microbatches, are enough.
+        runs: The object that calls the loss function for this check.
+        padding_ids: The token ids that may mean padding.
+        needs_outputs: Whether an output that cannot be merged fails the check.
+        is_repeat: Whether similar batches have passed before, so that comparing the losses of a part of the batch, in
+            two microbatches, is enough.
     """
 
     def __init__(self, runs: CheckRuns, padding_ids: Sequence[int], *, needs_outputs: bool, is_repeat: bool) -> None:
@@ -82,7 +93,8 @@ class Check:
         self._matcher = Matcher(runs, runs.probe, needs_outputs=needs_outputs)
         self._gradient_samples: list[int] = []
         self._gradient_runs: list[CheckedRun] = []  # unsplit, and then each microbatch
-        self._to_pad: tuple[Rows, float] | None = None  # real samples, and the norm of a gradient of such
+        # The samples for `compare_with_more_padding`, and a reference norm.
+        self._to_pad: tuple[Rows, float] | None = None
         self._loss_samples: tuple[Rows, list[list[int]]] | None = None
 
     def measure(self, rows: Rows, sides: Sequence[Side]) -> Cost:
@@ -160,10 +172,11 @@ class Check:
     def _run_untrimmed_and_trimmed(
         self, padded: Rows, sides: Sequence[Side], norm: float
     ) -> tuple[CheckedRun, CheckedRun] | None:
-        """Return None if these made-up samples do not suit the loss."""
+        """Run artificially padded samples untrimmed and trimmed. Return None if the loss cannot handle them."""
         try:
             untrimmed = self.runs.with_backward(_whole(padded), sides)
-            # Real samples have passed that test, so a field of these, such as an index, points at the new padding.
+            # Real samples read no padding. If these do, one of their fields, such as an index, points at the new
+            # padding.
             if untrimmed.reads_padding or not LEAST_GRADIENT * norm < norm_of(untrimmed.gradient) < math.inf:
                 return None
             trimmed = make_microbatch(padded, list(range(padded.size)), fully_trimmed(sides), self._padding_ids)
@@ -182,7 +195,7 @@ class Check:
             size = self._num_compared(rows, evidence)
             if size < 2 * evidence.min_rows:
                 return evidence
-            if size < rows.size:  # of all lengths, and with the longest
+            if size < rows.size:  # take samples of all lengths, including the longest
                 order = shortest_first(rows, evidence.sides)[::-1]
                 rows = rows.subset(sorted(order[index * rows.size // size] for index in range(size)))
             self._loss_samples = rows, group(rows, evidence, self._is_repeat)
@@ -198,7 +211,7 @@ class Check:
         return evidence
 
     def compare_losses_of_few(self, evidence: Evidence) -> Evidence:
-        """Do the same for the samples of `compare_gradients`, which needs no further call."""
+        """Like `compare_losses`, but reuse the runs of `compare_gradients`, so that the loss is not called again."""
         whole, *parts = self._gradient_runs
         return self._learn_from_losses(evidence, whole, parts)
 
@@ -213,7 +226,7 @@ class Check:
         """Keep the weightings under which the losses of the parts add up to that of the whole."""
         whole_loss = float(whole.result.loss)
         losses = [float(part.result.loss) for part in parts]
-        floor = max(evidence.first_loss / FLOOR, 1e-30)  # it is divided by
+        floor = max(evidence.first_loss / FLOOR, 1e-30)  # avoids a division by zero
 
         def error_of(shares: Sequence[float]) -> SplitError:
             weighted = [share * loss for share, loss in zip(shares, losses, strict=True) if share]
@@ -223,7 +236,7 @@ class Check:
         return self._matcher.keep_matching(evidence, LOSS, error_of, whole, parts)
 
     def _compare_partitions(self, rows: Rows, evidence: Evidence, *, max_size: int) -> None:
-        """Raise unless a batch that does not fit has the same loss with its neighbours together and apart.
+        """Raise unless a batch too large to run whole has the same loss with adjacent samples together and apart.
 
         The samples that were compared may all come from different groups, such as dialogues, and so look independent.
         """
@@ -279,7 +292,7 @@ class Check:
         return size
 
     def _cost_at_full_width(self, rows: Rows, evidence: Evidence) -> Cost:
-        """The cost was measured on the shortest samples, but attention's scores grow with the square of the width."""
+        """Measure the cost again on the longest samples, since attention scores grow with the square of the width."""
         assert evidence.cost is not None
         longest = rows.subset(shortest_first(rows, evidence.sides)[-evidence.min_rows :])
         counts = self.runs.forward(_whole(longest)).sandbox.counts

@@ -1,4 +1,4 @@
-"""The calls of the loss function that the gradient check compares, and what they show beside their results."""
+"""Calls the loss function for the gradient check, and records each call's gradient, terms and operators."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from wavelet.waves.weight_gradients import find_weight_gradients
 ZERO = 1e-6
 """A gradient or a loss below this size is only rounding."""
 _FAINT = 1e-3
-"""The part of the gradient below which comparing values says little about a term."""
+"""The fraction of the gradient's norm below which a term is *faint*: comparing values says little about it."""
 _MAX_TERMS = 8
-"""How many terms get a backward each, to see whether one is faint."""
+"""The maximum number of terms that each get a separate backward, to see whether one is faint."""
 
 
 class CheckLimit(NamedTuple):
@@ -49,11 +49,12 @@ class CheckedRun(NamedTuple):
     """One call of the loss function.
 
     Args:
-        result: what it has returned.
-        per_sample: its terms, read as those of a loss that loops over its samples.
-        arrangements, flops: of its operators.
-        has_drawn: whether it has advanced torch's random state.
-        gradient, reads_padding, has_faint_term: what its backward has shown, if it had one.
+        result: The loss function's result.
+        per_sample: The loss's terms, read as if the loss looped over its samples.
+        arrangements, flops: The record of operators that depend on positions, and the operations of the forward.
+        has_drawn: Whether the call advanced torch's random state.
+        gradient, reads_padding, has_faint_term: The findings of the backward, if one ran: the projected gradient,
+            whether padding got a gradient, and whether a term contributed almost nothing.
     """
 
     result: Result
@@ -70,9 +71,9 @@ class CheckRuns:
     """Runs the loss through a ``probe`` and within a budget's ``limit``.
 
     Attributes:
-        operators: the kinds of autograd node whose backward it has run, and the kinds of `Arrangements`.
-        freezes: whether any forward has frozen trained parameters for a while.
-        cost: of a forward, with what the backwards have added to that.
+        operators: The kinds of autograd node and of `Arrangements` in all runs that had a backward.
+        freezes: Whether any forward has frozen trained parameters for a while.
+        cost: The measured cost of a forward, completed by what the backwards have shown.
     """
 
     def __init__(
@@ -94,12 +95,12 @@ class CheckRuns:
         self.cost: Cost | None = None
 
     def start_from(self, cost: Cost | None) -> None:
-        """Take the cost that is known so far."""
+        """Set the cost that earlier measurements have found."""
         self.cost = cost
 
     @contextmanager
     def without_learning(self) -> Iterator[None]:
-        """Surround runs of made-up samples, which must leave the attributes as they are."""
+        """Wrap runs of artificial samples, and restore ``operators``, ``cost`` and ``freezes`` afterwards."""
         known = set(self.operators), self.cost, self.freezes
         try:
             yield
@@ -146,7 +147,7 @@ class CheckRuns:
         return Probed(loss, run, graph, probed.sandbox)
 
     def with_backward(self, microbatch: Microbatch, sides: Sequence[Side] | None) -> CheckedRun:
-        """Run a forward and its backward. Given ``sides``, also look at their padding and at each term."""
+        """Run a forward and its backward. With ``sides``, also detect gradients at that padding, and faint terms."""
         recomputing = self._recomputation_for(microbatch)
         probed = self._forward(microbatch, nullcontext() if recomputing is None else recomputing())
         run = probed.extra
@@ -160,7 +161,7 @@ class CheckRuns:
         backward = self.probe.backward_of(probed)
         random_state = RandomState(self._device)
         starts = [] if sides is None else term_gradients(probed.loss)
-        # A custom function may not bear a second backward.
+        # A custom autograd function may not support a second backward.
         tries_terms = 1 < len(starts) <= _MAX_TERMS and not probed.graph.python_function
         term_norms = []
         if tries_terms:
@@ -171,7 +172,7 @@ class CheckRuns:
 
         if tries_terms:
             has_faint_term = min(term_norms) <= _FAINT * norm_of(gradient)
-        else:  # any of several terms may be
+        else:  # without separate backwards, any of several terms may be faint
             assert run.result.terms is not None
             has_faint_term = sum(term.uses_samples for term in run.result.terms.terms) > 1
         return run._replace(gradient=gradient, reads_padding=bool(leaks.any()), has_faint_term=has_faint_term)

@@ -1,4 +1,4 @@
-"""Whether microbatches add up to the whole batch, judged by the coefficients of the loss's terms.
+"""Decides from the coefficients of the loss's terms whether microbatches add up to the whole batch.
 
 1. They do if, for every term, a microbatch's share times its coefficient is the whole batch's coefficient.
 2. The gradient check reads the whole batch's coefficients and learns a `Form`. It writes each as a *scale* over the
@@ -28,7 +28,7 @@ _MAX_GROWTH = 8
 """How much a term whose weight follows a schedule may gain on the others before it is checked again. A term that was
 small at the check could hide an error there; a lower limit finds that sooner, and costs more checks."""
 _CHANGE_BETWEEN_CHECKS = 1e-4
-"""The relative difference between the scales of two checks from which they have changed, and are not just rounded."""
+"""The relative difference above which the scales of two checks count as changed, rather than just rounded."""
 _ROUNDING_MARGIN = 5
 """How many times its rounding a scale may differ from the checked one before it asks for a check. With the default
 rounding that is `_CHANGE_BETWEEN_CHECKS`, so that the check confirms the change that has caused it."""
@@ -38,15 +38,15 @@ class Form(NamedTuple):
     """The terms of a loss whose microbatches add up. Checkpoints store the fields in this order.
 
     Args:
-        weighting: what a microbatch's count is.
-        kinds: of the terms.
-        counted: for each term, whether its coefficient is a scale over that count. Otherwise it is the scale itself.
-        scales: for each term, at the last check.
-        ones: for each term, how many of its divisors are the constant one.
-        per_sample: as for `read_terms`.
-        counts_samples: whether a term may be divided by one in a microbatch of one sample.
-        rescales: whether a check has confirmed that the scales may change together.
-        reweighs: whether a check has confirmed that they may change against each other.
+        weighting: The name of the weighting that gives a microbatch's count, such as its number of labels.
+        kinds: The kind of each term.
+        counted: Whether each term's coefficient is its scale divided by the count, rather than the scale itself.
+        scales: Each term's scale at the last check.
+        ones: The number of each term's divisors that are the constant 1.
+        per_sample: Whether the terms are read as those of a loss that loops over its samples; see `read_terms`.
+        counts_samples: Whether a term may be divided by one in a microbatch of one sample.
+        rescales: Whether a check has confirmed that the scales may change together.
+        reweighs: Whether a check has confirmed that the scales may change relative to each other.
     """
 
     weighting: str
@@ -117,7 +117,7 @@ def _form_under(weighting: str, whole: Terms, weighted_parts: Sequence[tuple[flo
 
 
 def updated_form(old: Form | None, new: Form) -> Form:
-    """Return ``new``, with what it shows together with the form of an earlier check."""
+    """Return ``new``, with the changes of scale that a comparison with an earlier check's form confirms."""
     if old is None or old.kinds != new.kinds:
         return new
     is_comparable = old.weighting == new.weighting and old.counted == new.counted
@@ -135,7 +135,7 @@ class Coefficients:
 
     def __init__(self, form: Form) -> None:
         self._form = form
-        self._first_scales: list[float] | None = None  # of the first microbatch that has targets
+        self._first_scales: list[float] | None = None  # the scales of the first microbatch that has targets
 
     def verify(self, result: Result) -> None:
         """Raise `Refused` unless this microbatch is known to add up with the others."""
@@ -191,7 +191,7 @@ class Coefficients:
         if self._form.weighting in (SUM, DIVISOR) or count != 1:
             return False
         terms = [term for term in _terms(result) if term.uses_samples]
-        may_be_length = not any(term.ones for term in terms)  # unlike a tensor, which counts something in the data
+        may_be_length = not any(term.ones for term in terms)  # a tensor divisor would count something in the data
         if len(result.microbatch.rows) == 1 and may_be_length:
             return all(term.elements != 0 for term in terms)
         # A sum of nothing would be zero, but another term could hide that.
@@ -264,7 +264,7 @@ def _has_outgrown(old: Sequence[float], new: Sequence[float]) -> bool:
 
 
 def _may_be_clamped(form: Form, result: Result) -> bool:
-    """Whether a term is divided by one more often than the constants of the loss explain."""
+    """Whether a term has more divisors equal to 1 than the loss's constants explain, as from a clamped count."""
     for term, constant_ones in zip(_terms(result), form.ones, strict=True):
         if term.uses_samples and term.ones + term.python_ones > constant_ones:
             return True

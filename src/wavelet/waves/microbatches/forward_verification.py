@@ -1,4 +1,4 @@
-"""Verifying what forwards have done before their gradient counts. A whole batch uses only the tests of rule 1.
+"""Verifies what forwards have done before their gradient is used. A whole batch is tested only for rule 1.
 
 A check has seen a few batches, and the loss may do something else in any other. So in each split batch:
 
@@ -46,15 +46,15 @@ class ForwardVerification:
     """Watches one attempt at a batch. Its methods raise `Refused` if the attempt must be abandoned.
 
     Args:
-        tree: that of the engine's model.
-        others: modules outside it that the loss is known to call.
-        verdict: of the check that allows the split; None for a whole batch, or a split that the user has forced.
-        is_compiled: whether the model's forward is.
-        loss: the loss function, if the modules and the state that it reaches are to be restored too.
-        covers_model: whether to restore the model's own modules even without a ``verdict``.
-        has_mode: whether the fast path's mode surrounds the forwards.
-        alarms: where to leave what a GPU has yet to tell.
-        program, before_call: as for the `OperatorObserver`.
+        tree: The cached module tree of the engine's model.
+        others: The modules outside the model that the loss is known to call.
+        verdict: The result of the check that allows the split; None for a whole batch or a split that the user forced.
+        is_compiled: Whether the model's forward is compiled.
+        loss: The loss function, if the modules and the state that it reaches are to be restored too.
+        covers_model: Whether to restore the model's own modules even without a ``verdict``.
+        has_mode: Whether the fast path's mode surrounds the forwards.
+        alarms: The collector of conditions that are computed on a GPU and read later.
+        program, before_call: The arguments of the same names for the `OperatorObserver`.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class ForwardVerification:
 
     @contextmanager
     def forward(self) -> Iterator[None]:
-        """Surround a call of the loss function. Torch warns of the hook that finds new modules if any are compiled."""
+        """Wrap a call of the loss function. Compiled modules are not watched, since torch warns about the hook."""
         with (
             nullcontext() if self._is_compiled else self._state.watching(),
             nullcontext() if self._verdict is None else refusing_replays(),
@@ -121,7 +121,7 @@ class ForwardVerification:
             changes.read()
 
         require_checked_operators(graph, self._verdict.operators, added, self._observer.kinds)
-        with without_dispatch_modes():  # which cannot pass on the Python numbers that a graph has saved
+        with without_dispatch_modes():  # dispatch modes cannot handle the Python numbers that a graph has saved
             terms = read_terms(loss, graph, per_sample=evidence.form.per_sample)
         result = result._replace(outputs=without_caches(result.outputs), terms=terms)
         self._coefficients.verify(result)
@@ -137,12 +137,12 @@ class ForwardVerification:
         return None
 
     def add_to(self, program: Program, more: set[str]) -> Refusal | None:
-        """Add what the forwards so far have called to a program, and return what `Program.add` does."""
+        """Add the forwards' calls so far, and ``more``, to ``program``. Return the result of `Program.add`."""
         writes = {"a write to a parameter"} if self._observer.written else set()
         return program.add(self._observer.calls, self._state.calls, self._tree.paths, more | writes)
 
     def require_known_side_effects(self) -> None:
-        """Verify rule 5. Only a forward that counts shows that, since a loss may leave them out in an audit."""
+        """Verify rule 5. Only a real forward shows side effects, since a loss may skip them in an audit."""
         if self._verdict is None:
             return
         variable = self._loss_state.changed()
@@ -150,7 +150,7 @@ class ForwardVerification:
             raise Refused(Code.LOSS_CHANGED, f"the loss has begun to change {variable!r}")
 
     def require_same_parameters(self) -> None:
-        """Verify that no forward has written to one. Another microbatch or a deferred layer would read it too late."""
+        """Verify that no forward has written a parameter, which a later microbatch or deferred layer would read."""
         if self._observer.written:
             _refuse_change(self._observer.written)
 
@@ -168,7 +168,7 @@ class ForwardVerification:
                 self._alarms.add(differs, partial(fail_later, Code.CHANGES_STATE, _describe_change(change.name)))
 
     def changed_buffer(self) -> str:
-        """Return the name of one that the forwards have changed, or an empty string."""
+        """Return the name of a buffer that the forwards have changed, or an empty string."""
         return self._state.changed_buffer(waits=False)
 
     def places_of_kept_values(self) -> set[str]:
@@ -179,7 +179,7 @@ class ForwardVerification:
         return {change.place.strip(".") for change in changes}
 
     def add_leak_alarm(self) -> None:
-        """Leave the alarm for `after_backwards` now, so that it is read with others. All backwards have run."""
+        """Queue the padding test of `after_backwards`, to be read with other alarms. All backwards must have run."""
         if self._verdict is not None and not self._has_leak_alarm:
             self._has_leak_alarm = True
             self._alarms.add(self._leaks.any(), self._note_leak)

@@ -1,4 +1,4 @@
-"""Noticing when a loss reads padding, which trimming would change: its backward then brings the padding a gradient.
+"""Detects a loss that reads padding, and that trimming would therefore change, by the gradient at the padding.
 
 That shows even where the values do not yet, as with a KL term that starts at zero and is summed over all positions.
 
@@ -34,7 +34,7 @@ class Leaks:
     """Watches the padding that is left in microbatches, where their tokens enter the graph."""
 
     def __init__(self) -> None:
-        self._magnitudes: list[Tensor] = []  # of the gradient at padding, for each watched node that has run
+        self._magnitudes: list[Tensor] = []  # the gradient's magnitude at padding, per watched node that has run
 
     def watch(self, graph: Graph, batch: Any, sides: Sequence[Side]) -> None:
         """Prepare for the backward of ``graph``, which was computed from ``batch``."""
@@ -46,7 +46,7 @@ class Leaks:
                     node.register_prehook(partial(self._record, padding))
 
     def any(self) -> Tensor:
-        """Whether a finished backward has brought a gradient to padding. One that has overflowed does not count."""
+        """Return whether a finished backward has given padding a nonzero gradient. Non-finite ones do not count."""
         total = torch.stack(self._magnitudes).sum() if self._magnitudes else torch.zeros((), device="cpu")
         return (total > 0) & total.isfinite()
 
@@ -71,7 +71,7 @@ def _has_ambiguous_shape(padding: Tensor, side: Side, fields: Mapping[str, Tenso
 def _entry_nodes(graph: Graph, token_shape: tuple[int, ...]) -> list[Any]:
     """Return the nodes at which tokens of shape (rows, width) enter the graph.
 
-    These are their embeddings; without any, inputs that require a gradient; and else the first trained layers.
+    These are the embeddings, or else the inputs that require a gradient, or else the first trained layers.
     """
 
     def with_token_shape(nodes: Iterable[Any]) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Finding the weightings under which the results of microbatches add up to those of their whole batch."""
+"""Finds the weightings under which the results of microbatches add up to those of their whole batch."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from wavelet.waves.microbatches.weighting import all_shares
 from wavelet.waves.refusal import Code, Mismatch, Refused, Scope
 
 _COUPLED = 100
-"""How many times the tolerance an error that is no rounding must be to rule out any later match but by luck."""
+"""The multiple of the tolerance above which an error is final, since a later check could match only by luck."""
 
 
 class SplitError(NamedTuple):
     """How far the weighted microbatches are from the whole batch.
 
     Args:
-        overall, worst: the relative error of everything together, and the larger of that and any one parameter's.
-        parameter: the name of the one that differs although the gradient as a whole does not; otherwise empty.
+        overall, worst: The overall relative error, and the maximum of that and each single parameter's error.
+        parameter: The name of a parameter whose gradient differs although the overall gradient matches, or empty.
     """
 
     overall: float
@@ -38,7 +38,7 @@ class SplitError(NamedTuple):
 
 
 class Matcher:
-    """Judges the ``runs`` of one check. If it ``needs_outputs``, one that cannot be merged fails the check."""
+    """Compares the split and unsplit ``runs`` of one check. With ``needs_outputs``, an unmergeable output fails it."""
 
     def __init__(self, runs: CheckRuns, probe: Probe, *, needs_outputs: bool) -> None:
         self._runs = runs
@@ -90,7 +90,7 @@ class Matcher:
         return replace(evidence, weightings=weightings, form=form, outputs=outputs, freezes=self._runs.freezes)
 
     def _refuse(self, best: SplitError, quantity: str, size: float, *, is_trimmed: bool) -> NoReturn:
-        """Say why even the ``best`` weighting fails; ``size`` is that of the values that were compared."""
+        """Raise the reason why even the ``best`` weighting fails. ``size`` is the compared values' magnitude."""
         if size < ZERO:  # both sides are rounding errors
             text = "the gradient or loss of the checked samples is zero"
             raise Refused(Code.ZERO_GRADIENT, text, scope=Scope.UNTIL_RETRY)
@@ -106,7 +106,7 @@ class Matcher:
     def _merge_rules(
         self, evidence: Evidence, whole: Result, parts: Sequence[Result], rounding: MeasuredRounding
     ) -> MergeRules | None:
-        """Return how the outputs merge. A user who asks for microbatches may get them without, but never trimmed."""
+        """Return the rules that merge the outputs. Untrimmed microbatches that the user asked for may get None."""
 
         def can_merge(tolerance: float) -> bool:
             try:
@@ -149,7 +149,7 @@ def with_terms_of_whole_batch(evidence: Evidence, whole: Terms, parts: Sequence[
 
 
 def _best_weightings(errors: Mapping[str, SplitError], tolerance: float) -> list[str]:
-    """Rounding may favour a weighting that is almost right, so all stay that are about as good as the best."""
+    """Return all weightings that are about as good as the best, since rounding may favour one that is almost right."""
     matching = {name: error.overall for name, error in errors.items() if error.worst <= tolerance}
     about_as_good = max(2 * min(matching.values()), tolerance / 10)
     return [name for name, error in matching.items() if error <= about_as_good]

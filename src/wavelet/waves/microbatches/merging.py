@@ -1,4 +1,4 @@
-"""Putting the outputs of microbatches together so that they look like those of the whole batch.
+"""Merges the outputs of microbatches so that they look like those of the whole batch.
 
 How an output merges is not guessed. The check tries every merge rule on each leaf of each output, and keeps the rules
 that give the whole batch's value. A later batch is merged only if all the rules that are left agree on it. A rule is
@@ -58,7 +58,7 @@ def learn_merge_rules(
     """Find the rules, among those ``known``, by which the outputs of ``parts`` give those of the ``whole`` batch.
 
     Raises:
-        Refused: an output has none.
+        Refused: No rule reproduces one of the outputs.
     """
     rules: MergeRules = {}
     shares = all_shares(parts)
@@ -88,7 +88,7 @@ def merge_outputs(parts: Sequence[Result], rules: MergeRules | None) -> dict[str
     """Merge the outputs by the given rules; without any, as `joined` does.
 
     Raises:
-        Refused: an output is new, or the rules that have matched so far now give different results.
+        Refused: An output is new, or the rules that have matched so far now give different results.
     """
     merged = {}
     names = dict.fromkeys(name for part in parts for name in part.outputs)
@@ -207,7 +207,7 @@ def _merge_rows(rule: str, values: Sequence[Tensor], microbatches: Sequence[Micr
     """Return the rows in their original order, with the rule's fill where padding was trimmed.
 
     Raises:
-        ValueError: the values do not have the shapes that the rule implies.
+        ValueError: The values do not have the shapes that the rule implies.
     """
     cuts_by_microbatch = [_cuts_under(rule, microbatch) for microbatch in microbatches]
     untrimmed_shapes = {
@@ -264,8 +264,8 @@ def joined(values: Sequence[Any], numbers: Sequence[Sequence[int]]) -> Any:
     mean and their sum: stacked if they are tensors of one shape, and otherwise in a list.
 
     Args:
-        values: the output of each part.
-        numbers: the indexes of each part's samples; empty if the outputs have no entry for each sample.
+        values: The output of each part.
+        numbers: The indexes of each part's samples; empty if the outputs have no entry for each sample.
     """
     if len(values) == 1:
         return values[0]

@@ -14,10 +14,10 @@ class Microbatch(NamedTuple):
     """Some samples of a batch.
 
     Args:
-        batch: what the loss function is given.
-        rows: the indexes of the samples in the whole batch.
-        counts: the things that the loss may be a mean over, counted before trimming.
-        cuts: for each padded side, the number of columns removed on the left and on the right.
+        batch: The samples, in the form that the loss function receives.
+        rows: The indexes of the samples in the whole batch.
+        counts: The counts that the loss may be a mean over, such as labels, by weighting. They precede trimming.
+        cuts: The numbers of columns that trimming removed on the left and on the right, for each padded side.
     """
 
     batch: Any
@@ -30,11 +30,12 @@ class Result(NamedTuple):
     """What the loss function returned for a microbatch.
 
     Args:
-        microbatch: what it was given.
-        loss: detached, and not weighted.
-        reported: the ``"weight"`` that it returned, or else the number of targets of its cross-entropy, or None.
-        outputs: its other outputs, detached.
-        terms: of the loss, if the split is verified.
+        microbatch: The microbatch that the loss function received.
+        loss: The detached, unweighted loss.
+        reported: The ``"weight"`` that the loss function returned, or else its cross-entropy's number of targets, or
+            None.
+        outputs: The loss function's other outputs, detached.
+        terms: The terms that the loss adds up, if the split is verified.
     """
 
     microbatch: Microbatch

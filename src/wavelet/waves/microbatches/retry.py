@@ -1,4 +1,4 @@
-"""What one batch has given up so far. Each failed attempt adds to it, so the attempts end at the plain loop."""
+"""Tracks the features that one batch has given up. Each failed attempt adds more, until the plain loop remains."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ class Retry:
     """The refusals that hold for the next attempt at a batch.
 
     Args:
-        is_bounded: whether the whole batch may not fit, so that another check is always worth its time.
+        is_bounded: Whether a budget may leave no room for the whole batch, so that another check is always worthwhile.
 
     Attributes:
-        refusals: by the feature that they give up.
-        must_stay_whole: whether the refusal to split holds even if the user has asked for a number of microbatches.
-        cause: the error that a microbatch has raised, unless that was a refusal.
-        fault_report: the warning for a fault in Wavelet's own code. It is given only once the batch has run: if the
-            plain way raises too, the error is the user's.
+        refusals: The refusal for each feature that was given up.
+        must_stay_whole: Whether the refusal to split holds even if the user has asked for a number of microbatches.
+        cause: The error that a microbatch has raised, unless that was a refusal.
+        fault_report: The warning for a fault in Wavelet's own code. It is given only once the batch has run: if the
+            plain loop raises too, the error is the user's.
     """
 
     def __init__(self, *, is_bounded: bool = False) -> None:
@@ -37,7 +37,7 @@ class Retry:
         self.fault_report = ""
 
     def give_up(self, refusals: Iterable[Refusal]) -> None:
-        """Do without some features."""
+        """Turn off the features that ``refusals`` name, for the later attempts."""
         for refusal in refusals:
             self.refusals[refusal.feature] = refusal
 
@@ -51,8 +51,8 @@ class Retry:
         """Have the split checked again if that may help, and otherwise give it up.
 
         Args:
-            error: which the microbatches have raised.
-            verdict: of the check that has allowed them, if any has.
+            error: The error that a microbatch raised.
+            verdict: The result of the check that allowed the split, or None if there was no check.
         """
         refusal = refusal_for(error, "a microbatch").of(Feature.SPLIT)
         if not isinstance(error, Refused):
@@ -91,7 +91,7 @@ class Retry:
         self.fault_report = report
 
     def warn_of_fault(self) -> None:
-        """Give that warning, if there is one."""
+        """Issue the stored warning about a fault, if there is one."""
         if self.fault_report:
             warn(self.fault_report, ScheduleWarning)
 
@@ -102,7 +102,7 @@ def may_be_due_to_splitting(error: Exception) -> bool:
 
 
 def drop_frames(error: BaseException) -> None:
-    """Free the activations that the frames of a handled error hold, and those of an error that it stands for."""
+    """Free the activations that a handled error's frames hold, and those of the error behind a `Refused`."""
     traceback.clear_frames(error.__traceback__)
     if isinstance(error, Refused) and error.__context__ is not None:
         drop_frames(error.__context__)

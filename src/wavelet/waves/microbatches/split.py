@@ -1,4 +1,4 @@
-"""A batch as it will run, and how the options, the device and the cost model want it to be divided."""
+"""Defines `Split`, the microbatches of a batch, and `SplitRequest`, which chooses them with the cost model."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from wavelet.waves.refusal import Code, Refusal
 
 NOT_FASTER = Refusal(Code.NOT_FASTER, "microbatches would not be faster")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the model and the batch are too small to gain from microbatches or from skipping")
-"""Unlike `NOT_FASTER`, it leaves only the kernels that gain in a small forward."""
+"""Unlike `NOT_FASTER`, this refusal also turns off all kernels except those that gain in a small forward."""
 _MUCH = 0.25
-"""The part of the peak memory that microbatches must save if they are no faster, since a whole batch is plainer."""
+"""The fraction of peak memory that microbatches must save if they are no faster, since a whole batch is simpler."""
 
 
 class _Fastest(NamedTuple):
@@ -34,19 +34,19 @@ class _Fastest(NamedTuple):
 
 
 class Split(NamedTuple):
-    """A batch as it will run.
+    """The microbatches in which a batch will run. A whole batch is a single microbatch.
 
     Args:
-        microbatches: in the order of their forwards.
-        reason: for ``engine.schedule``.
-        refusal: why the one microbatch is the user's batch itself; None if the batch is split or trimmed.
-        shares: of each microbatch in the loss; only an estimate if there is a ``weighting``.
-        weighting: what counts instead of ``shares``, if only the forwards tell it: `REPORTED` or `DIVISOR`.
-        verdict: of the check that allows this split; None for a whole batch and for a split that the user forced.
-        counts_targets: whether a cross-entropy reports its targets, or only whether it has any.
-        needs_skipping: False if the microbatches were chosen to run without, since that is as fast in less memory.
-        overlapped_bytes: how much the ranks can send during its last backward.
-        keeps_padding: whether the microbatches are untrimmed, although the verdict would allow trimming.
+        microbatches: The microbatches, in the order of their forwards.
+        reason: The explanation that ``engine.schedule`` shows.
+        refusal: The reason why the batch stays whole and unchanged, or None if it is split or trimmed.
+        shares: Each microbatch's weight in the batch's loss. They are only estimates if ``weighting`` is set.
+        weighting: `REPORTED` or `DIVISOR` if the true shares are known only after the forwards; otherwise empty.
+        verdict: The result of the check that allows this split; None for a whole batch or a split that the user forced.
+        counts_targets: Whether a cross-entropy reports its number of targets, rather than only whether it has any.
+        needs_skipping: False if the microbatches should run without skipping, since that is as fast in less memory.
+        overlapped_bytes: The gradient bytes that the ranks can send during the batch's last backward.
+        keeps_padding: Whether the microbatches are untrimmed, although the verdict would allow trimming.
     """
 
     microbatches: list[Microbatch]
@@ -62,7 +62,7 @@ class Split(NamedTuple):
 
     @classmethod
     def whole(cls, batch: Any, refusal: Refusal) -> Split:
-        """Leave a batch as it is."""
+        """Return a split that leaves the batch whole, because of ``refusal``."""
         return cls([Microbatch(batch, [], {})], refusal.text, refusal)
 
     @classmethod
@@ -89,7 +89,7 @@ class Split(NamedTuple):
 
     @property
     def is_trimmed(self) -> bool:
-        """Whether there is any such padding."""
+        """Whether any padding is removed from the microbatches."""
         return bool(self.sides)
 
     def kept(self) -> float:
@@ -125,13 +125,13 @@ class Split(NamedTuple):
 
 
 class SkippingCost(NamedTuple):
-    """What a batch costs if it skips.
+    """The relative costs of a batch's tokens when skipping is on.
 
     Args:
-        per_token: the time of a real token, relative to that without skipping.
-        per_skipped: the time of a skipped token, relative to that of a real one.
+        per_token: The time of a real token, relative to that without skipping.
+        per_skipped: The time of a skipped token, relative to that of a real one.
         gains_from_trimming: False if the tokens stay packed through attention, so that trimming saves only memory.
-        prefixes: the batch's tokens, if its samples have common prefixes that skipping computes once.
+        prefixes: The batch's tokens, if its samples have common prefixes that skipping computes once.
     """
 
     per_token: float
@@ -145,24 +145,25 @@ class SplitRequest:
     """How a batch should be split, if the check allows it.
 
     Args:
-        count: the number of microbatches that the user asked for; None to choose.
-        min_count: the fewest that a budget wants, even if they are slower.
-        trim: whether padding may be trimmed.
-        threads: of one wave.
-        overlaps: whether the device has room for two waves.
-        padding_ids, sides_of: the token ids that may mean padding, and what finds it in a batch.
-        limit: what a check may take, under a budget.
-        needs_microbatches: whether that budget wants them even where they are slower.
-        fixed: the samples of each microbatch, where a budget has chosen them.
-        can_repeat: whether a batch can still be repeated after its last backward, which other ranks may see.
-        skipping: what that saves; None if the batch cannot skip.
-        skipping_has_failed: whether that is so for a cause other than a lack of tokens to skip.
-        is_on_gpu: whether to make no more microbatches than are asked for, so that kernels stay large.
-        batch_number: for warnings.
-        resting_bytes: the memory that training takes beside the activations.
-        needs_weighting: whether even a whole batch needs the check, to learn what its loss is a mean over.
-        num_overlapping: how many batches may share the two waves if they stay whole.
-        is_audited: whether an audit in 32 bits follows a check, and is expected to take the whole batch.
+        count: The number of microbatches that the user asked for; None to choose.
+        min_count: The minimum number of microbatches that a budget requires, even if they are slower.
+        trim: Whether padding may be trimmed.
+        threads: The number of threads per wave.
+        overlaps: Whether the device has room for two waves.
+        padding_ids, sides_of: The token ids that may mean padding, and the function that finds a batch's padding.
+        limit: The memory that a check may use under a budget, or None.
+        needs_microbatches: Whether the budget requires microbatches even if they are slower.
+        fixed: The sample indices of each microbatch, if a budget has chosen them.
+        can_repeat: Whether a batch can still be repeated after its last backward, which other ranks may see.
+        skipping: The costs with skipping, or None if the batch cannot skip.
+        skipping_has_failed: Whether skipping is off for a reason other than a lack of tokens to skip.
+        is_on_gpu: Whether the model is on a GPU, which gets no more microbatches than are asked for, so that its
+            kernels stay large.
+        batch_number: The number of the batch, for warnings.
+        resting_bytes: The memory that training takes beside the activations.
+        needs_weighting: Whether even a whole batch needs the check, to learn what its loss is a mean over.
+        num_overlapping: How many batches may share the two waves if they stay whole.
+        is_audited: Whether an audit in 32 bits follows a check, and is expected to take the whole batch.
     """
 
     count: int | None
@@ -186,7 +187,7 @@ class SplitRequest:
     is_audited: bool = False
 
     def objection(self, rows: Rows, evidence: Evidence, *, was_split: bool) -> Refusal | None:
-        """Return why a batch is not worth splitting, if it is not. A kind of batch that ``was_split`` goes on so."""
+        """Return why the batch is not worth splitting, or None. With ``was_split``, a large batch is always split."""
         measured = evidence.cost
         if self.count or self.min_count > 1 or measured is None:
             return None
@@ -199,7 +200,7 @@ class SplitRequest:
             may_skip = is_unbounded_on_cpu and (self.skipping is not None or self.skipping_has_failed)
             skipping_pays = may_skip and measured.pays_to_skip(elements, cost.LEAST_COMPUTED, threads)
             return NOT_FASTER if skipping_pays else TOO_SMALL
-        is_wanted = self.needs_microbatches or not cost.MIN_WORK  # the latter by `wavelet.testing.as_large_model`
+        is_wanted = self.needs_microbatches or not cost.MIN_WORK  # `wavelet.testing.as_large_model` zeroes MIN_WORK
         if is_wanted or was_split:
             return None
         evidence = replace(evidence, sides=self.sides_of(rows.batch) if self.trim else ())

@@ -1,4 +1,4 @@
-"""Deciding for each batch whether and how it is split, and when the gradient check must run.
+"""Decides for each batch whether and how it is split, and when the gradient check must run.
 
 A batch stays whole unless microbatches are asked for or pay. It is checked before it is split if any of these holds:
 
@@ -37,7 +37,7 @@ _UNDECIDED = Refusal(Code.TERMS, "the check could not tell what the loss is a me
 _TOLD_BY_FORWARDS = (REPORTED, DIVISOR)
 _MISMATCHES = (Code.DIFFERENT_RESULT, Code.COUPLES_SAMPLES, Code.TERMS)
 _MAX_MIN_ROWS = 2
-"""A loss that raises on a single sample, as after ``squeeze()``, gets microbatches of at least so many."""
+"""The minimum microbatch size for a loss that raises on a single sample, as after ``squeeze()``."""
 
 
 class Splitter(Checker):
@@ -136,7 +136,7 @@ class Splitter(Checker):
         verdict.allow_side_effect()
 
     def _note_side_effect(self, verdict: Verdict, request: SplitRequest) -> None:
-        """Each microbatch would repeat it."""
+        """Keep batches whole, since each microbatch would repeat the side effect, or warn if the user set a count."""
         if request.count:
             self._warn_of_side_effect(self._side_effect_refusal(), f"microbatches={request.count}")
         elif not verdict.allows_side_effect:
@@ -226,7 +226,7 @@ def _covers(evidence: Evidence, rows: Rows, request: SplitRequest) -> bool:
 
 
 def _sides_to_try(rows: Rows, verdict: Verdict, request: SplitRequest) -> tuple[list[Side], Refusal | None]:
-    """Return the padding that might be trimmed, and why there is no more."""
+    """Return the padded sides that might be trimmed, and the reason why any other padding must stay."""
     evidence = verdict.evidence
     if verdict.reads_padding:
         return [], Refusal(Code.READS_PADDING, READS_PADDING, Feature.TRIM)
@@ -251,7 +251,7 @@ def _sides_to_try(rows: Rows, verdict: Verdict, request: SplitRequest) -> tuple[
 
 
 def _first_match(check: Check, rows: Rows, verdict: Verdict, request: SplitRequest) -> Evidence:
-    """Try with all sides trimmed, then with none, and if that passes with the first. Raises if none passes."""
+    """Check with all sides trimmed, then with none, and if that passes with only the first. Raise if all fail."""
     sides, untrimmed = _sides_to_try(rows, verdict, request)
     outcome = _try_sides(check, rows, verdict, request, sides, untrimmed)
     if isinstance(outcome, Refusal) and sides:
@@ -298,20 +298,20 @@ def _try_sides(
 
 
 def _can_audit_compare_losses(rows: Rows, evidence: Evidence, request: SplitRequest) -> bool:
-    """Whether the audit runs the microbatches that a first check would, and has only to confirm what is known."""
+    """Whether the audit can replace a first check's comparison of losses, because it runs the same microbatches."""
     form = evidence.form
     if not request.is_audited or evidence.sizes or form is None:
         return False
     if form.per_sample or OPAQUE in form.kinds:  # only values tell the weightings of such terms apart
         return False
     if evidence.outputs is None or not all(str(name).startswith(SHAPES) for name in evidence.outputs):
-        return False  # and likewise the merge rules of outputs
+        return False  # only values tell the merge rules of outputs apart, too
     groups, _ = request.groups(rows, evidence)
     return groups == request.checked_groups(rows, evidence, is_repeat=False)
 
 
 def _refusal_for(error: Exception) -> Refusal:
-    """An error may be due to this one batch, so the check is soon tried again."""
+    """Turn an error in the check into a temporary refusal, since it may be due to this one batch."""
     return refusal_for(error, "the loss", " in the gradient check", Scope.UNTIL_RETRY)
 
 

@@ -1,4 +1,4 @@
-"""Reading from the autograd graph which terms a loss adds up, and what each of them is multiplied by.
+"""Reads from the autograd graph which terms a loss adds up, and what each of them is multiplied by.
 
 The reader walks down from the loss, by these rules:
 
@@ -56,7 +56,7 @@ _REDUCTION_MEAN = 1
 _ROUNDING = 2e-5
 """The relative error allowed to a coefficient. It must cover a few float32 operations, and yet show a wrong count."""
 _ROUNDING_IN_EPSILONS = 2
-"""The same for a number in 16 bits, in its dtype's epsilon: both of two compared coefficients may be rounded."""
+"""The allowed error for a 16-bit number, in its dtype's epsilons. Both compared coefficients may be rounded."""
 _MAX_STEPS = 100_000
 """Bounds the time of a walk, which visits a node once for each path to it. A longer one counts as nonlinear."""
 
@@ -65,11 +65,11 @@ class Term(NamedTuple):
     """A part of the loss: the sum of some elements, times ``factor``, over ``divisor``.
 
     Args:
-        kind: one of the kinds above, or the name of a loss function's node.
-        elements: how many are summed; None if that is not known.
-        ones: how many of the tensors that it is divided by are one, as a count of zero is after clamping.
-        python_ones: the same for the Python numbers that it is divided by.
-        rounding: the relative error that its coefficient may have.
+        kind: `ELEMENTS`, `PARAMETERS`, `OPAQUE`, or the name of a loss function's autograd node.
+        elements: The number of summed elements, or None if it is unknown.
+        ones: The number of tensor divisors that equal 1, as a count of zero does after clamping.
+        python_ones: The number of divisors that are Python numbers and equal 1.
+        rounding: The relative error that the coefficient may have.
     """
 
     kind: str = ""
@@ -95,9 +95,9 @@ class Terms(NamedTuple):
     """What a loss consists of.
 
     Args:
-        terms: in a fixed order.
-        nonlinear: an operator between the reductions and the loss that is not linear; empty without one.
-        hidden: the number of reductions to a scalar inside the terms' elements.
+        terms: The terms that the loss adds up, in a fixed order.
+        nonlinear: The name of a nonlinear operator between the reductions and the loss, or an empty string.
+        hidden: The number of reductions to a scalar inside the terms' elements.
     """
 
     terms: list[Term]
@@ -122,9 +122,10 @@ def read_terms(loss: Tensor, graph: Graph, *, per_sample: bool = False) -> Terms
     """Read the terms of a loss before its backward. On a GPU this waits for the forward if a divisor is a tensor.
 
     Args:
-        loss: a scalar.
-        graph: of that loss.
-        per_sample: take the first addition or stack for a sum over samples, as in a loss that loops over them.
+        loss: The scalar loss.
+        graph: The loss's autograd graph.
+        per_sample: Whether to treat the first addition or stack as a sum over samples, as in a loss that loops over
+            them.
     """
     walk = _Walk(loss, per_sample=per_sample)
     return Terms(walk.terms, walk.nonlinear, _count_hidden_reductions(graph, walk))
@@ -155,11 +156,11 @@ class _Step(NamedTuple):
     """A position of the walk: one output of an autograd node.
 
     Args:
-        node: None for an operand that has no gradient.
-        output: the index of the output.
-        term: holds the coefficient that has been collected on the way from the loss.
-        is_reduced: whether a sum or mean lies on that way, so that any operator here just computes elements.
-        is_mean: whether a mean lies on that way.
+        node: The autograd node, or None for an operand that has no gradient.
+        output: The index of the node's output.
+        term: The partial term, with the coefficient collected on the path from the loss.
+        is_reduced: Whether a sum or mean lies on the path from the loss, so that any operator here computes elements.
+        is_mean: Whether a mean lies on the path from the loss.
     """
 
     node: Any
@@ -191,10 +192,10 @@ class _Walk:
     """Walks depth first from a loss down to its terms, when it is constructed.
 
     Attributes:
-        terms: in the order of the operands.
-        starts: the edge at which each summand that uses samples ends, and the loss's gradient there.
-        visited: the nodes that the walk has reached.
-        nonlinear: as in `Terms`.
+        terms: The terms that were found, in the order of the operands.
+        starts: The edge at which each summand that uses samples ends, and the loss's gradient there.
+        visited: The nodes that the walk has reached.
+        nonlinear: The name of a nonlinear operator above the reductions, or an empty string.
     """
 
     def __init__(self, loss: Tensor, *, per_sample: bool) -> None:

@@ -22,9 +22,12 @@ _FREE_RECHECKS = 2
 """How many times a failed batch is checked again at once. Later ones wait for 1, 2, 4, ... batches, so that a loss
 whose batches keep failing does not pay for a check at each."""
 _FAILURES_BEFORE_PAUSE = 3
-"""After so many failed batches in a row the next 2, 4, 8, ... are not split, since a failed attempt is wasted work."""
+"""After this many failed batches in a row the next 2, 4, 8, ...
+
+are not split, since a failed attempt is wasted work.
+"""
 _LONGEST_PAUSE = 64
-"""One wasted attempt in so many batches is negligible."""
+"""The maximum length of a pause, in batches. One wasted attempt in this many is negligible."""
 
 
 @dataclass(frozen=True)
@@ -32,18 +35,19 @@ class Evidence(StoredRecord):
     """What the checks have shown. A check returns new evidence, which replaces the old only if the check passes.
 
     Args:
-        cost: of a forward.
-        weightings: those that have matched in every comparison; none unless the last check has passed.
-        form: the terms of the loss, which every microbatch must have.
-        outputs: how the outputs merge; None if that is not known.
-        sides: the padding that may be trimmed.
-        untrimmed: why some padding stays, if any does.
-        min_rows: the fewest samples in a microbatch.
-        sizes: the batch sizes that were checked.
-        first_norm, first_loss: the gradient norm and the loss at the first check.
-        freezes: whether a forward freezes parameters for a while, so that a backward beside it would skip them.
-        has_faint_term: whether a term had too little gradient at the last check for its values to say much.
-        trimmed_work: the share of a forward's products that shrink with the sides. Labels beside audio have none.
+        cost: The measured cost of a forward.
+        weightings: The names of the weightings that matched in every comparison; empty unless the last check passed.
+        form: The terms of the loss, which every microbatch must have.
+        outputs: The rules for merging the outputs, or None if they are unknown.
+        sides: The padding that may be trimmed.
+        untrimmed: The reason why some padding is not trimmed, or None.
+        min_rows: The minimum number of samples in a microbatch.
+        sizes: The batch sizes that were checked.
+        first_norm, first_loss: The gradient norm and the loss at the first check.
+        freezes: Whether a forward freezes parameters for a while, so that a backward beside it would skip them.
+        has_faint_term: Whether a term had too little gradient at the last check for its values to say much.
+        trimmed_work: The fraction of a forward's matrix products that shrink with trimming. It is 0, for example, if
+            only the labels of an audio model are trimmed.
     """
 
     cost: Annotated[Cost | None, Key("cost", arguments_of(Cost))] = None
@@ -66,11 +70,11 @@ class Setbacks(StoredRecord):
     """The batches that were split and have then failed their verification.
 
     Args:
-        num_rechecks: how many checks they have caused.
-        no_recheck_before: the number of batches before which a failure causes no further check.
-        num_failures: how many batches in a row were repeated whole.
-        paused_until: the number of batches before which none is therefore split.
-        pause: why not.
+        num_rechecks: The number of checks that failed batches have caused.
+        no_recheck_before: The batch count until which a failure causes no further check.
+        num_failures: How many batches in a row were repeated whole.
+        paused_until: The batch count until which splitting is paused after repeated failures.
+        pause: The refusal that explains the pause.
     """
 
     num_rechecks: Annotated[int, Key("rechecks")] = 0
@@ -85,14 +89,16 @@ class Verdict(StoredRecord):
     """How batches of one kind may be split.
 
     Args:
-        refusal: why they stay whole, if the last check has failed.
-        operators: the kinds of autograd node that the checked loss had. Another kind means that the loss has changed.
-        reads_padding: whether a backward has shown that the loss depends on the padding.
-        is_rescaled: whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
-        obstacle: why a whole batch's backward is not shared between two waves, if it is not.
-        has_side_effect: whether the first microbatch after the last check had one; None before it. It is not stored.
-        allows_side_effect: whether a budget needs microbatches although each repeats one. It is not stored either.
-        awaits_whole_batch: whether the last check has left that to an audit, which has not passed yet. Nor is this.
+        refusal: The reason why batches stay whole, if the last check has failed.
+        operators: The kinds of autograd node that the checked loss had. Another kind means that the loss has changed.
+        reads_padding: Whether a backward has shown that the loss depends on the padding.
+        is_rescaled: Whether the loss has a new factor, which a comparison of losses must confirm before the next batch.
+        obstacle: The reason why a whole batch's backward is not shared between two waves, or None.
+        has_side_effect: Whether the first microbatch after the last check changed the loss's own state, or None before
+            that microbatch. It is not stored.
+        allows_side_effect: Whether a budget needs microbatches although each repeats a side effect. It is not stored.
+        awaits_whole_batch: Whether the last check has left the comparison of the whole batch to an audit that has not
+            passed yet. It is not stored.
     """
 
     evidence: Evidence = field(default_factory=Evidence)
@@ -124,7 +130,7 @@ class Verdict(StoredRecord):
         self.evidence = replace(self.evidence, cost=cost)
 
     def accept(self, evidence: Evidence, operators: set[str]) -> None:
-        """Take over what a check of the gradient has shown."""
+        """Record the results of a gradient check that has passed."""
         self.refusal = None
         self.has_side_effect = None
         self.operators |= operators
@@ -132,13 +138,13 @@ class Verdict(StoredRecord):
         self.checks.postpone(is_urgent=evidence.has_faint_term)  # a faint term is checked while it is still small
 
     def confirm(self, evidence: Evidence) -> None:
-        """Take over what a comparison of losses alone has shown."""
+        """Record the results of a comparison of losses that has passed."""
         self.evidence = evidence
         self.is_rescaled = False
         self.awaits_whole_batch = False
 
     def leave_whole_batch_to_audit(self) -> None:
-        """Allow microbatches only in an audit, until that has come to `confirm` them."""
+        """Allow microbatches only in an audit, until that audit calls `confirm`."""
         self.awaits_whole_batch = True
 
     def note_audited(self, batches_before_next: int) -> None:
@@ -157,12 +163,12 @@ class Verdict(StoredRecord):
             self.checks.withdraw()
 
     def keep_whole(self, refusal: Refusal) -> None:
-        """Split nothing until the next check, although this one has passed. Ranks are still weighed as it has found."""
+        """Keep batches whole until the next check, although this one passed. Its weighting still applies to ranks."""
         self.refusal = refusal.of(Feature.SPLIT)
         self.awaits_whole_batch = False
 
     def allow_side_effect(self) -> None:
-        """Drop a refusal that is due only to a side effect, and make none for that again."""
+        """Drop a refusal that is due only to a side effect, and tolerate side effects from now on."""
         self.refusal = None
         self.allows_side_effect = True
 
@@ -179,7 +185,7 @@ class Verdict(StoredRecord):
     # What the batches report.
 
     def count_batch(self, *, was_split: bool) -> None:
-        """Count a batch."""
+        """Count a finished batch. One that was split resets the number of consecutive failures."""
         self.checks.count_batch()
         if was_split:
             self.setbacks.num_failures = 0
@@ -191,16 +197,16 @@ class Verdict(StoredRecord):
         return has_side_effect and not self.has_side_effect
 
     def note_obstacle(self, obstacle: Refusal) -> None:
-        """Give later whole batches one wave from the start."""
+        """Record why a backward cannot be shared, so that later whole batches use one wave from the start."""
         self.obstacle = self.obstacle or obstacle
 
     def note_read_padding(self) -> None:
-        """Check again, and never trim."""
+        """Record that the loss reads padding, which forces a new check and rules out trimming."""
         self.reads_padding = True
         self.forget()
 
     def note_rescaled(self) -> None:
-        """Have the losses compared before the next split."""
+        """Record that the loss has a new factor, so that losses are compared before the next split."""
         self.is_rescaled = True
 
     def may_recheck(self) -> bool:
@@ -225,5 +231,5 @@ class Verdict(StoredRecord):
             setbacks.pause = refusal
 
     def pause(self) -> Refusal | None:
-        """Return why the next batch is not even tried as microbatches, if it is not."""
+        """Return the reason why splitting is paused for the next batch, or None."""
         return self.setbacks.pause if self.checks.num_batches < self.setbacks.paused_until else None

@@ -18,9 +18,9 @@ from wavelet.waves.batch.rows import fields_of
 from wavelet.waves.microbatches.microbatch import Microbatch, Result
 
 SUM = "sum"
-"""The weighting of a loss that is no mean: every microbatch has the share one."""
+"""The weighting of a summed loss, under which every microbatch has the share 1."""
 DIVISOR = "the divisor of the loss"
-"""The weighting by what the autograd graph shows that the loss is divided by."""
+"""The weighting by the loss's divisor, as it is read from the autograd graph."""
 
 _MAX_FLOAT_DIMS = 2
 """Weights and masks have a value for each sample or token. Larger tensors are features, and slow to count."""
@@ -31,7 +31,10 @@ _SAME_SHARE = 1e-9
 
 
 def count(batch: Any, samples: int, padding_ids: Sequence[int]) -> dict[str, float]:
-    """Count samples, labels, tokens and sample weights; tokens also without the first, which is never predicted."""
+    """Return a batch's count under each candidate weighting: its samples, labels, tokens and sample weights.
+
+    Tokens are also counted without the first column, which a language model never predicts.
+    """
     counts = {SAMPLES: float(samples)}
     for name, tensor in fields_of(batch).items():
         if not _is_countable(tensor):
