@@ -75,13 +75,13 @@ class BucketLayout:
         self, parameters: Sequence[Tensor], order: Sequence[int], most: int, fewest: int = NUM_BUCKETS
     ) -> None:
         self.order = tuple(order)
-        whole = sum(parameters[index].nbytes for index in order)
-        bucket_bytes = min(most, max(whole // fewest, LEAST_BYTES))
+        total_bytes = sum(parameters[index].nbytes for index in order)
+        bucket_bytes = min(most, max(total_bytes // fewest, LEAST_BYTES))
         self.buckets: list[Bucket] = []
         open_slots: dict[tuple[torch.dtype, bool], list[Slot]] = {}
         for index in order:
             parameter = parameters[index]
-            dtype, numel = _real(parameter)
+            dtype, numel = _real_dtype_and_numel(parameter)
             # Complex gradients get their own buckets, because each pair of reals must start at an even offset.
             slots = open_slots.setdefault((dtype, parameter.is_complex()), [])
             start = slots[-1].end if slots else 0
@@ -122,13 +122,13 @@ class Parcel:
         flat = self._empty(bucket) if kept is None else kept
         views = self._views(flat, bucket, real=True)
         written = [view for view, gradient in zip(views, gradients, strict=True) if gradient is not None]
-        given = [_as_real(each) for each in gradients if each is not None]
+        given = [_as_real(gradient) for gradient in gradients if gradient is not None]
         flat[bucket.num_elements :] = 1
         if kept is not None and given:
             foreach.add_(written, given, alpha=self.factor)
         elif given and flat.is_cpu and self.factor != 1:  # in one pass over memory
-            for room, each in zip(written, given, strict=True):
-                torch.mul(each, self.factor, out=room)
+            for target, source in zip(written, given, strict=True):
+                torch.mul(source, self.factor, out=target)
         elif given:
             foreach.copy_(written, given)
             if self.factor != 1:
@@ -164,10 +164,10 @@ class Parcel:
         """Return views of the bucket's gradients, with their parameters' strides where possible."""
         parts = flat[: bucket.num_elements].split([slot.end - slot.start for slot in bucket.slots])
         parameters = [self._parameters[slot.index] for slot in bucket.slots]
-        return [_as(parameter, part, real=real) for parameter, part in zip(parameters, parts, strict=True)]
+        return [_view_like(parameter, part, real=real) for parameter, part in zip(parameters, parts, strict=True)]
 
 
-def _as(parameter: Tensor, part: Tensor, *, real: bool) -> Tensor:
+def _view_like(parameter: Tensor, part: Tensor, *, real: bool) -> Tensor:
     if parameter.is_complex():
         pairs = part.view(*parameter.shape, 2)
         return pairs if real else torch.view_as_complex(pairs)
@@ -182,10 +182,12 @@ def _as_real(gradient: Tensor) -> Tensor:
 
 def _places(buckets: Sequence[Bucket]) -> dict[int, tuple[int, int]]:
     """Map each parameter's index to the index of its bucket and of its slot in that bucket."""
-    return {slot.index: (number, place) for number, each in enumerate(buckets) for place, slot in enumerate(each.slots)}
+    return {
+        slot.index: (number, place) for number, bucket in enumerate(buckets) for place, slot in enumerate(bucket.slots)
+    }
 
 
-def _real(parameter: Tensor) -> tuple[torch.dtype, int]:
+def _real_dtype_and_numel(parameter: Tensor) -> tuple[torch.dtype, int]:
     if parameter.is_complex():
         return parameter.dtype.to_real(), 2 * parameter.numel()
     return parameter.dtype, parameter.numel()
@@ -228,9 +230,9 @@ def cut(weights: Sequence[nn.Parameter], least_bytes: int) -> tuple[Piece, ...]:
     for index, weight in enumerate(weights):
         num_rows = len(weight) if weight.dim() else 1
         row_bytes = max(1, weight.nbytes // max(1, num_rows))
-        at_once = -(-least_bytes // row_bytes)
-        starts = range(0, max(1, num_rows - at_once + 1), at_once)  # the last piece takes what is left
+        rows_per_piece = -(-least_bytes // row_bytes)
+        starts = range(0, max(1, num_rows - rows_per_piece + 1), rows_per_piece)  # the last piece takes what is left
         for start in starts:
-            end = num_rows if start == starts[-1] else start + at_once
+            end = num_rows if start == starts[-1] else start + rows_per_piece
             pieces.append(Piece(index, start, end - start))
     return tuple(pieces)

@@ -93,14 +93,14 @@ class Choice:
     def facts(self) -> dict[str, Any]:
         """Return the settings that must be equal on all ranks, as plain values."""
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        told = {name: _named(value) for name, value in fields.items() if name not in ("group", "timeout")}
-        return {"exchange": type(self).__name__, **told}
+        settings = {name: _named(value) for name, value in fields.items() if name not in ("group", "timeout")}
+        return {"exchange": type(self).__name__, **settings}
 
     def __str__(self) -> str:
         """Return the constructor call, with only the arguments that differ from the defaults."""
         defaults = {field.name: field.default for field in dataclasses.fields(self)}
-        told = {name: value for name, value in self.facts().items() if name in defaults and value != defaults[name]}
-        return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in told.items())})"
+        settings = {name: value for name, value in self.facts().items() if name in defaults and value != defaults[name]}
+        return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in settings.items())})"
 
     def check(self, training: Training) -> None:
         """Check that this choice supports the training configuration.

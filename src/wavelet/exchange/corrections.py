@@ -13,7 +13,7 @@ def summed_corrections(
     parameters: Sequence[Tensor], own: Sequence[Tensor | None], group: dist.ProcessGroup
 ) -> list[Tensor | None]:
     """Sum each rank's ``own`` corrections per parameter. The sum is None if no rank has a correction."""
-    present = torch.tensor([each is not None for each in own], dtype=torch.int32, device=parameters[0].device)
+    present = torch.tensor([tensor is not None for tensor in own], dtype=torch.int32, device=parameters[0].device)
     dist.all_reduce(present, group=group)
     sums: list[Tensor | None] = []
     for parameter, correction, count in zip(parameters, own, present.tolist(), strict=True):

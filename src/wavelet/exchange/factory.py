@@ -57,12 +57,12 @@ def check_exchange(
     if not isinstance(choice, Choice):
         what = f"the class {choice.__name__}" if isinstance(choice, type) else f"a {type(choice).__name__}"
         raise ValueError(
-            f"exchange is {what}: make one of wavelet.exchange, such as AllReduce() or LocalSGD(period=8)."
+            f"exchange is {what}: use an instance from wavelet.exchange, such as AllReduce() or LocalSGD(period=8)."
         )
     if choice.timeout >= timeout:
         raise ValueError(
             f"the exchange gives up after {choice.timeout:g} s and the engine after timeout={timeout:g} s: the "
-            "exchange's timeout must be the shorter one, or nobody says which rank is missing."
+            "exchange's timeout must be the shorter one, so that its error can name the missing rank."
         )
     sends_rows = isinstance(choice, AllReduce) and choice.compress is None
     for name, module in () if sends_rows else model.named_modules():
@@ -96,7 +96,7 @@ def _check_no_others() -> None:
     """Raise if torchrun has started several ranks, since without a process group each would silently train alone."""
     if "TORCHELASTIC_RUN_ID" in os.environ and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise ValueError(
-            f"torchrun has started {os.environ['WORLD_SIZE']} ranks, and they have not met: call "
+            f"torchrun has started {os.environ['WORLD_SIZE']} ranks, but there is no process group: call "
             "torch.distributed.init_process_group() first, or give exchange=wavelet.exchange.Alone() to train a model "
             "on each."
         )

@@ -54,9 +54,9 @@ def choice_of(text: str) -> functools.partial[Choice]:
     if len(text) > MAX_LENGTH:
         raise ValueError(f"{text[:20]}… is too long: an exchange has at most {MAX_LENGTH:,} characters")
     name, bracket, rest = unicodedata.normalize("NFKC", text).strip().lower().partition("(")
-    kind = next((each for each in KINDS if each.__name__.lower() == name.strip()), None)
+    kind = next((cls for cls in KINDS if cls.__name__.lower() == name.strip()), None)
     if kind is None:
-        names = ", ".join(each.__name__ for each in KINDS)
+        names = ", ".join(cls.__name__ for cls in KINDS)
         raise ValueError(f"{text} is not known: give one of {names}, as {_EXAMPLE}")
     try:
         positional, named = _arguments(f"call({rest}" if bracket else "call()")
@@ -85,10 +85,10 @@ def _arguments(source: str) -> tuple[list[Any], dict[str, Any]]:
         call = None
     if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
         raise ValueError(f"give one name with its arguments in one pair of brackets, as {_EXAMPLE}")
-    named = {each.arg: _value(each.value, source) for each in call.keywords if each.arg}
+    named = {keyword.arg: _value(keyword.value, source) for keyword in call.keywords if keyword.arg}
     if len(named) < len(call.keywords):
         raise ValueError("give each argument once, as name=value")
-    return [_value(each, source) for each in call.args], named
+    return [_value(argument, source) for argument in call.args], named
 
 
 def _value(node: ast.expr, source: str) -> Any:

@@ -97,7 +97,7 @@ def partial_sync(
         parts[least].append(layer)
         busy[least] += sending_seconds[layer]
     parts.sort(key=lambda part: min(part, default=len(sending_seconds)))
-    extra = _filled(iteration_seconds, sending_seconds, parts) if fill else [[]] * period
+    extra = _extra_layers(iteration_seconds, sending_seconds, parts) if fill else [[]] * period
     return PartialSyncPlan(
         iteration_seconds,
         tuple(sending_seconds),
@@ -106,7 +106,9 @@ def partial_sync(
     )
 
 
-def _filled(iteration_seconds: float, sending_seconds: Sequence[float], parts: list[list[int]]) -> list[list[int]]:
+def _extra_layers(
+    iteration_seconds: float, sending_seconds: Sequence[float], parts: list[list[int]]
+) -> list[list[int]]:
     """Return the extra layers that each iteration can send besides those in ``parts``, without waiting longer.
 
     Suppose that a layer was last sent *a* iterations ago, and is due again in *b*. Sending it now reduces its
@@ -229,7 +231,6 @@ class PartialSyncSchedule:
         sending = [MARGIN * (times.latency + times.seconds_per_byte * num_bytes) for num_bytes in sent]
         self.plan = partial_sync(times.iteration, sending, period, fill=fill)
         sent_together = ([self.whole.buckets[layer].slots for layer in layers] for layers in self.plan.assignment)
-        orders = ([slot.index for slots in each for slot in slots] for each in sent_together)
-        self.layouts = [
-            BucketLayout(weights, order, BUCKET_BYTES, fewest=1) for order in orders
-        ]  # each collective costs
+        orders = ([slot.index for slots in group for slot in slots] for group in sent_together)
+        # Use as few buckets as possible, since each collective has a fixed cost.
+        self.layouts = [BucketLayout(weights, order, BUCKET_BYTES, fewest=1) for order in orders]

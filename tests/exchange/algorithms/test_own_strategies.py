@@ -134,7 +134,7 @@ def test_classes_that_are_no_strategies_are_refused(tmp_path):
                 wrong(5)
         assert str(Decorated(5, share=0.2)) == "Decorated(period=5, share=0.2)"
         net = model()
-        with pytest.raises(ValueError, match="exchange is the class Decorated: make one"):
+        with pytest.raises(ValueError, match="exchange is the class Decorated: use an instance"):
             wavelet.Wavelet(net, sgd(net.parameters()), models.loss, exchange=Decorated)
     finally:
         dist.destroy_process_group()

@@ -98,7 +98,7 @@ def test_ranks_of_torchrun_that_have_not_met_do_not_train_a_model_each_in_silenc
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     monkeypatch.setenv("WORLD_SIZE", "2")
     net = model()
-    with pytest.raises(ValueError, match="torchrun has started 2 ranks, and they have not met"):
+    with pytest.raises(ValueError, match="torchrun has started 2 ranks, but there is no process group"):
         wavelet.Wavelet(net, torch.optim.SGD(net.parameters(), lr=0.1), models.loss)
     wavelet.Wavelet(
         net, torch.optim.SGD(net.parameters(), lr=0.1), models.loss, exchange=wavelet.exchange.Alone()

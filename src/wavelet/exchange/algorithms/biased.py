@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from wavelet.exchange.algorithms.strategy import LocalSGD, Trajectory
 from wavelet.exchange.choice import Training, check_each, check_whole
 
-_MEASURED = 1  # the index of the period that measures speeds; period 0 includes setup costs
-_LONGEST = 10  # the maximum number of updates per period until the measured speeds apply
+_MEASURED_PERIOD = 1  # the index of the period that measures speeds; period 0 includes setup costs
+_MAX_INITIAL_UPDATES = 10  # the maximum number of updates per period until the measured speeds apply
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,20 +53,20 @@ class BiasedLocalSGD(LocalSGD):
         if self.periods is not None:
             return me.updates >= self.periods[me.rank]
         assert isinstance(self.period, int)
-        first, own = min(self.period, _LONGEST), me.notes.get("own", self.period)
+        first, own = min(self.period, _MAX_INITIAL_UPDATES), me.notes.get("own", self.period)
         # Time only the period's second half: in the first, later waves may still be waiting for slower ranks.
-        if me.period == _MEASURED and me.updates == first // 2 + 1:
+        if me.period == _MEASURED_PERIOD and me.updates == first // 2 + 1:
             me.clock = time.perf_counter()
         # The measurement applies two periods later, when every wave of this rank has ended the period in between.
-        return me.updates >= (first if me.period <= _MEASURED + 1 else own)
+        return me.updates >= (first if me.period <= _MEASURED_PERIOD + 1 else own)
 
     def tell(self, me: Trajectory, period: int) -> Sequence[float]:
-        if self.periods is not None or period != _MEASURED:
+        if self.periods is not None or period != _MEASURED_PERIOD:
             return ()
         return [time.perf_counter() - me.clock if rank == me.rank else 0.0 for rank in range(me.size)]
 
     def learn(self, me: Trajectory, told: list[float]) -> None:
         assert isinstance(self.period, int)
-        fastest, own = min((each for each in told if each > 0), default=1.0), told[me.rank]
+        fastest, own = min((seconds for seconds in told if seconds > 0), default=1.0), told[me.rank]
         # A rank that was absent from the measured period makes as many updates as the fastest.
         me.notes["own"] = max(1, int(self.period * fastest / own)) if own > 0 else self.period

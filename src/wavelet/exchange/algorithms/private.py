@@ -36,7 +36,7 @@ class PrivateGossip(Gossip):
 
     def __post_init__(self) -> None:
         if self.noise != 0:
-            check_number("noise", self.noise, "a number from 0 on")
+            check_number("noise", self.noise, "a number of at least 0")
         if self.noise or self.max_norm != float("inf"):
             check_number("max_norm", self.max_norm, "a number above 0, or infinity without noise")
         super().__post_init__()
@@ -61,11 +61,11 @@ class PrivateGossip(Gossip):
         if self.max_norm != float("inf"):
             # A gradient without a finite norm counts as zero. Raising or warning would reveal the record.
             norm = torch.stack(foreach.norm(gradients)).norm()
-            for each in gradients:
-                each.masked_fill_(~norm.isfinite(), 0)
+            for gradient in gradients:
+                gradient.masked_fill_(~norm.isfinite(), 0)
             foreach.mul_(gradients, (self.max_norm / norm).nan_to_num(nan=0.0).clamp(max=1))
-        for each in gradients if self.noise else ():
-            real = torch.view_as_real(each) if each.is_complex() else each
+        for gradient in gradients if self.noise else ():
+            real = torch.view_as_real(gradient) if gradient.is_complex() else gradient
             real.add_(_normal(real), alpha=self.noise * self.max_norm)
 
     def epsilon(self, passes: int, delta: float) -> float:

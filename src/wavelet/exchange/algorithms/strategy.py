@@ -177,7 +177,7 @@ class Strategy(Choice):
 
     def merge(self, me: Trajectory, mean: list[Tensor]) -> None:
         """Update ``me.weights`` in place from the ranks' ``mean``, which you may overwrite. Autograd is off."""
-        _take(me, mean)
+        _adopt_mean(me, mean)
 
     def close(self, me: Trajectory, mean: list[Tensor] | None) -> None:
         """Update ``me.weights`` at a flush, which must leave all ranks with equal weights.
@@ -185,7 +185,7 @@ class Strategy(Choice):
         ``mean`` is as in `merge`, or None if no rank has trained since the ranks were last equal.
         """
         if mean is not None:
-            (self.merge if self.unites else _take)(me, mean)
+            (self.merge if self.unites else _adopt_mean)(me, mean)
 
     def letters(self, me: Trajectory) -> Iterable[tuple[int, Sequence[Tensor]]]:
         """Return the asynchronous messages to send after a period, as (rank, tensors shaped like ``me.weights``)."""
@@ -217,7 +217,7 @@ class Strategy(Choice):
         return saved
 
 
-def _take(me: Trajectory, mean: list[Tensor]) -> None:
+def _adopt_mean(me: Trajectory, mean: list[Tensor]) -> None:
     foreach.copy_(me.weights, mean)
 
 

@@ -45,23 +45,23 @@ class Whole(Codec):
     CHUNK = 256
 
     def __init__(self, bits: int) -> None:
-        self._most = 2 ** (bits - 1) - 1
+        self._max_level = 2 ** (bits - 1) - 1
 
     def pack(self, change: Tensor) -> Tensor:
         rows = _rows(change, self.CHUNK)
-        steps = torch.maximum(rows.amax(1, keepdim=True), -rows.amin(1, keepdim=True)) / self._most
-        numbers: Tensor = (rows / steps.clamp(min=1e-30)).round_().add_(self._most).to(torch.uint8)
-        if self._most == 7:
+        scales = torch.maximum(rows.amax(1, keepdim=True), -rows.amin(1, keepdim=True)) / self._max_level
+        numbers: Tensor = (rows / scales.clamp(min=1e-30)).round_().add_(self._max_level).to(torch.uint8)
+        if self._max_level == 7:
             high, low = numbers.chunk(2, 1)
             numbers = high << 4 | low
-        return torch.cat([steps.view(torch.uint8).flatten(), numbers.flatten()])
+        return torch.cat([scales.view(torch.uint8).flatten(), numbers.flatten()])
 
     def unpack(self, sent: Tensor, count: int) -> Tensor:
         num_rows = -(-count // self.CHUNK)
-        steps, numbers = sent[: 4 * num_rows].clone().view(torch.float32), sent[4 * num_rows :].view(num_rows, -1)
-        if self._most == 7:
+        scales, numbers = sent[: 4 * num_rows].clone().view(torch.float32), sent[4 * num_rows :].view(num_rows, -1)
+        if self._max_level == 7:
             numbers = torch.cat([numbers >> 4, numbers & 15], 1)
-        rows: Tensor = numbers.float().sub_(self._most).mul_(steps[:, None])
+        rows: Tensor = numbers.float().sub_(self._max_level).mul_(scales[:, None])
         return rows.flatten()[:count]
 
 

@@ -80,8 +80,8 @@ class Lower(Compression):
     def unpack(self, flat: Tensor, sent: Tensor) -> Tensor:
         if sent is flat:
             return flat
-        whole = sent.to(flat.dtype)
-        return whole.mul_(self._divisor) if self._divisor > 1 else whole
+        total = sent.to(flat.dtype)
+        return total.mul_(self._divisor) if self._divisor > 1 else total
 
     def resting_bytes(self, layout: BucketLayout, num_waves: int) -> int:
         wide = [bucket for bucket in layout.buckets if bucket.dtype.itemsize > self._dtype.itemsize]
@@ -117,9 +117,9 @@ class Coarse:
     """
 
     def __init__(self, num_ranks: int) -> None:
-        self._halves = num_ranks <= FEW
+        self._uses_4_bits = num_ranks <= FEW
         self._dtype = torch.int8 if num_ranks <= MANY else torch.float16
-        largest = 7 if self._halves else 127 if num_ranks <= MANY else 2048
+        largest = 7 if self._uses_4_bits else 127 if num_ranks <= MANY else 2048
         self._steps = largest - -(-num_ranks // 2)  # each rank's rounding may add half a step
 
     def largest(self, flat: Tensor) -> Tensor:
@@ -130,25 +130,25 @@ class Coarse:
         """Return the quantized tensor to all-reduce, given the sum of `largest` over the ranks."""
         parts = _chunks(flat)
         steps = (self._steps / largest.clamp(min=1e-30))[:, None].split([len(rows) for rows in parts])
-        numbers = torch.cat([(rows * each).round_().to(self._dtype) for rows, each in zip(parts, steps, strict=True)])
-        if not self._halves:
+        numbers = torch.cat([(rows * scale).round_().to(self._dtype) for rows, scale in zip(parts, steps, strict=True)])
+        if not self._uses_4_bits:
             return numbers
         high, low = numbers.chunk(2, 1)
         return high * 16 + low
 
     def unpack(self, flat: Tensor, sent: Tensor, largest: Tensor) -> None:
         """Dequantize the sum ``sent`` into ``flat``. A chunk is non-finite if it was non-finite on any rank."""
-        if self._halves:
+        if self._uses_4_bits:
             low = (sent + 8 & 15) - 8
             sent = torch.cat([sent - low >> 4, low], 1)
-        step, whole = (largest / self._steps)[:, None], len(flat) // CHUNK
-        torch.mul(sent[:whole], step[:whole], out=flat[: whole * CHUNK].view(whole, CHUNK))
-        rest = flat[whole * CHUNK :]
-        rest.copy_((sent[whole:] * step[whole:]).flatten()[: len(rest)])
+        step, num_full = (largest / self._steps)[:, None], len(flat) // CHUNK
+        torch.mul(sent[:num_full], step[:num_full], out=flat[: num_full * CHUNK].view(num_full, CHUNK))
+        rest = flat[num_full * CHUNK :]
+        rest.copy_((sent[num_full:] * step[num_full:]).flatten()[: len(rest)])
 
 
 def _chunks(flat: Tensor) -> list[Tensor]:
     """Return a view of the full chunks as rows, followed by one zero-padded row if there is a remainder."""
-    whole = len(flat) // CHUNK
-    rows, rest = flat[: whole * CHUNK].view(whole, CHUNK), flat[whole * CHUNK :]
+    num_full = len(flat) // CHUNK
+    rows, rest = flat[: num_full * CHUNK].view(num_full, CHUNK), flat[num_full * CHUNK :]
     return [rows, pad(rest, (0, CHUNK - len(rest)))[None]] if len(rest) else [rows]

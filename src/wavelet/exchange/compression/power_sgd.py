@@ -120,4 +120,4 @@ def _normalized(vector: Tensor) -> Tensor:
 
 
 def _sum_together(vectors: list[Tensor], summed: SumOverRanks) -> None:
-    foreach.copy_(vectors, summed(torch.cat(vectors)).split([len(each) for each in vectors]))
+    foreach.copy_(vectors, summed(torch.cat(vectors)).split([len(vector) for vector in vectors]))

@@ -92,7 +92,7 @@ class Mailbox:
             for work, _ in self._sending[rank]:
                 work.wait()
             self._sending[rank].clear()
-        rows = [each.detach().cpu().contiguous().view(-1).view(torch.uint8) for each in tensors]
+        rows = [tensor.detach().cpu().contiguous().view(-1).view(torch.uint8) for tensor in tensors]
         self._post(rank, kind, about, torch.cat(rows) if rows else None)
 
     def end(self, patience: float, kind: _Kind = _Kind.ABORTED) -> None:
@@ -243,33 +243,33 @@ class AsyncMessages(LocalUpdates):
             foreach.copy_(trajectory.weights, [mean for mean in means if mean is not None])
 
     @torch.no_grad()
-    def _send_messages(self, wave: int, mine: Trajectory) -> None:
-        self._select_weights(mine, self._weights.of(wave))
-        for rank, tensors in self._strategy.letters(mine):
-            check_like_weights(f"{self._name}.letters", tensors, mine.weights)
-            if rank != mine.rank:
+    def _send_messages(self, wave: int, trajectory: Trajectory) -> None:
+        self._select_weights(trajectory, self._weights.of(wave))
+        for rank, tensors in self._strategy.letters(trajectory):
+            check_like_weights(f"{self._name}.letters", tensors, trajectory.weights)
+            if rank != trajectory.rank:
                 self._unanswered.add(rank)
-                self._send(rank, _Kind.MESSAGE, self._about(mine), tensors)
-            elif reply := self._reply(mine, rank, list(tensors)):
-                self._strategy.arrived(mine, None, list(reply))
-        mine.updates, mine.period = 0, mine.period + 1
+                self._send(rank, _Kind.MESSAGE, self._run_and_checksum(trajectory), tensors)
+            elif reply := self._reply(trajectory, rank, list(tensors)):
+                self._strategy.arrived(trajectory, None, list(reply))
+        trajectory.updates, trajectory.period = 0, trajectory.period + 1
 
-    def _reply(self, mine: Trajectory, sender: int, message: list[Tensor]) -> Sequence[Tensor]:
+    def _reply(self, trajectory: Trajectory, sender: int, message: list[Tensor]) -> Sequence[Tensor]:
         """Pass a message to the strategy and return its reply, which is empty if there is none."""
-        reply = self._strategy.arrived(mine, sender, message) or ()
+        reply = self._strategy.arrived(trajectory, sender, message) or ()
         if reply:
-            check_like_weights(f"{self._name}.arrived", reply, mine.weights)
+            check_like_weights(f"{self._name}.arrived", reply, trajectory.weights)
         return reply
 
-    def _read_until(self, ready: Callable[[], bool], wave: int, mine: Trajectory) -> None:
+    def _read_until(self, ready: Callable[[], bool], wave: int, trajectory: Trajectory) -> None:
         while not ready():
             self._runtime.wait_until(self._last_number, lambda: bool(self._mailbox.inbox))
-            self._read(wave, mine, has_ended=True)
+            self._read(wave, trajectory, has_ended=True)
 
     @torch.no_grad()
-    def _read(self, wave: int, mine: Trajectory, *, has_ended: bool = False) -> None:
-        self._select_weights(mine, self._weights.of(wave))
-        self._about(mine)
+    def _read(self, wave: int, trajectory: Trajectory, *, has_ended: bool = False) -> None:
+        self._select_weights(trajectory, self._weights.of(wave))
+        self._run_and_checksum(trajectory)
         self._mailbox.inbox.extendleft(reversed(self._early))
         self._early.clear()
         while self._mailbox.inbox:
@@ -280,28 +280,28 @@ class AsyncMessages(LocalUpdates):
                 # A flush reports ranks that train different weights.
                 is_known = message.checksum in self._known or has_ended
                 if message.run <= self._num_loaded and is_known:
-                    self._read_message(wave, mine, message)
+                    self._read_message(wave, trajectory, message)
                 else:
                     self._early.append(message)
 
-    def _read_message(self, wave: int, mine: Trajectory, message: _Message) -> None:
+    def _read_message(self, wave: int, trajectory: Trajectory, message: _Message) -> None:
         _, sender, run, checksum, content = message
         indexes = self._known.get(checksum)
         is_valid = run == self._num_loaded and indexes is not None
         if is_valid:
-            mine.enter(self._keeps, self._weights.of(wave), indexes)
+            trajectory.enter(self._keeps, self._weights.of(wave), indexes)
         if message.kind == _Kind.MESSAGE:
-            reply = self._reply(mine, sender, _tensors(content, mine.weights)) if is_valid else ()
+            reply = self._reply(trajectory, sender, _tensors(content, trajectory.weights)) if is_valid else ()
             self._send(sender, _Kind.REPLY, (run, checksum), reply)
             if self._strategy.centre:
-                mine.fresh = 1
+                trajectory.fresh = 1
         elif run == self._num_loaded:
             self._unanswered.discard(sender)
             if len(content) and is_valid:
-                self._strategy.arrived(mine, None, _tensors(content, mine.weights))
+                self._strategy.arrived(trajectory, None, _tensors(content, trajectory.weights))
 
-    def _about(self, mine: Trajectory) -> tuple[int, int]:
-        indexes = list(mine.indexes)
+    def _run_and_checksum(self, trajectory: Trajectory) -> tuple[int, int]:
+        indexes = list(trajectory.indexes)
         checksum = zlib.crc32(repr(indexes).encode())
         self._known[checksum] = indexes
         return self._num_loaded, checksum
@@ -315,6 +315,8 @@ class AsyncMessages(LocalUpdates):
 
 def _tensors(content: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """Split concatenated bytes into tensors with the shapes, dtypes and devices of ``like``."""
-    parts = zip(content.split([each.numel() * each.itemsize for each in like]), like, strict=True)
-    aligned = ((part if part.storage_offset() % each.itemsize == 0 else part.clone(), each) for part, each in parts)
-    return [part.view(each.dtype).view(each.shape).to(each.device) for part, each in aligned]
+    parts = zip(content.split([tensor.numel() * tensor.itemsize for tensor in like]), like, strict=True)
+    aligned = (
+        (part if part.storage_offset() % tensor.itemsize == 0 else part.clone(), tensor) for part, tensor in parts
+    )
+    return [part.view(tensor.dtype).view(tensor.shape).to(tensor.device) for part, tensor in aligned]

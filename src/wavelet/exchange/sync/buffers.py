@@ -27,8 +27,10 @@ class AveragedBuffers:
 
     def __init__(self, buffers: list[Tensor | None]) -> None:
         self._buffers = buffers
-        floats = [index for index, each in enumerate(buffers) if each is not None and each.is_floating_point()]
-        self._shapes = {index: each.shape for index in floats if (each := buffers[index]) is not None and each.numel()}
+        floats = [index for index, buffer in enumerate(buffers) if buffer is not None and buffer.is_floating_point()]
+        self._shapes = {
+            index: buffer.shape for index in floats if (buffer := buffers[index]) is not None and buffer.numel()
+        }
         self._snapshots_of: set[int] = set()
         self._snapshot: Tensor | None = None
         self._arrived: _Arrived | None = None
@@ -57,12 +59,12 @@ class AveragedBuffers:
         """Take a snapshot if one was requested. The caller's thread runs this."""
         if wave in self._snapshots_of:
             self._snapshots_of.discard(wave)
-            self._snapshot = self._row()
+            self._snapshot = self._flattened()
 
     def packed(self, share: float) -> Tensor:
         """Return this rank's term of the sum over the ranks."""
         if self._snapshot is None:  # all waves are idle
-            self._snapshot = self._row()
+            self._snapshot = self._flattened()
         return self._snapshot * share if share else torch.zeros_like(self._snapshot)
 
     def arrived(self, wave: int, mean: Tensor) -> None:
@@ -87,7 +89,7 @@ class AveragedBuffers:
         self._snapshot = None
 
     @torch.no_grad()
-    def _row(self) -> Tensor:
+    def _flattened(self) -> Tensor:
         parts = []
         for index, shape in self._shapes.items():
             buffer = self._buffers[index]
@@ -104,7 +106,7 @@ class AveragedBuffers:
     def _apply(self) -> None:
         assert self._arrived is not None
         (_, before, mean), self._arrived = self._arrived, None
-        now = self._row()
+        now = self._flattened()
         # Elements that are unchanged since the snapshot get exactly the mean, so that ranks agree and infinities
         # survive.
         mixed = torch.where(now == before, mean, mean + (now - before))

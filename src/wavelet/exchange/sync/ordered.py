@@ -82,7 +82,7 @@ class OrderedAllReduce(AmongRanks):
         self._coarse = Coarse(self.num_ranks)
         self._num_before = 0  # the number of exchanges before the loaded checkpoint
         self._order: list[int] | None = None  # the order of gradients in rank 0's backward in the first exchange
-        self._at_once: set[int] = set()  # parameters that were accumulated only once in their latest backward
+        self._accumulated_once: set[int] = set()  # parameters that were accumulated only once in their latest backward
         self._layouts: dict[tuple[bool, ...], BucketLayout] = {}
         self._current: BucketLayout | None = None
         self._pattern: tuple[bool, ...] | None = None
@@ -92,7 +92,7 @@ class OrderedAllReduce(AmongRanks):
         usual = self.num_ranks * self._runtime.num_parts
         # Dividing by a power of two is exact, so it can be done early, at no cost, while copying into the bucket.
         self._factor = 1 / usual if self._compression.scales and usual & (usual - 1) == 0 else 1.0
-        self._first = 1 if self._runtime.updates_per_wave else 2  # the number of the first bucket's collective
+        self._first_bucket = 1 if self._runtime.updates_per_wave else 2  # the number of the first bucket's collective
         self._flights: list[Reduction | None] = [None] * len(self._runtime.weights)
         self._leaving: list[Reduction | None] = [None] * len(self._runtime.weights)
         self._numbers: list[list[float]] = [[] for _ in self._runtime.weights]
@@ -108,21 +108,21 @@ class OrderedAllReduce(AmongRanks):
         is_coarse = wave in self._runtime.predicting
         size = 1 + len(layout.buckets) if is_coarse else self._compression.collectives * len(layout.buckets)
         factor = (1.0 if is_coarse else self._factor) * self._runtime.inverse_loss_scale(wave)
-        first = _nothing if is_coarse else functools.partial(self._compression.first, wave)
+        first = _no_residual if is_coarse else functools.partial(self._compression.first, wave)
         parcel = Parcel(layout, weights, factor, first)
         embeddings = self._embeddings(pattern)
         size += NUM_COLLECTIVES * len(embeddings) + self._runtime.offers_corrections
-        flight = self._channel.open(Reduction, number, self._first - 1 + size, self._check)
+        flight = self._channel.open(Reduction, number, self._first_bucket - 1 + size, self._check)
         flight.parcel, flight.embeddings = parcel, embeddings
         flight.must_be_known = self._pattern not in (None, pattern)
         self._pattern = pattern
         self._flights[wave] = flight
-        whole = flight.exchange + self._num_before
-        print_ = 0
-        if self._check_every is not None and whole % self._check_every == 0:
+        num_exchanges = flight.exchange + self._num_before
+        checksum = 0
+        if self._check_every is not None and num_exchanges % self._check_every == 0:
             with self._runtime.wave_stream(wave):  # so that it runs after the wave's last update
-                print_ = _print(weights)
-        header = _header(count, zlib.crc32(bytes(pattern)) % _MODULUS, print_, numbers)
+                checksum = _weights_checksum(weights)
+        header = _header(count, zlib.crc32(bytes(pattern)) % _MODULUS, checksum, numbers)
         self._channel.put(flight, wave, 0, header)
         return flight
 
@@ -138,14 +138,14 @@ class OrderedAllReduce(AmongRanks):
         assert flight is not None
         self._leaving[wave] = flight
         if not self._runtime.updates_per_wave and wave not in self._runtime.predicting:
-            self._may_leave(flight, wave)  # sends this rank's share ahead of the first bucket
+            self._may_send(flight, wave)  # sends this rank's share ahead of the first bucket
         try:
             yield
         finally:
             self._leaving[wave] = None
         parts = Counter(flight.made)
-        self._at_once -= {index for index, number in parts.items() if number > 1}
-        self._at_once |= {index for index, number in parts.items() if number == 1}
+        self._accumulated_once -= {index for index, number in parts.items() if number > 1}
+        self._accumulated_once |= {index for index, number in parts.items() if number == 1}
         if self._runtime.updates_per_wave:
             weights = self._runtime.weights[wave]
             self._complete(flight, wave, [parameter.grad for parameter in weights])
@@ -157,7 +157,7 @@ class OrderedAllReduce(AmongRanks):
         flight, self._flights[wave] = self._flights[wave], None
         assert flight is not None
         if not self._runtime.updates_per_wave:
-            self._tell(flight, wave, share)
+            self._send_share(flight, wave, share)
             self._channel.wait(flight, lambda: flight.known and flight.has(1))
             self._weigh(flight)
         if not flight.complete:
@@ -181,11 +181,11 @@ class OrderedAllReduce(AmongRanks):
             self._channel.wait(flight, lambda: flight.done)
             for number, flat in enumerate(flight.parcel.flats):
                 assert flat is not None
-                flight.parcel.flats[number] = self._compression.unpack(flat, flight.sent[number + self._first])
+                flight.parcel.flats[number] = self._compression.unpack(flat, flight.sent[number + self._first_bucket])
         self._numbers[wave] = _mean_numbers(flight.sent[0])
         if self._order is None and wave not in self._runtime.predicting:
             self._learn_order(flight.made, len(total))
-        gradients = [by_rows.get(index, each) for index, each in enumerate(flight.parcel.gradients())]
+        gradients = [by_rows.get(index, gradient) for index, gradient in enumerate(flight.parcel.gradients())]
         if self._runtime.offers_corrections:
             self._correct(flight, wave, gradients, correction or [None] * len(gradients))
         flight.empty()
@@ -239,7 +239,7 @@ class OrderedAllReduce(AmongRanks):
     def _accumulated(self, wave: int, index: int) -> None:
         if (flight := self._leaving[wave]) is not None:
             flight.made.append(index)
-            if index in self._at_once and index not in flight.embeddings:
+            if index in self._accumulated_once and index not in flight.embeddings:
                 self._gather(flight, wave, index)
 
     def _gather(self, flight: Reduction, wave: int, index: int) -> None:
@@ -255,26 +255,26 @@ class OrderedAllReduce(AmongRanks):
             return
         if number not in flight.full:
             flight.full.append(number)
-        if not self._runtime.updates_per_wave and not self._may_leave(flight, wave):
+        if not self._runtime.updates_per_wave and not self._may_send(flight, wave):
             return
         for full in flight.full:
             indexes = [slot.index for slot in flight.parcel.layout.buckets[full].slots]
             self._send(flight, wave, full, self._runtime.take_gradients(wave, indexes))
         flight.full.clear()
 
-    def _may_leave(self, flight: Reduction, wave: int) -> bool:
+    def _may_send(self, flight: Reduction, wave: int) -> bool:
         """Send this rank's share once its earlier parts are summed, and return whether all shares have arrived."""
         if flight.unit is None:
             share = self._runtime.round_share(wave, flight.number)
             if share is None:
                 return False
-            self._tell(flight, wave, share)
+            self._send_share(flight, wave, share)
         if not flight.has(1):
             return False
         self._weigh(flight)
         return True
 
-    def _tell(self, flight: Reduction, wave: int, share: Share) -> None:
+    def _send_share(self, flight: Reduction, wave: int, share: Share) -> None:
         """Send this rank's weight in the mean, unless it has been sent already."""
         if flight.unit is None:
             flight.unit = share.unit
@@ -316,18 +316,18 @@ class OrderedAllReduce(AmongRanks):
         flat = flight.parcel.pack(number, gradients)
         if wave not in self._runtime.predicting and not isinstance(self._compression, PowerSGD):
             packed = self._compression.pack(wave, number, flight.parcel.layout.buckets[number], flat)
-            self._channel.put(flight, wave, number + self._first, packed)
+            self._channel.put(flight, wave, number + self._first_bucket, packed)
 
     def _correct(self, flight: Reduction, wave: int, gradients: Gradients, own: Gradients) -> None:
         """Add the ranks' corrections to the exchanged ``gradients``, if any rank has one."""
         self._channel.wait(flight, lambda: flight.done)
         if flight.sent[flight.size - 1]:
-            own = [None if each is None else each * flight.parcel.factor for each in own]
-            for index, each in enumerate(
+            own = [None if correction is None else correction * flight.parcel.factor for correction in own]
+            for index, correction in enumerate(
                 summed_corrections(self._runtime.weights[wave], own, self._channel.ranks.group)
             ):
-                if each is not None:
-                    gradients[index] = each if (known := gradients[index]) is None else known.add_(each)
+                if correction is not None:
+                    gradients[index] = correction if (known := gradients[index]) is None else known.add_(correction)
 
     def _summing(self, flight: Reduction, wave: int, first: int) -> Callable[[Tensor], Tensor]:
         """Return a blocking all-reduce, whose calls are the collectives of ``flight`` from number ``first`` on."""
@@ -351,7 +351,7 @@ class OrderedAllReduce(AmongRanks):
         """Run PowerSGD in update order, because it starts from the previous exchange's factors and error."""
         flats = [flat for flat in flight.parcel.flats if flat is not None]
         compression.reduce(
-            flight.parcel.layout, flats, self._runtime.weights[wave], self._summing(flight, wave, self._first)
+            flight.parcel.layout, flats, self._runtime.weights[wave], self._summing(flight, wave, self._first_bucket)
         )
 
     def _exchange_coarsely(self, flight: Reduction, wave: int, tables: _Tables, weight: float) -> _Tables:
@@ -363,16 +363,17 @@ class OrderedAllReduce(AmongRanks):
         ends = [bucket.num_elements for bucket in flight.parcel.layout.buckets]
         gradients = [flat[:end] for flat, end in zip(flats, ends, strict=True)]
         flags = [flat[end:] for flat, end in zip(flats, ends, strict=True)]
-        told = [*map(self._coarse.largest, gradients), *(flag.float() for flag in flags)]
-        told = told or [self._runtime.weights[wave][0].new_zeros(1)]  # only embeddings are trained
-        self._channel.put(flight, wave, self._first, torch.cat(told))
-        self._channel.wait(flight, lambda: flight.has(self._first))
-        summed = flight.sent[self._first].split([len(each) for each in told])
-        for number, (gradient, largest) in enumerate(zip(gradients, summed, strict=False), self._first + 1):
+        scales_and_flags = [*map(self._coarse.largest, gradients), *(flag.float() for flag in flags)]
+        # The list is empty if only embeddings are trained.
+        scales_and_flags = scales_and_flags or [self._runtime.weights[wave][0].new_zeros(1)]
+        self._channel.put(flight, wave, self._first_bucket, torch.cat(scales_and_flags))
+        self._channel.wait(flight, lambda: flight.has(self._first_bucket))
+        summed = flight.sent[self._first_bucket].split([len(vector) for vector in scales_and_flags])
+        for number, (gradient, largest) in enumerate(zip(gradients, summed, strict=False), self._first_bucket + 1):
             self._channel.put(flight, wave, number, self._coarse.pack(gradient, largest))
         by_rows = self._exchange_rows(flight, wave, tables, flight.parcel.factor / weight)
         self._channel.wait(flight, lambda: flight.done)
-        for number, (gradient, largest) in enumerate(zip(gradients, summed, strict=False), self._first + 1):
+        for number, (gradient, largest) in enumerate(zip(gradients, summed, strict=False), self._first_bucket + 1):
             self._coarse.unpack(gradient, flight.sent[number], largest / weight)
         for flag, count in zip(flags, summed[len(flags) :], strict=False):
             flag.copy_(count)
@@ -384,13 +385,13 @@ class OrderedAllReduce(AmongRanks):
         Gloo aborts the process if matching collectives differ in size. So when the set of trained parameters changes,
         `begins` requires this check before anything else is sent.
         """
-        count, pattern, pattern_squared, print_, print_squared = flight.sent[0][:_NUM_FACTS].tolist()
+        count, pattern, pattern_squared, checksum, checksum_squared = flight.sent[0][:_NUM_FACTS].tolist()
         if count and pattern * pattern != self.num_ranks * pattern_squared:
             raise ExchangeError(
                 "the ranks differ in which parameters require a gradient: freeze the same ones on all ranks, before "
                 "the same batch."
             )
-        if print_ * print_ != self.num_ranks * print_squared:
+        if checksum * checksum != self.num_ranks * checksum_squared:
             raise ExchangeError(
                 "the weights of the ranks differ, found by check_every: something writes to them on some ranks only, "
                 "or draws random numbers in an update."
@@ -408,11 +409,11 @@ class OrderedAllReduce(AmongRanks):
         self._layouts.clear()
 
 
-def _nothing(number: int, bucket: Bucket) -> None:
+def _no_residual(number: int, bucket: Bucket) -> None:
     """Return None, so that a `Parcel` starts each bucket empty."""
 
 
-def _header(count: int, pattern: int, print_: int, numbers: Sequence[float]) -> Tensor:
+def _header(count: int, pattern: int, checksum: int, numbers: Sequence[float]) -> Tensor:
     """Build the float64 header: the count, two checksums with their squares, and the hyperparameters ``numbers``.
 
     A rank without microbatches sends zeros for the hyperparameters.
@@ -420,7 +421,7 @@ def _header(count: int, pattern: int, print_: int, numbers: Sequence[float]) -> 
     # Split each number into two short parts whose sums are exact, so that the mean of equal numbers is unchanged.
     exact = numpy.array(numbers, dtype=numpy.float64) * (count > 0)
     coarse = exact.astype(numpy.float32).astype(numpy.float64)
-    facts = [count, pattern, pattern * pattern, print_, print_ * print_, count > 0]
+    facts = [count, pattern, pattern * pattern, checksum, checksum * checksum, count > 0]
     return torch.tensor([*facts, *coarse.tolist(), *(exact - coarse).tolist()], dtype=torch.float64, device="cpu")
 
 
@@ -431,6 +432,6 @@ def _mean_numbers(header: Tensor) -> list[float]:
     return [coarse / num_ranks + rest / num_ranks for coarse, rest in zip(sums[:half], sums[half:], strict=True)]
 
 
-def _print(weights: Sequence[nn.Parameter]) -> int:
+def _weights_checksum(weights: Sequence[nn.Parameter]) -> int:
     """Return a checksum of the weights' values."""
     return zlib.crc32(repr(fingerprints(weights)).encode()) % _MODULUS

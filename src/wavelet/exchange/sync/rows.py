@@ -20,14 +20,14 @@ def embeddings_of(model: nn.Module, *, only_sparse: bool = False) -> list[int]:
     """
     found, tied = set(), set()
     for module in model.modules():
-        for each in module.parameters(recurse=False):
+        for weight in module.parameters(recurse=False):
             if not isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
-                tied.add(id(each))
-            elif each.dim() == 2 and each.is_floating_point():
-                gains_from_rows = not only_sparse and _is_large(each)
+                tied.add(id(weight))
+            elif weight.dim() == 2 and weight.is_floating_point():
+                gains_from_rows = not only_sparse and _is_large(weight)
                 if module.sparse or gains_from_rows:
-                    found.add(id(each))
-    return [index for index, each in enumerate(model.parameters()) if id(each) in found and id(each) not in tied]
+                    found.add(id(weight))
+    return [index for index, weight in enumerate(model.parameters()) if id(weight) in found and id(weight) not in tied]
 
 
 def _is_large(weight: Tensor) -> bool:

@@ -45,5 +45,5 @@ def checked_merge(strategy: Strategy, me: Trajectory, mean: list[Tensor] | None,
 
 def check_like_weights(method: str, tensors: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
     """Raise a ValueError unless the tensors that ``method`` returned have the shapes and dtypes of the weights."""
-    if [(each.shape, each.dtype) for each in tensors] != [(each.shape, each.dtype) for each in weights]:
+    if [(tensor.shape, tensor.dtype) for tensor in tensors] != [(tensor.shape, tensor.dtype) for tensor in weights]:
         raise ValueError(f"{method} must give a tensor like each of me.weights, with the same shape and dtype.")

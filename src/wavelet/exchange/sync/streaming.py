@@ -33,15 +33,15 @@ class Streaming(LocalUpdates):
     def __init__(self, channel: Channel, strategy: Strategy, *, measures: bool, fills: bool | None) -> None:
         super().__init__(channel, strategy)
         assert isinstance(strategy.period, int)
-        self._updates, self._measures, self._fills = strategy.period, measures, fills
+        self._period_length, self._measures, self._fills = strategy.period, measures, fills
         self._schedules: dict[tuple[Times, tuple[bool, ...]], PartialSyncSchedule] = {}
-        self._computed: deque[float] = deque(maxlen=4 * self._updates)  # the durations of the latest iterations
-        self._sent: deque[float] = deque(maxlen=64)  # the seconds per byte of the latest transfers
+        self._iteration_seconds: deque[float] = deque(maxlen=4 * self._period_length)
+        self._seconds_per_byte: deque[float] = deque(maxlen=64)
 
     def attach(self, setting: Setting) -> None:
         super().attach(setting)
         self._link = self._channel.ranks.link() if self._measures else (0.0, 0.0)
-        self._times = {0: Times.by_size(self._runtime.weights[0], self._updates)}  # Keyed by their first period.
+        self._times = {0: Times.by_size(self._runtime.weights[0], self._period_length)}  # Keyed by their first period.
         self._weights.pieces = pieces_of(self._runtime.weights[0])
         self._flights: list[Averaging | None] = [None] * len(self._runtime.weights)
         self._started = [0.0] * len(self._runtime.weights)
@@ -50,7 +50,7 @@ class Streaming(LocalUpdates):
     @property
     def plan(self) -> PartialSyncPlan | None:
         """The plan of the current period, or None if no weight was ever trained."""
-        return self.schedule(max(mine.period for mine in self._trajectories), tuple(self._trained)).plan
+        return self.schedule(max(trajectory.period for trajectory in self._trajectories), tuple(self._trained)).plan
 
     def schedule(self, period: int, trained: tuple[bool, ...]) -> PartialSyncSchedule:
         """Return the schedule of a period for the weights that were ever trained."""
@@ -58,11 +58,13 @@ class Streaming(LocalUpdates):
         if (times, trained) not in self._schedules:
             weights = self._runtime.weights[0]
             fill = weights[0].device.type != "cpu" if self._fills is None else self._fills
-            self._schedules[times, trained] = PartialSyncSchedule(times, weights, trained, self._updates, fill=fill)
+            self._schedules[times, trained] = PartialSyncSchedule(
+                times, weights, trained, self._period_length, fill=fill
+            )
         return self._schedules[times, trained]
 
     def state_dict(self) -> dict[str, Any]:
-        times = {str(since): list(astuple(each)) for since, each in self._times.items()}
+        times = {str(since): list(astuple(timing)) for since, timing in self._times.items()}
         return {**super().state_dict(), "times": times}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -79,7 +81,7 @@ class Streaming(LocalUpdates):
 
     def _plan_update(self, wave: int, trajectory: Trajectory) -> Count | None:
         pattern = self._pending[wave].pattern
-        if trajectory.updates == self._updates - 1 and self._averages_buffers(trajectory, trajectory.period):
+        if trajectory.updates == self._period_length - 1 and self._averages_buffers(trajectory, trajectory.period):
             self._buffers.want(wave)
         flight = self._flights[wave] = self._next_flight(wave, trajectory, pattern, live=True)
         flight.must_be_known, self._compared_pattern = pattern != self._compared_pattern, pattern
@@ -90,7 +92,7 @@ class Streaming(LocalUpdates):
         assert flight is not None
         self._send_rest(wave, flight)  # sends the buffers, which the forward has changed
         if wave in self._had_backward:  # a wave's first iteration is unusually slow
-            self._computed.append(time.perf_counter() - self._started[wave])
+            self._iteration_seconds.append(time.perf_counter() - self._started[wave])
         self._had_backward.add(wave)
 
     def _before_update(self, wave: int, trajectory: Trajectory) -> None:
@@ -102,18 +104,18 @@ class Streaming(LocalUpdates):
         self._finish_averaging(wave, trajectory, flight)
 
     def _after_update(self, wave: int, trajectory: Trajectory) -> None:
-        trajectory.fresh = self._updates
+        trajectory.fresh = self._period_length
 
     def _start_without_update(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...]) -> Averaging:
         return self._next_flight(wave, trajectory, pattern, live=False)
 
-    def _next_flight(self, wave: int, mine: Trajectory, pattern: tuple[bool, ...], *, live: bool) -> Averaging:
-        period, phase = mine.period, mine.updates
-        ends = phase == self._updates - 1
-        mine.period, mine.updates = period + ends, 0 if ends else phase + 1
-        layout, is_first = self.schedule(period, pattern).layouts[phase], mine is self._trajectories[0]
+    def _next_flight(self, wave: int, trajectory: Trajectory, pattern: tuple[bool, ...], *, live: bool) -> Averaging:
+        period, phase = trajectory.period, trajectory.updates
+        ends = phase == self._period_length - 1
+        trajectory.period, trajectory.updates = period + ends, 0 if ends else phase + 1
+        layout, is_first = self.schedule(period, pattern).layouts[phase], trajectory is self._trajectories[0]
         more = self._times_to_share() if is_first and phase == 0 and self._measures else ()
-        return self._start_averaging(wave, mine, period, layout, live=live, more=more, buffers=ends)
+        return self._start_averaging(wave, trajectory, period, layout, live=live, more=more, buffers=ends)
 
     def _averaging_bytes(self, whole: int) -> int:
         # A schedule may send everything at once, and each wave may have an average in flight.
@@ -130,15 +132,15 @@ class Streaming(LocalUpdates):
         seconds = [flight.seconds[number] for number in range(1, len(buckets) + 1) if number in flight.seconds]
         if seconds:  # use the total, since concurrent collectives finish together
             num_bytes = sum(bucket.nbytes for bucket in buckets)
-            self._sent.append((sum(seconds) - len(seconds) * self._link[0]) / num_bytes)
+            self._seconds_per_byte.append((sum(seconds) - len(seconds) * self._link[0]) / num_bytes)
 
     def _times_to_share(self) -> list[float]:
         """Return the header's extra numbers: 1 followed by rank 0's new times, or zeros if there are none."""
         nothing = [0.0] * 4
-        if not self._computed or self._channel.ranks.rank != 0:
+        if not self._iteration_seconds or self._channel.ranks.rank != 0:
             return nothing
-        per_byte = max(0.0, median(self._sent)) if self._sent else self._link[1]
-        times = Times(median(self._computed), self._link[0], per_byte)
+        per_byte = max(0.0, median(self._seconds_per_byte)) if self._seconds_per_byte else self._link[1]
+        times = Times(median(self._iteration_seconds), self._link[0], per_byte)
         before = self._times[max(self._times)]
         if len(self._times) > 1 and not times.differs(before):
             return nothing

@@ -18,7 +18,7 @@ from wavelet.exchange.exchange import Gradients
 from wavelet.exchange.transport.channel import Channel, Flight
 
 _MODULUS = 2**20  # sums of squares of numbers below it are exact in 64 bits, for up to 4,096 ranks
-_NUM_OWN = 3  # the number of header entries before the ranks' shares
+_SHARES_OFFSET = 3  # the number of header entries before the ranks' shares
 
 
 class Averaging(Flight):
@@ -100,9 +100,9 @@ class Weights:
         flight.share, flight.peers = share, peers
         # At a flush everything is launched on the first wave's stream, which has waited for all others.
         flight.lane = wave if live else 0
-        print_ = zlib.crc32(repr(sorted(layout.places)).encode()) % _MODULUS
+        checksum = zlib.crc32(repr(sorted(layout.places)).encode()) % _MODULUS
         shares = [share if rank == self._channel.ranks.rank else 0.0 for rank in range(self._num_ranks)]
-        header = torch.tensor([live, print_, print_ * print_, *shares, *more], dtype=torch.float64, device="cpu")
+        header = torch.tensor([live, checksum, checksum * checksum, *shares, *more], dtype=torch.float64, device="cpu")
         self._channel.put(flight, flight.lane, 0, header)
         return flight
 
@@ -123,19 +123,19 @@ class Weights:
         assert self._codec is not None
         assert flight.since is not None
         bucket = flight.parcel.layout.buckets[number]
-        alike, left_out = ([each[slot.index] for slot in bucket.slots] for each in flight.since)
+        last_synced, residuals = ([state[slot.index] for slot in bucket.slots] for state in flight.since)
         if flight.share:
-            weights = list(foreach.sub(weights, alike))  # type: ignore[arg-type]
-            foreach.add_(weights, left_out)  # type: ignore[arg-type]
+            weights = list(foreach.sub(weights, last_synced))  # type: ignore[arg-type]
+            foreach.add_(weights, residuals)  # type: ignore[arg-type]
         flat = flight.parcel.pack(number, weights)[: bucket.num_elements]
         sent = self._codec.pack(flat)
-        given = self._codec.unpack(sent, len(flat))
+        decoded = self._codec.unpack(sent, len(flat))
         if flight.share:
-            flat -= given
-            foreach.copy_(left_out, flight.parcel.views(number, flat))  # type: ignore[arg-type]
+            flat -= decoded
+            foreach.copy_(residuals, flight.parcel.views(number, flat))  # type: ignore[arg-type]
             if flight.share != 1:
-                foreach.div_(left_out, flight.share)  # type: ignore[arg-type]
-        flat.copy_(given)  # use the same lossy values as the other ranks
+                foreach.div_(residuals, flight.share)  # type: ignore[arg-type]
+        flat.copy_(decoded)  # use the same lossy values as the other ranks
         return sent
 
     def complete(self, flight: Averaging, wave: int, others: Tensor | None) -> None:
@@ -153,7 +153,7 @@ class Weights:
             ExchangeError: A rank is missing, or the ranks differ in what they exchange.
         """
         self._channel.wait(flight, lambda: flight.known)
-        return flight.sent[0][_NUM_OWN + self._num_ranks :]
+        return flight.sent[0][_SHARES_OFFSET + self._num_ranks :]
 
     def num_live(self, flight: Averaging) -> int:
         """Return how many ranks joined with an update. The header must have arrived."""
@@ -193,7 +193,7 @@ class Weights:
             flight.others /= self.shares(flight)
         means = parcel.gradients()
         if flight.since is not None:
-            changed = [(mean, alike) for mean, alike in zip(means, flight.since[0], strict=True) if mean is not None]
+            changed = [(mean, synced) for mean, synced in zip(means, flight.since[0], strict=True) if mean is not None]
             if changed:
                 foreach.add_([mean for mean, _ in changed], [alike for _, alike in changed])  # type: ignore[misc]
         flight.empty()
@@ -207,11 +207,11 @@ class Weights:
         return [flat[:count] if rank == own else self._codec.unpack(part, count) for rank, part in enumerate(parts)]
 
     def _shares_of_ranks(self, flight: Averaging) -> Tensor:
-        return flight.sent[0][_NUM_OWN : _NUM_OWN + self._num_ranks]
+        return flight.sent[0][_SHARES_OFFSET : _SHARES_OFFSET + self._num_ranks]
 
     def _check(self, flight: Flight) -> None:
-        print_, squared = flight.sent[0][1:_NUM_OWN].tolist()
-        if print_ * print_ != self._num_ranks * squared:
+        checksum, squared = flight.sent[0][1:_SHARES_OFFSET].tolist()
+        if checksum * checksum != self._num_ranks * squared:
             raise ExchangeError(
                 f"the ranks differ in which parameters they have trained, after batch {flight.number}: freeze the same "
                 "ones on all ranks."

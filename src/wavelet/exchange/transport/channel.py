@@ -85,7 +85,7 @@ class Channel:
         With ``peers``, nothing is summed, and ``flight.parts`` receives each peer's tensor. The peers must be in
         ascending order and include this rank.
         """
-        flight.sent[number] = tensor if peers is None else self._room(flight, number, tensor, peers)
+        flight.sent[number] = tensor if peers is None else self._receive_buffer(flight, number, tensor, peers)
 
         def start() -> None:
             with self.runtime.wave_stream(wave):
@@ -102,22 +102,22 @@ class Channel:
 
         self._line.put(flight.exchange, number, start)
 
-    def _room(self, flight: Flight, number: int, tensor: Tensor, peers: Sequence[int]) -> Tensor:
+    def _receive_buffer(self, flight: Flight, number: int, tensor: Tensor, peers: Sequence[int]) -> Tensor:
         """Allocate the tensor that receives the other peers' data."""
-        room = tensor.new_empty((len(peers) - 1) * len(tensor))
-        parts = list(room.split(len(tensor)))[: len(peers) - 1]
+        received = tensor.new_empty((len(peers) - 1) * len(tensor))
+        parts = list(received.split(len(tensor)))[: len(peers) - 1]
         parts.insert(peers.index(self.ranks.rank), tensor)
         flight.parts[number] = parts
-        return room
+        return received
 
-    def _swap(self, room: Tensor, tensor: Tensor, peers: Sequence[int]) -> Any:
+    def _swap(self, received: Tensor, tensor: Tensor, peers: Sequence[int]) -> Any:
         """Send ``tensor`` to the other peers, and receive theirs.
 
         This uses a collective of all ranks, because point-to-point messages are not as strictly ordered.
         """
         sizes = [len(tensor) if rank in peers and rank != self.ranks.rank else 0 for rank in range(self.ranks.size)]
         given = tensor if len(peers) == 2 else tensor.repeat(len(peers) - 1)
-        return dist.all_to_all_single(room, given, sizes, sizes, group=self.ranks.group, async_op=True)
+        return dist.all_to_all_single(received, given, sizes, sizes, group=self.ranks.group, async_op=True)
 
     def wait(self, flight: Flight, ready: Callable[[], bool]) -> None:
         """Block until ``ready()`` is true.
@@ -135,7 +135,7 @@ class Channel:
 
     def fail(self, error: BaseException) -> None:
         """Tell the other ranks that this one stops."""
-        atexit.register(_leave_at_once, self.under_way, Channel._num_made)  # not self, which holds the weights
+        atexit.register(_exit_if_stuck, self.under_way, Channel._num_made)  # not self, which holds the weights
         known = isinstance(error, ExchangeError) and error.suspect is not None  # such a failure is already published
         if self._heartbeat is not None and not known:
             self._heartbeat.tell(f"{type(error).__name__}: {error}" if str(error) else type(error).__name__)
@@ -160,7 +160,7 @@ class Channel:
 _PATIENCE = 2.0  # seconds
 
 
-def _leave_at_once(under_way: set[tuple[int, int]], num_made: int) -> None:
+def _exit_if_stuck(under_way: set[tuple[int, int]], num_made: int) -> None:
     """Exit immediately if a failed engine's collectives are still pending at shutdown, after a short grace period.
 
     Otherwise they would call back into a finalized interpreter minutes later, which aborts the process.
@@ -287,7 +287,7 @@ class Flight(Count):
         self.sent: dict[int, Tensor] = {}
         self.parts: dict[int, list[Tensor]] = {}  # each peer's tensor, for collectives that do not sum
         self.failure: BaseException | None = None
-        self._tell = arrived
+        self._on_arrival = arrived
         self._works: list[Any] = []  # the handles of collectives on a GPU
         self._arrived: set[int] = set()
         self.seconds: dict[int, float] = {}
@@ -311,7 +311,7 @@ class Flight(Count):
             now = time.perf_counter()
             self.seconds[number], self._last = now - max(begun, self._last), now
             self._arrived.add(number)
-            self._tell(self.exchange, number)
+            self._on_arrival(self.exchange, number)
 
         assert work is not None
         if self.sent[number].is_cpu:
@@ -319,13 +319,13 @@ class Flight(Count):
         else:  # the host does not wait for a GPU: `order` lets the stream wait
             self._works.append(work)
             self._arrived.add(number)
-            self._tell(self.exchange, number)
+            self._on_arrival(self.exchange, number)
 
     def fail(self, number: int, error: BaseException) -> None:
         """Record that collective ``number`` could not be started."""
         self.failure = error
         self._arrived.add(number)
-        self._tell(self.exchange, number)
+        self._on_arrival(self.exchange, number)
 
     def order(self) -> None:
         """Make the current GPU stream wait for the collectives that have been started."""

@@ -73,7 +73,7 @@ class _Collective:
     def allocate(self, size: Any, *, dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
-    def _swap(self, given: Sequence[Tensor], taken: Sequence[Tensor], group: dist.ProcessGroup) -> None:
+    def _swap(self, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], group: dist.ProcessGroup) -> None:
         """Send one tensor to each rank, and receive one from each.
 
         Gloo's own collectives send twice as much, or use one direction at a time: a rank that has not yet announced
@@ -85,9 +85,9 @@ class _Collective:
         """
         me, tag = group.rank(), self._number
         others = [rank for rank in range(group.size()) if rank != me]
-        works = [dist.irecv(taken[rank], group=group, tag=tag, group_src=rank) for rank in others]
-        works += [dist.isend(given[rank], group=group, tag=tag, group_dst=rank) for rank in others]
-        taken[me].copy_(given[me])
+        works = [dist.irecv(incoming[rank], group=group, tag=tag, group_src=rank) for rank in others]
+        works += [dist.isend(outgoing[rank], group=group, tag=tag, group_dst=rank) for rank in others]
+        incoming[me].copy_(outgoing[me])
         try:
             for work in works:
                 assert work is not None

@@ -49,7 +49,7 @@ class Heartbeat:
         self._name = name
         # A connection serves one request at a time, so two are needed. Open both now, because connecting to a store
         # that is gone blocks for minutes.
-        self._store, self._asked = self._connect(), self._connect()
+        self._store, self._query_store = self._connect(), self._connect()
         self._describe, self._on_failure = describe, on_failure
         self._stopped = threading.Event()
         self._told = False
@@ -63,14 +63,14 @@ class Heartbeat:
         self._told = True
         record = {"by": self._rank, "suspect": self._rank if suspect is None else suspect, "text": text}
         with contextlib.suppress(Exception):  # the store may be what has failed
-            _within(lambda: self._asked.compare_set("failed", "", json.dumps(record)))
+            _with_timeout(lambda: self._query_store.compare_set("failed", "", json.dumps(record)))
 
     def explain(self, error: BaseException) -> ExchangeError:
         """Return an error that names the cause of a failed collective, after watching heartbeats for two seconds."""
         try:
-            before = _within(self._heartbeats)
+            before = _with_timeout(self._heartbeats)
             time.sleep(2.2 * SECONDS)
-            failed, now = _within(lambda: (self._failed(self._asked), self._heartbeats()))
+            failed, now = _with_timeout(lambda: (self._failed(self._query_store), self._heartbeats()))
         except Exception:
             text = "the rendezvous store does not answer: the host of rank 0 is gone or cut off"
             return ExchangeError(f"{text} ({transport_line(error)}).", 0)
@@ -79,10 +79,10 @@ class Heartbeat:
         silent = [rank for rank in now if rank != self._rank and now[rank] == before[rank]]
         if silent:
             suspect = silent[0]
-            text = f"rank {suspect} sends no heartbeat; {_last(now[suspect])}"
+            text = f"rank {suspect} sends no heartbeat; {_last_seen(now[suspect])}"
         else:
             suspect = min((rank for rank in now if rank != self._rank), key=lambda rank: now[rank].get("batches", 0))
-            text = f"all ranks are alive, and rank {suspect} is furthest behind or cut off; {_last(now[suspect])}"
+            text = f"all ranks are alive, and rank {suspect} is furthest behind or cut off; {_last_seen(now[suspect])}"
         self.tell(text, suspect)
         return ExchangeError(f"{text} ({transport_line(error)}).", suspect)
 
@@ -90,15 +90,15 @@ class Heartbeat:
         """Stop the heartbeat thread. With ``together``, first wait briefly for the other ranks to call this too."""
         if together and not self._stopped.is_set():
             with contextlib.suppress(Exception):
-                _within(self._meet)
+                _with_timeout(self._meet)
         self._stopped.set()
         self._thread.join(SECONDS)
 
     def _meet(self) -> None:
         """Wait until all ranks have called this, for at most `_PATIENCE` seconds."""
         deadline = time.monotonic() + _PATIENCE
-        self._asked.add("closed", 1)
-        while int(self._asked.add("closed", 0)) < self._size and time.monotonic() < deadline:
+        self._query_store.add("closed", 1)
+        while int(self._query_store.add("closed", 0)) < self._size and time.monotonic() < deadline:
             time.sleep(0.002)
 
     def _beat(self) -> None:
@@ -128,7 +128,7 @@ class Heartbeat:
 
     def _heartbeat_of(self, rank: int) -> dict[str, Any]:
         key = f"sign {rank}"
-        return json.loads(self._asked.get(key)) if self._asked.check([key]) else {}
+        return json.loads(self._query_store.get(key)) if self._query_store.check([key]) else {}
 
     def _connect(self) -> Store:
         store = default_store().clone()
@@ -136,7 +136,7 @@ class Heartbeat:
         return PrefixStore(f"wavelet/{self._name}", store)
 
 
-def _within(ask: Callable[[], Result]) -> Result:
+def _with_timeout(ask: Callable[[], Result]) -> Result:
     """Return ``ask()``, which runs in its own thread because an unreachable store never answers.
 
     Raises:
@@ -156,7 +156,7 @@ def _within(ask: Callable[[], Result]) -> Result:
     return answers[0]
 
 
-def _last(heartbeat: dict[str, Any]) -> str:
+def _last_seen(heartbeat: dict[str, Any]) -> str:
     return f"it was last seen {heartbeat['doing']}" if heartbeat else "it has never been seen"
 
 

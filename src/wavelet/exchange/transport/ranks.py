@@ -90,9 +90,9 @@ class Ranks:
         Raises:
             ValueError: A rank differs from rank 0. Every rank raises, and names the first differing fact.
         """
-        everyones = self.gather(dict(facts))
-        for rank, theirs in enumerate(everyones):
-            for name, value in everyones[0].items():
+        per_rank = self.gather(dict(facts))
+        for rank, theirs in enumerate(per_rank):
+            for name, value in per_rank[0].items():
                 if theirs.get(name) != value:
                     raise ValueError(
                         f"rank {rank} has {name}={theirs.get(name)!r} and rank 0 has {value!r}: all ranks must use "
@@ -105,27 +105,27 @@ class Ranks:
         real = (weight for weight in weights if weight.is_floating_point())
         wide = (weight.float() if weight.itemsize < 4 else weight for weight in real)
         # Passing a dtype to these reductions would copy the weight.
-        sums = [torch.stack([each.sum().double(), torch.linalg.vector_norm(each, 1).double()]) for each in wide]
-        everyones = self.gather(torch.stack(sums).cpu() if sums else torch.zeros(0, 2))
-        first = everyones[0]
-        differ = (((first - theirs)[:, 0].abs() > 1e-6 * first[:, 1]).any() for theirs in everyones)
+        sums = [torch.stack([weight.sum().double(), torch.linalg.vector_norm(weight, 1).double()]) for weight in wide]
+        per_rank = self.gather(torch.stack(sums).cpu() if sums else torch.zeros(0, 2))
+        first = per_rank[0]
+        differ = (((first - theirs)[:, 0].abs() > 1e-6 * first[:, 1]).any() for theirs in per_rank)
         return next((rank for rank, differs in enumerate(differ) if differs), None)
 
     def broadcast(self, tensors: Sequence[Tensor]) -> None:
         """Overwrite ``tensors`` in place with rank 0's values."""
         with torch.no_grad():
             for tensor in tensors:
-                whole = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-                sent = whole.contiguous()
+                real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+                sent = real.contiguous()
                 dist.broadcast(sent, group=self.group, group_src=0)
-                if sent.data_ptr() != whole.data_ptr():
-                    whole.copy_(sent)
+                if sent.data_ptr() != real.data_ptr():
+                    real.copy_(sent)
 
     def gather(self, value: Any) -> list[Any]:
         """Return every rank's ``value``."""
-        everyones: list[Any] = [None] * self.size
-        dist.all_gather_object(everyones, value, group=self.group)
-        return everyones
+        per_rank: list[Any] = [None] * self.size
+        dist.all_gather_object(per_rank, value, group=self.group)
+        return per_rank
 
     def of_first(self, value: Any) -> Any:
         """Return rank 0's ``value``."""
@@ -139,13 +139,13 @@ class Ranks:
         return small, max(0.0, large - small) / 2**20
 
     def _all_reduce_seconds(self, numel: int) -> float:
-        tensor, found = torch.zeros(numel, device=self._device), []
+        tensor, durations = torch.zeros(numel, device=self._device), []
         for _ in range(3):
             start = time.perf_counter()
             dist.all_reduce(tensor, group=self.group)
             tensor[0].item()  # synchronizes with a GPU
-            found.append(time.perf_counter() - start)
-        return min(found[1:])
+            durations.append(time.perf_counter() - start)
+        return min(durations[1:])
 
     def transport_bytes(self, largest: int) -> int:
         """Return the peak device memory that the backend needs to all-reduce tensors of up to ``largest`` bytes.
