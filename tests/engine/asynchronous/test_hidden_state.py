@@ -201,7 +201,7 @@ def test_a_buffer_in_two_places_of_which_the_forward_replaces_one():
 
     data = batches(5)
     with engine_of(Parted(lambda now: now)) as engine:
-        with pytest.raises(ValueError, match=r"of one of 'now' and 'start', .* register a clone\(\) in one of them"):
+        with pytest.raises(ValueError, match=r"only one of 'now' and 'start', .* register a clone\(\) in one of them"):
             engine.step(data[0])
     for start, waves in ((torch.clone, 2), (lambda now: now, 1)):
         with engine_of(Parted(start), waves=waves, accumulate=waves) as engine:

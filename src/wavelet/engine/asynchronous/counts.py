@@ -45,27 +45,27 @@ def find_counts(
         begun: The counters' values before any forward initialized them, keyed as in `Kept.numbers`.
         runs: Functions that each run a forward of the replica, on different samples and batch sizes.
     """
-    _put(begun, replica)
+    _restore(begun, replica)
     before = kept(replica)
     runs[0]()
-    start, prints = kept(replica), _prints(replica)  # this includes whatever the first forward initializes
+    start, checksums = kept(replica), _buffer_fingerprints(replica)  # with what the first forward has initialized
     if start == before:
         return Counts(), []
-    found = []
+    snapshots = []
     for run in runs:
-        _put(start.numbers, replica)
+        _restore(start.numbers, replica)
         run()
-        found.append(kept(replica))
-    now = [each.numbers for each in found]
-    changed = {key for key, value in start.numbers.items() if any(each.get(key) != value for each in now)}
+        snapshots.append(kept(replica))
+    now = [snapshot.numbers for snapshot in snapshots]
+    changed = {key for key, value in start.numbers.items() if any(numbers.get(key) != value for numbers in now)}
     once = {key for key, value in start.numbers.items() if before.numbers.get(key) != value} - changed
-    beside = _beside_means(replica, prints)
-    alike = {key for key in changed if all(each.get(key) == now[0].get(key) for each in now)} - beside
-    of_samples = {key for key in changed | once if not isinstance(key, int)} - alike
+    beside_means = _beside_means(replica, checksums)
+    per_batch = {key for key in changed if all(numbers.get(key) == now[0].get(key) for numbers in now)} - beside_means
+    of_samples = {key for key in changed | once if not isinstance(key, int)} - per_batch
     names = {id(buffer): name for name, buffer in replica.model.named_buffers()}
-    shapes = zip(replica.buffers.values(), *(each.shapes for each in found), strict=True)
-    shaped = [names[id(buffer)] for buffer, *each in shapes if len({*each}) > 1]
-    return Counts(frozenset(key for key in alike if isinstance(key, int)), frozenset(of_samples)), shaped
+    shapes = zip(replica.buffers.values(), *(snapshot.shapes for snapshot in snapshots), strict=True)
+    shaped = [names[id(buffer)] for buffer, *sizes in shapes if len({*sizes}) > 1]
+    return Counts(frozenset(key for key in per_batch if isinstance(key, int)), frozenset(of_samples)), shaped
 
 
 def kept(replica: Replica) -> Kept:
@@ -80,22 +80,22 @@ def _beside_means(replica: Replica, prints: list[int]) -> set[Any]:
     holders, numbers = replica.buffers.holders(), replica.buffers.numbers()
     moved = {
         holder
-        for index, (holder, old, new) in enumerate(zip(holders, prints, _prints(replica), strict=True))
+        for index, (holder, old, new) in enumerate(zip(holders, prints, _buffer_fingerprints(replica), strict=True))
         if old != new and index not in numbers
     }
     slots = (slot for slot in attributes_of(replica.modules) if id(buffer_table(replica.modules[slot[0]])) in moved)
     return {*slots, *(index for index in numbers if holders[index] in moved)}
 
 
-def _prints(replica: Replica) -> list[int]:
+def _buffer_fingerprints(replica: Replica) -> list[int]:
     """Return a fingerprint of each buffer. A sparse buffer, such as a graph's adjacency, is not a running mean."""
     return [
-        0 if each is None or each.layout != torch.strided else fingerprints([each])[0]
-        for each in replica.buffers.values()
+        0 if buffer is None or buffer.layout != torch.strided else fingerprints([buffer])[0]
+        for buffer in replica.buffers.values()
     ]
 
 
-def _put(numbers: dict[Any, Any], replica: Replica) -> None:
+def _restore(numbers: dict[Any, Any], replica: Replica) -> None:
     buffers = replica.buffers.values()
     write({key: value for key, value in numbers.items() if not isinstance(key, int)}, replica.modules)
     for index, value in numbers.items():

@@ -122,18 +122,18 @@ class Forward:
         self._exchange = exchange
         self._num_waves = device.num_waves
         self._leaves = Leaves(device.num_waves)
-        self._found: dict[Slot, Any] = {}
+        self._start_attributes: dict[Slot, Any] = {}
         self._counts: Counts | None = None
-        self._keeps_numbers = False  # whether forwards have changed more than running means
-        self._found_buffers: dict[int, Tensor] | None = None  # the counters at the start of the batch's first part
+        self._has_counters = False  # whether forwards have changed more than running means
+        self._start_buffers: dict[int, Tensor] | None = None  # the counters at the start of the batch's first part
 
     def begin_batch(self, number: int, num_parts: int, *, alone: bool) -> None:
         """Prepare for the forwards of one batch's parts. ``alone`` means that it is the first batch of its update."""
-        self._found = self._user_state.attributes.passed_on()
+        self._start_attributes = self._user_state.attributes.passed_on()
         self._number = number
         self._weights = PartWeights(num_parts, is_alone=alone)
         self._is_divided = self._weights.is_divided
-        self._found_buffers = None
+        self._start_buffers = None
         self._learnt_now = False
         self.schedules = []
 
@@ -145,12 +145,15 @@ class Forward:
     @property
     def must_count(self) -> bool:
         """Whether `learn` must be called before the next part, which may have to see the same counters as the first."""
-        return self._is_divided and self._counts is None and self._keeps_numbers
+        return self._is_divided and self._counts is None and self._has_counters
 
     @property
     def begun(self) -> dict[Any, Any]:
         """The counters as the first part of this batch saw them: buffers by index, attributes by slot."""
-        return {**{index: value.item() for index, value in (self._found_buffers or {}).items()}, **self._found}
+        return {
+            **{index: value.item() for index, value in (self._start_buffers or {}).items()},
+            **self._start_attributes,
+        }
 
     def learn(self, counts: Counts | None) -> None:
         """Record how counters pass between the parts of a batch, from now on and in resumed runs.
@@ -158,7 +161,7 @@ class Forward:
         If ``counts`` is None because the check could not run, buffers that the first part incremented by one are taken
         to count batches.
         """
-        found = self._found_buffers or {}
+        found = self._start_buffers or {}
         if counts is None:
             now = {index: self.buffers[index] for index in found}
             raised = (
@@ -166,8 +169,8 @@ class Forward:
             )
             counts = Counts(frozenset(raised))
         self._counts, self._learnt_now = counts, True
-        self._found_buffers = {index: value for index, value in found.items() if index in counts.of_batch}
-        self._leave_attributes()
+        self._start_buffers = {index: value for index, value in found.items() if index in counts.of_batch}
+        self._pass_on_attributes()
 
     def run(
         self, wave: Wave, part: Part, watched: AbstractContextManager[Any], factor_of: Callable[[float | None], float]
@@ -179,7 +182,7 @@ class Forward:
         """
         device, replica = self._device, wave.replica
         # Keep the tensors that are replaced alive, since the device may still read them.
-        before = [*self.buffers, *replica.buffers.values(), *(self._found_buffers or {}).values()]
+        before = [*self.buffers, *replica.buffers.values(), *(self._start_buffers or {}).values()]
         random_state = RandomState(device)
         num_compiled = _num_compiled()
         try:
@@ -192,13 +195,13 @@ class Forward:
                 replica.buffers.load(self.buffers)
                 loaded = replica.buffers.values()
                 if self._is_divided:
-                    self._load_found(replica.buffers)
-                write(self._found, replica.modules)
+                    self._load_start_buffers(replica.buffers)
+                write(self._start_attributes, replica.modules)
                 device.lend(part.copies, wave.index)
                 moved = move(part.batch, device.device, copy=self._num_waves > 1, but=part.copies)
                 self._leaves.begin()
                 self._tool.begin_part(replica.model, moved)
-                with self._looking(replica) if wave.num_batches < NUM_WATCHED_FORWARDS else nullcontext():
+                with self._watching_changes(replica) if wave.num_batches < NUM_WATCHED_FORWARDS else nullcontext():
                     loss, weight, outputs, targets, root, is_computed = self._evaluate(
                         wave, moved, self._request(part, factor_of)
                     )
@@ -217,8 +220,8 @@ class Forward:
                 self._user_state.take_buffers(replica.buffers.values(), loaded)
                 replica.buffers.save(self.buffers)
                 self._user_state.attributes.left_by(replica.modules)
-                self._leave_attributes()
-                if self._is_divided and not self._keeps_numbers:
+                self._pass_on_attributes()
+                if self._is_divided and not self._has_counters:
                     self._counts = self._counts or Counts()
                 self._exchange.after_forward(wave.index, moved)
         except BaseException as error:
@@ -279,27 +282,27 @@ class Forward:
         targets = num_targets(loss) if self._is_divided and weight is None else None
         return _Evaluated(loss, weight, outputs, targets, loss, is_computed=False)
 
-    def _load_found(self, buffers: BufferSlots) -> None:
+    def _load_start_buffers(self, buffers: BufferSlots) -> None:
         """Give all parts of a batch the same values of the per-batch counters, which may not be identified yet."""
-        if self._found_buffers is not None:
+        if self._start_buffers is not None:
             values = buffers.values()
-            for index, found in self._found_buffers.items():
+            for index, found in self._start_buffers.items():
                 if (buffer := values[index]) is not None:
                     buffer.copy_(found)
         elif self._counts is None:
-            self._found_buffers = buffers.numbers()
+            self._start_buffers = buffers.numbers()
         else:
             of_batch, values = self._counts.of_batch, buffers.values()
-            self._found_buffers = {i: value.detach().clone() for i in of_batch if (value := values[i]) is not None}
+            self._start_buffers = {i: value.detach().clone() for i in of_batch if (value := values[i]) is not None}
 
-    def _leave_attributes(self) -> None:
+    def _pass_on_attributes(self) -> None:
         """Pass the attributes that depend on the samples from this part to the next."""
         if self._counts is not None and self._counts.of_samples:
             left = self._user_state.attributes.passed_on()
-            self._found |= {slot: left[slot] for slot in self._counts.of_samples if slot in left}
+            self._start_attributes |= {slot: left[slot] for slot in self._counts.of_samples if slot in left}
 
     @contextmanager
-    def _looking(self, replica: Replica) -> Iterator[None]:
+    def _watching_changes(self, replica: Replica) -> Iterator[None]:
         """Find what a forward changes besides buffers, and reject state that would diverge between the replicas."""
         snapshot, before = Snapshot(replica.model.named_modules(), tensors=False), kept(replica)
         try:
@@ -313,9 +316,9 @@ class Forward:
             write(snapshot.changed_counters(), replica.modules)
             raise
         changed = snapshot.changed_counters()
-        self._found = {**changed, **self._found}
+        self._start_attributes = {**changed, **self._start_attributes}
         self._user_state.attributes.pass_on(changed)
-        self._keeps_numbers |= kept(replica) != before
+        self._has_counters |= kept(replica) != before
 
 
 @contextmanager

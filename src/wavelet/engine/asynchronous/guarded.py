@@ -14,13 +14,15 @@ from torch import Tensor, nn
 from wavelet._utils._torch.tensors import without_subclass_overrides
 from wavelet.waves.module_contents import Withheld
 
-_ELEMENTS = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
+_DATA_ATTRIBUTES = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 """The attributes of a tensor that expose its elements; all others are metadata."""
-_METHODS = frozenset({"requires_grad_", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex"})
+_METADATA_METHODS = frozenset(
+    {"requires_grad_", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex"}
+)
 """Methods that do not touch the elements."""
 
 
-_OF_SPREAD = ("full_tensor", "redistribute", "to_local")
+_DTENSOR_METHODS = ("full_tensor", "redistribute", "to_local")
 """The methods of sharded tensors that expose elements without going through `_Guarded`."""
 
 
@@ -31,7 +33,7 @@ class _Guarded(Withheld):
     def __torch_function__(
         cls, function: Any, types: Any, arguments: tuple[Any, ...] = (), named: dict[str, Any] | None = None
     ) -> Any:
-        if _leaves_elements(function):
+        if _is_metadata_access(function):
             with without_subclass_overrides():
                 return function(*arguments, **(named or {}))
         cls.drain_engine()
@@ -74,7 +76,7 @@ class Guard:
             kind, data = type(tensor), tensor.data
             self._before[id(tensor)] = tensor, kind, data
             if kind in (Tensor, nn.Parameter) and data.layout == torch.strided:
-                tensor.data = _nothing(data.dtype, data.device).expand(data.shape)
+                tensor.data = _poison(data.dtype, data.device).expand(data.shape)
             tensor.__class__ = self._classes.get(kind) or self._guarded(kind)
 
     def leave(self, tensor: Tensor) -> None:
@@ -91,12 +93,12 @@ class Guard:
 
     def _guarded(self, kind: type) -> type:
         name, content = kind.__name__, {"drain_engine": staticmethod(self._newest), "__module__": kind.__module__}
-        content |= {method: _after_newest(method) for method in _OF_SPREAD if hasattr(kind, method)}
+        content |= {method: _draining_first(method) for method in _DTENSOR_METHODS if hasattr(kind, method)}
         self._classes[kind] = type(kind)(name, (_Guarded, kind), content)
         return self._classes[kind]
 
 
-def _after_newest(method: str) -> Callable[..., Any]:
+def _draining_first(method: str) -> Callable[..., Any]:
     def call(tensor: Any, *arguments: Any, **named: Any) -> Any:
         tensor.drain_engine()
         return getattr(tensor, method)(*arguments, **named)  # its class has been restored by now
@@ -105,14 +107,14 @@ def _after_newest(method: str) -> Callable[..., Any]:
 
 
 @functools.cache
-def _nothing(dtype: torch.dtype, device: torch.device) -> Tensor:
+def _poison(dtype: torch.dtype, device: torch.device) -> Tensor:
     if dtype.is_floating_point or dtype.is_complex:
         return torch.full((), math.nan, dtype=dtype, device=device)
     return torch.full((), dtype is torch.bool or torch.iinfo(dtype).min, dtype=dtype, device=device)
 
 
-def _leaves_elements(function: Any) -> bool:
+def _is_metadata_access(function: Any) -> bool:
     name = getattr(function, "__name__", "")
     if name in ("__get__", "__set__"):
-        return function.__self__.__name__ not in _ELEMENTS
-    return name in _METHODS
+        return function.__self__.__name__ not in _DATA_ATTRIBUTES
+    return name in _METADATA_METHODS

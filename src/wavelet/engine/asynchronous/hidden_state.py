@@ -47,8 +47,8 @@ def refuse_hidden_state(model: nn.Module, but: Collection[nn.Module] = ()) -> It
     )
     if changed:
         raise ValueError(
-            f"the forward changes {', '.join(map(repr, changed))}, a tensor held as a plain attribute, which each "
-            "wave would have for itself: register it with register_buffer, so that it passes from batch to batch (with "
+            f"the forward changes {', '.join(map(repr, changed))}, a tensor held as a plain attribute, which the "
+            "waves would not share: register it with register_buffer, so that it passes from batch to batch (with "
             "divide=False and accumulate=2 if it has an entry for each sample), or use waves=1."
         )
 
@@ -62,7 +62,7 @@ def refuse_written_parameters(model: nn.Module) -> Iterator[None]:
     for name, old, new in zip(weights, before, fingerprints(list(weights.values())), strict=True):
         if new != old:
             raise ValueError(
-                f"the forward writes the parameter {name!r}, which each wave has for itself: run a batch through the "
+                f"the forward writes the parameter {name!r}, which the waves do not share: run a batch through the "
                 "model first if that only sets it up, move a momentum encoder between the batches instead of in the "
                 "forward, or use waves=1."
             )
@@ -76,7 +76,7 @@ def refuse_untied_buffers(model: nn.Module) -> Iterator[None]:
     if untied := sorted(before - _ties(model)):
         name, other = untied[0]
         raise ValueError(
-            f"the forward puts another tensor in the place of one of {other!r} and {name!r}, which were one buffer: "
+            f"the forward replaces only one of {other!r} and {name!r}, which were one buffer: "
             "register a clone() in one of them, or use waves=1."
         )
 

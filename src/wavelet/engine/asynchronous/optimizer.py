@@ -34,8 +34,8 @@ Mapped = dict[Any, Any]
 """Maps an original, by its id or the address of its memory, to its copy."""
 
 FUSED_ON_CPU = (torch.optim.Adam, torch.optim.AdamW)  # other fused kernels gain less, or reject missing state
-_THAT_ONLY_READ = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
-_TORCHS_OWN = {"state", "param_groups", "defaults"}
+_KEEP_GRADIENTS_INTACT = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+_BASE_ATTRIBUTES = {"state", "param_groups", "defaults"}
 
 
 class OptimizerCopy:
@@ -80,8 +80,8 @@ class OptimizerCopy:
 
     def _take(self, optimizer: Optimizer) -> None:
         self.optimizer = optimizer
-        for each in _family(optimizer) if self._predicts else ():
-            drop_post_step_hooks(each)
+        for member in _with_wrapped(optimizer) if self._predicts else ():
+            drop_post_step_hooks(member)
 
     def move_to(self, parameters: Sequence[nn.Parameter]) -> None:
         """Point this copy at the storage of ``parameters``, and copy ``requires_grad``, which optimizers may read."""
@@ -93,7 +93,7 @@ class OptimizerCopy:
         """Copy another copy's state for a step that is discarded, reusing this copy's tensors where they fit."""
         pairs = list(zip(members(self.optimizer), members(other.optimizer), strict=True))
         # A third-party optimizer may keep state anywhere.
-        if not all(type(each).__module__.startswith("torch.optim") for each, _ in pairs):
+        if not all(type(member).__module__.startswith("torch.optim") for member, _ in pairs):
             self.follow(other)
             return
         written: list[Tensor] = []
@@ -119,7 +119,7 @@ class OptimizerCopy:
         The kernel walks through weights and state in memory order, so their strides must match.
         """
         fits = (
-            all(each.is_cpu and each.is_floating_point() for each in self.own)
+            all(weight.is_cpu and weight.is_floating_point() for weight in self.own)
             and all(gradient is None or gradient.layout == torch.strided for gradient in gradients)
             and all(
                 value.stride() == parameter.stride()
@@ -131,8 +131,8 @@ class OptimizerCopy:
         owners = [type(member) for member in members(self.optimizer) for _ in member.param_groups]
         for owner, group, users in zip(owners, self.optimizer.param_groups, self.applied, strict=True):
             if owner in FUSED_ON_CPU:
-                may = not (group["foreach"] or group["differentiable"] or isinstance(group["lr"], Tensor))
-                group["fused"] = True if fits and may else users["fused"]
+                may_fuse = not (group["foreach"] or group["differentiable"] or isinstance(group["lr"], Tensor))
+                group["fused"] = True if fits and may_fuse else users["fused"]
 
     def fuse_steps(self) -> None:
         """Use the fused kernel in each step that allows it, without recording that in the saved state."""
@@ -251,18 +251,18 @@ class OptimizerCopy:
             wanted: The user's current hyperparameters. A change that has not been applied yet is not overwritten.
         """
         back: Mapped = {id(own): theirs for theirs, own in zip(self._theirs, self.own, strict=True)}
-        pairs = list(zip(_family(original), _family(self.optimizer), strict=True))
+        pairs = list(zip(_with_wrapped(original), _with_wrapped(self.optimizer), strict=True))
         for shown, newest in pairs:
             state = {back.get(id(key), key): value for key, value in newest.state.items()}
             state = {key: spread_as(key, value) for key, value in state.items()}
             shown.state.clear()
             shown.state.update(state)
             back[id(newest)] = shown
-            for name in _TORCHS_OWN & vars(newest).keys():  # aliases of these attributes must remain aliases
+            for name in _BASE_ATTRIBUTES & vars(newest).keys():  # aliases of these attributes must remain aliases
                 back[id(vars(newest)[name])] = vars(shown)[name]
         for shown, newest in pairs:
             for name, value in vars(newest).items():
-                if name not in _TORCHS_OWN and not name.endswith("_hooks") and not callable(value):
+                if name not in _BASE_ATTRIBUTES and not name.endswith("_hooks") and not callable(value):
                     vars(shown)[name] = _copy(value, back, shares=True)
         groups = zip(original.param_groups, self.optimizer.param_groups, self.applied, wanted, strict=True)
         for shown_group, group, applied, users in groups:
@@ -290,7 +290,7 @@ class OptimizerCopy:
 
 def _only_reads(optimizer: Optimizer) -> bool:
     hooks = step_hook_tables(optimizer)
-    known = type(optimizer) in _THAT_ONLY_READ and not any(hooks)
+    known = type(optimizer) in _KEEP_GRADIENTS_INTACT and not any(hooks)
     return known and not any(group.get("nesterov") for group in optimizer.param_groups)
 
 
@@ -302,20 +302,20 @@ def _clip(parameters: Sequence[nn.Parameter], largest: float, *, copies: bool) -
         largest: The maximum norm, or infinity for no clipping.
         copies: Whether to replace the gradients by clipped copies instead of modifying them.
     """
-    having = [parameter for parameter in parameters if parameter.grad is not None]
-    norm: Tensor = nn.utils.get_total_norm([parameter.grad for parameter in having if parameter.grad is not None])
+    with_grad = [parameter for parameter in parameters if parameter.grad is not None]
+    norm: Tensor = nn.utils.get_total_norm([parameter.grad for parameter in with_grad if parameter.grad is not None])
     if (ranks := getattr(next(iter(parameters), None), "ranks", None)) is not None:
         squares = norm.double().square()
         torch.distributed.all_reduce(squares, group=ranks)
         norm = squares.sqrt().to(norm.dtype)
-    if largest == math.inf or not having:
+    if largest == math.inf or not with_grad:
         return norm
     if not copies:
-        nn.utils.clip_grads_with_norm_(having, largest, norm)
+        nn.utils.clip_grads_with_norm_(with_grad, largest, norm)
         return norm
     factor = (largest / (norm + 1e-6)).clamp(max=1.0)
-    gradients = [parameter.grad for parameter in having if parameter.grad is not None]
-    for parameter, clipped in zip(having, foreach.mul(gradients, factor), strict=True):
+    gradients = [parameter.grad for parameter in with_grad if parameter.grad is not None]
+    for parameter, clipped in zip(with_grad, foreach.mul(gradients, factor), strict=True):
         parameter.grad = clipped.to(parameter.dtype)  # a wider factor promotes a 0-dim gradient
     return norm
 
@@ -327,7 +327,7 @@ def stand_in(parameter: nn.Parameter) -> nn.Parameter:
     return new
 
 
-def _family(optimizer: Optimizer) -> list[Optimizer]:
+def _with_wrapped(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer and those that it wraps, also in lists and dicts, in a fixed order."""
     found = [optimizer]
 

@@ -20,7 +20,7 @@ class PartWeights:
         self.is_divided = num_parts > 1
         self._is_alone = is_alone
         self._parts_left = num_parts
-        self._samples_of_targets = 0, 0.0  # the samples and targets of the first part that has targets
+        self._first_counts = 0, 0.0  # the samples and targets of the first part that has targets
 
     def weigh(self, given: float | None, targets: float | None, samples: int | None) -> tuple[float | None, int | None]:
         """Return the next part's weight, and its number of samples if that weight comes from targets, or else None.
@@ -37,10 +37,10 @@ class PartWeights:
         if not self._is_alone:
             return samples if targets else 0.0, None
         self._parts_left -= 1
-        if targets and not self._samples_of_targets[1]:
-            self._samples_of_targets = samples, targets
-        first, its_targets = self._samples_of_targets
+        if targets and not self._first_counts[1]:
+            self._first_counts = samples, targets
+        first_samples, first_targets = self._first_counts
         if targets:
-            return targets * first / its_targets, samples
+            return targets * first_samples / first_targets, samples
         # If no part has targets, the last counts by its samples, so that the batch still makes an update.
-        return 0.0 if self._parts_left or its_targets else samples, samples
+        return 0.0 if self._parts_left or first_targets else samples, samples

@@ -60,8 +60,8 @@ class PrivateState:
         self._attributes = attributes
         self._reported: set[str] = set()
         # The model's state at each replica's last look.
-        self._of_model = [_summaries(self._read(model))] * len(replicas)
-        self._of_replica: dict[int, dict[str, Any]] = {}
+        self._model_summaries = [_summaries(self._read(model))] * len(replicas)
+        self._replica_summaries: dict[int, dict[str, Any]] = {}
         holders = (held.holder for replica in replicas for held in self._read(replica.model).values())
         self._first_tensors = WeakValueDictionary({id(value): value for value in holders if type(value) is Tensor})
 
@@ -73,25 +73,25 @@ class PrivateState:
     def look_at_all(self) -> None:
         """Take a last look at the replicas that have run. All waves must be idle."""
         self._attributes.look()
-        for wave in self._of_replica:
+        for wave in self._replica_summaries:
             self._replicas[wave].set_attributes(self._attributes)
             self._look(wave)
 
     def _look(self, wave: int) -> None:
         in_model, in_replica = self._read(self._model), self._read(self._replicas[wave].model)
-        of_model, of_replica = _summaries(in_model), _summaries(in_replica)
-        earlier_model, earlier_replica = self._of_model[wave], self._of_replica.get(wave, of_replica)
-        self._of_model[wave], self._of_replica[wave] = of_model, of_replica
+        model_now, replica_now = _summaries(in_model), _summaries(in_replica)
+        earlier_model, earlier_replica = self._model_summaries[wave], self._replica_summaries.get(wave, replica_now)
+        self._model_summaries[wave], self._replica_summaries[wave] = model_now, replica_now
         shared = {id(held.holder) for held in in_model.values()}
         for name, (holder, summary) in in_replica.items():
             if issubclass(type(holder), Iterator) and id(holder) not in shared:  # its position cannot be compared
                 self._report(name, "is an iterator", "so the waves get the same items")
             is_result = self._refuses_state and type(holder) is Tensor and id(holder) not in self._first_tensors
-            if id(holder) in shared or is_result or name not in of_model or summary == of_model[name]:
+            if id(holder) in shared or is_result or name not in model_now or summary == model_now[name]:
                 continue
             if summary != earlier_replica.get(name, summary):
                 self._report(name, "changes during training", "so no wave sees the changes of another, nor do you")
-            elif of_model[name] != earlier_model.get(name):
+            elif model_now[name] != earlier_model.get(name):
                 self._report(name, "was changed after the engine was made", "which keeps the old value")
 
     def _report(self, name: str, change: str, consequence: str) -> None:

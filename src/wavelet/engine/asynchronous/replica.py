@@ -72,7 +72,7 @@ def check_model(model: nn.Module, *, num_waves: int) -> torch.device:
             raise ValueError(f"{name!r} is lazy and has no shape yet: run one batch through the model first.")
         if tensor.is_meta:
             raise ValueError(f"{name!r} is on the meta device and has no values: materialise the model first.")
-    _check_apart(model)
+    _check_no_aliasing(model)
     devices = {tensor.device for tensor in [*model.parameters(), *model.buffers()]}
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ValueError("the model has no parameter that requires a gradient: there is nothing to train.")
@@ -100,7 +100,7 @@ def check_model(model: nn.Module, *, num_waves: int) -> torch.device:
                 )
         for name, _ in plain_values(model, _GENERATORS):
             raise ValueError(
-                f"{name!r} is a random generator of the model's own, which each wave would have for itself: draw from "
+                f"{name!r} is a random generator of the model's own, which the waves would not share: draw from "
                 "the default generator, or use waves=1."
             )
     return devices.pop()
@@ -110,17 +110,19 @@ def _check_scripts(model: nn.Module) -> None:
     for name, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule) and next(_tensors(module), None) is not None:
             raise ValueError(
-                f"{name or 'the model'!r} was made by torch.jit, which keeps its weights where no update arrives: give "
+                f"{name or 'the model'!r} was made by torch.jit, so the waves' updates cannot reach its weights: give "
                 "the module that it was made from."
             )
 
 
-def _check_apart(model: nn.Module) -> None:
+def _check_no_aliasing(model: nn.Module) -> None:
     """Reject parameters that overlap in memory with each other or with buffers, since their copies would not."""
     buffers = {name for name, _ in model.named_buffers()}
     spans = sorted(
         (tensor.data_ptr(), tensor.data_ptr() + _extent(tensor), name)
-        for name, tensor in ((name, local(each)) for name, each in (*model.named_parameters(), *model.named_buffers()))
+        for name, tensor in (
+            (name, local(value)) for name, value in (*model.named_parameters(), *model.named_buffers())
+        )
         if tensor.numel() and tensor.layout == torch.strided
     )
     for (_, end, name), (start, _, other) in pairwise(spans):
@@ -161,7 +163,7 @@ def make_replicas(
     replicas: list[Replica] = []
     for _ in range(count):
         fresh = _copied(model) if replicate is None else _rebuilt(model, replicate)
-        _check_alike(model, fresh)
+        _check_same_structure(model, fresh)
         for other in [model, *(replica.model for replica in replicas)]:
             _check_independent(other, fresh)
         for old, new in zip(model.parameters(), fresh.parameters(), strict=True):
@@ -183,9 +185,9 @@ def _copied(model: nn.Module) -> nn.Module:
     for parameter, _ in gradients:
         parameter.grad = None
     # deepcopy rejects non-leaf tensors that a forward has left in attributes, such as an auxiliary loss.
-    left = {id(each): each.detach().clone() for _, each in plain_values(model, Tensor) if not each.is_leaf}
+    memo = {id(tensor): tensor.detach().clone() for _, tensor in plain_values(model, Tensor) if not tensor.is_leaf}
     try:
-        return copy.deepcopy(model, left)
+        return copy.deepcopy(model, memo)
     except Exception as error:
         raise ValueError(f"the model cannot be copied for the waves ({error}): {_ADVICE}.") from error
     finally:
@@ -197,7 +199,7 @@ def _rebuilt(model: nn.Module, replicate: Callable[[], nn.Module]) -> nn.Module:
     fresh = replicate()
     if not isinstance(fresh, nn.Module):
         raise ValueError(f"replicate() gave a {type(fresh).__name__}: it must build a torch.nn.Module.")
-    _check_alike(model, fresh)
+    _check_same_structure(model, fresh)
     with torch.no_grad():
         for old, new in zip(model.parameters(), fresh.parameters(), strict=True):
             if local(new) is new:
@@ -214,7 +216,7 @@ def _tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     yield from model.named_buffers(remove_duplicate=False)
 
 
-def _check_alike(model: nn.Module, fresh: nn.Module) -> None:
+def _check_same_structure(model: nn.Module, fresh: nn.Module) -> None:
     def outline(module: nn.Module) -> Any:
         first: dict[int, int] = {}
         tensors = [
@@ -244,9 +246,9 @@ def _copy_extras(old: nn.Parameter, new: nn.Parameter) -> None:
 
 def _check_independent(model: nn.Module, fresh: nn.Module) -> None:
     """Reject a copy that shares mutable state with the original."""
-    originals = {place for _, tensor in _tensors(model) for place in _places(tensor)}
+    originals = {place for _, tensor in _tensors(model) for place in _storage_addresses(tensor)}
     for name, tensor in _tensors(fresh):
-        if not originals.isdisjoint(_places(tensor)):
+        if not originals.isdisjoint(_storage_addresses(tensor)):
             raise ValueError(f"a copy of the model shares {name!r} with the original: {_ADVICE}.")
     modules = {id(module) for module in model.modules()}
     for name, module in fresh.named_modules():
@@ -263,7 +265,7 @@ def _check_independent(model: nn.Module, fresh: nn.Module) -> None:
             raise ValueError(f"in a copy of the model, {name!r} calls the original's forward: {_ADVICE}.")
 
 
-def _places(tensor: Tensor) -> list[int]:
+def _storage_addresses(tensor: Tensor) -> list[int]:
     return [part.untyped_storage().data_ptr() for part in parts_of(tensor) if part.numel()]
 
 

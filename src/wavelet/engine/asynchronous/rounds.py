@@ -12,8 +12,8 @@ from wavelet.engine.asynchronous.rules.rule import UpdateRule
 from wavelet.engine.optimizers.hyper_parameters import HyperParameters
 from wavelet.exchange import Count, Share
 
-_OFTEN = 3
-_IN_TURNS = (
+_WARN_AFTER = 3
+_ALTERNATING_PARAMETERS = (
     "the microbatches of an update repeatedly train different parameters. Predictions use only some of the "
     "microbatches, so they overshoot and may diverge; use update='synchronous'."
 )
@@ -65,8 +65,8 @@ class Rounds:
         elif any(map(operator.gt, trainable, self._trained)):
             self._trained = list(map(operator.or_, self._trained, trainable))  # the sum has gradients of both
             self._num_extended += 1
-            if self._num_extended == _OFTEN and self._rule.predicting:
-                warn(_IN_TURNS, TrainingWarning)
+            if self._num_extended == _WARN_AFTER and self._rule.predicting:
+                warn(_ALTERNATING_PARAMETERS, TrainingWarning)
 
     def factor(self, weight: float | None) -> float:
         """Return what the loss of the next part would be multiplied by, if it had this weight."""
@@ -96,7 +96,7 @@ class Rounds:
         """Announce the update after the next part to the other ranks; return None if they take no part in it."""
         if not self._rule.exchanges(self.wave):
             return None
-        given = self._rule.given_after(self._position)
+        given = self._rule.num_contributed(self._position)
         return self._rule.begins(self.wave, self.num_parts, given, hyper_parameters, self._trained)
 
     def count_part(self, hyper_parameters: HyperParameters) -> bool:
@@ -123,7 +123,7 @@ class Rounds:
         rule = self._rule
         while rule.exchange.joins(wave := rule.next_update(self._position)):
             self._hyper_parameters[wave] = read(wave)
-            coming = self._begin_with_what_is_there(wave)
+            coming = self._begin_partial_update(wave)
             wait(lambda coming=coming: coming.known)  # type: ignore[misc]
             if coming.total == 0:
                 rule.exchange.skip(wave)
@@ -132,7 +132,7 @@ class Rounds:
             self._position = rule.after_next_update(self._position)
         for wave in rule.pending():
             read(wave)  # the wave may not have run since a layer was frozen
-            self._begin_with_what_is_there(wave)
+            self._begin_partial_update(wave)
             yield wave, self._hyper_parameters[wave]
 
     def begin_anew(self) -> None:
@@ -157,6 +157,6 @@ class Rounds:
         self._hyper_parameters = list(state["hyper_parameters"])
         self._trained = state.get("trained", [])  # an earlier version did not save this
 
-    def _begin_with_what_is_there(self, wave: int) -> Count:
-        given = self._rule.folded(wave)
+    def _begin_partial_update(self, wave: int) -> Count:
+        given = self._rule.num_accumulated(wave)
         return self._rule.begins(wave, self.num_parts, given, self._hyper_parameters[wave], self._trained)

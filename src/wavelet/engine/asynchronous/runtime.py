@@ -90,8 +90,8 @@ class ReplicaRuntime(Runtime):
             self._lifecycle.check_open()
             parts = self._division.parts_of(batch, self._rounds.parts_of_batch)
             self._lifecycle.run()
-            if (few := self._division.to_check(batch, parts)) is not None:
-                self._check_division(few)
+            if (to_check := self._division.to_check(batch, parts)) is not None:
+                self._check_division(to_check)
             num_parts = sum(part.samples != 0 for part in parts)
             self._forward.begin_batch(self._rounds.num_batches, num_parts, alone=not self._rounds.is_open)
             submitted: list[SubmittedPart] = []
@@ -99,7 +99,7 @@ class ReplicaRuntime(Runtime):
                 for part in parts:
                     submitted.append(self._submit_part(part))
                     if self._forward.must_count:
-                        self._count(Part(batch, sum(each.samples or 0 for each in parts)))
+                        self._classify_counters(Part(batch, sum(piece.samples or 0 for piece in parts)))
             except Exception:
                 self._forward.fail_batch()
                 if submitted and not self._lifecycle.closed:
@@ -250,12 +250,11 @@ class ReplicaRuntime(Runtime):
         with self._device.forward(0, after_turns=True):
             self._apply_modes(self._waves[0])
             model, samples = self._waves[0].replica.model, self._division.samples
-            known = self._division.findings or (
-                SplitFindings() if self._rounds.num_batches else None
-            )  # a run that is resumed
+            # A resumed run has batches but no findings, and counts as already checked.
+            known = self._division.findings or (SplitFindings() if self._rounds.num_batches else None)
             self._division.findings = check_parts(model, self.options, part, samples, self._device, known)
 
-    def _count(self, part: Part) -> None:
+    def _classify_counters(self, part: Part) -> None:
         self._lifecycle.wait(lambda: self._waves.idle)
         with self._device.forward(0, after_turns=True):
             model, samples = self._waves[0].replica.model, self._division.samples
@@ -442,9 +441,9 @@ class ReplicaRuntime(Runtime):
         )
         self.waves, self._turns = machinery.waves.num_waves, machinery.waves.turns
         self._rounds = Rounds(machinery.rule, self._user_state.read())
-        norms = any(isinstance(module, BatchNorm) for module in self._user_state.model.modules())
-        least = 2 if norms else 1  # BatchNorm refuses one sample
-        self._division = Division(self.waves, least, self.options.words.whole, again=self.options.request is None)
+        has_batch_norm = any(isinstance(module, BatchNorm) for module in self._user_state.model.modules())
+        min_samples = 2 if has_batch_norm else 1  # BatchNorm refuses one sample
+        self._division = Division(self.waves, min_samples, self.options.words.whole, again=self.options.request is None)
         self._checkers = machinery.forward.runners.checkers
         self._lifecycle.begin(machinery)
         if self.waves > 1 and self._lifecycle.serializes_waves:

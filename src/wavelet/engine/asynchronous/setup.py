@@ -134,7 +134,7 @@ class ReplicaSync(ExchangeRuntime):
         self._last_read: tuple[float, object] = (-math.inf, None)
         self.weights, self.buffers = [list(wave) for wave in rule.weights], buffers
         self.num_trajectories = len(rule.optimizers)
-        self.num_parts = rule.given_after(rule.round_size - 1)
+        self.num_parts = rule.num_contributed(rule.round_size - 1)
         self.predicting, self.updates_per_wave = rule.predicting, not rule.whole_rounds
 
     def newest_wave(self) -> int:

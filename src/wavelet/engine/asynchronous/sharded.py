@@ -37,14 +37,14 @@ class ShardedReplica(Replica):
 
     def __init__(self, model: nn.Module, ranks: dist.ProcessGroup, timeout: float) -> None:
         super().__init__(model)
-        self._spread = self.parameters
-        self.parameters = [_plain(each, ranks) for each in self._spread]
-        self._group = new_group(self._spread[0])
+        self._dtensors = self.parameters
+        self.parameters = [_plain(parameter, ranks) for parameter in self._dtensors]
+        self._group = new_group(self._dtensors[0])
         send_both_ways(model, self._group, timeout)
 
     def set_modes(self, *, training: list[bool], trainable: list[bool]) -> None:
         super().set_modes(training=training, trainable=trainable)
-        for parameter, requires_grad in zip(self._spread, trainable, strict=True):
+        for parameter, requires_grad in zip(self._dtensors, trainable, strict=True):
             parameter.requires_grad_(requires_grad)
 
     def tied(self, loss: Tensor, weight: float | None) -> tuple[Tensor, float | None]:
@@ -52,14 +52,14 @@ class ShardedReplica(Replica):
 
         The scaling is needed because FSDP2 reduces gradients with an unweighted mean.
         """
-        if any(parameter.grad is not None for parameter in self._spread):
+        if any(parameter.grad is not None for parameter in self._dtensors):
             raise ValueError("a loss of a sharded model must not run a backward of its own: return all of the loss.")
         if weight is not None:
             total = torch.tensor(weight, dtype=torch.float64, device=loss.device)
             dist.all_reduce(total, group=self._group)
             mean = total.item() / self._group.size()
             loss, weight = loss * (weight / mean) if mean else loss, mean
-        through: Any = _Through.apply
+        through: Any = _ShardLoss.apply
         held: Tensor = through([loss], self, loss.detach(), *self.parameters)
         return held, weight
 
@@ -69,22 +69,22 @@ class ShardedReplica(Replica):
         Raises:
             ValueError: The ranks have trained different parameters, whose gradients FSDP2 has then mixed up.
         """
-        found = [None if each.grad is None else local(each.grad) for each in self._spread]
-        print_ = zlib.crc32(bytes(each is not None for each in found)) % 2**20
-        prints = torch.tensor([print_, print_ * print_], dtype=torch.float64, device=self.parameters[0].device)
-        dist.all_reduce(prints, group=self._group)
-        total, squares = prints.tolist()
+        gradients = [None if dtensor.grad is None else local(dtensor.grad) for dtensor in self._dtensors]
+        checksum = zlib.crc32(bytes(gradient is not None for gradient in gradients)) % 2**20
+        checksums = torch.tensor([checksum, checksum * checksum], dtype=torch.float64, device=self.parameters[0].device)
+        dist.all_reduce(checksums, group=self._group)
+        total, squares = checksums.tolist()
         if total * total != self._group.size() * squares:
             raise ValueError(
                 "the ranks have trained different parameters of a sharded model with one batch, and FSDP2 mixes up "
                 "their gradients: let all ranks use the same ones, or give them the whole model."
             )
-        for parameter in self._spread:
+        for parameter in self._dtensors:
             parameter.grad = None
-        return found
+        return gradients
 
 
-class _Through(torch.autograd.Function):
+class _ShardLoss(torch.autograd.Function):
     """Presents a loss as a function of the local shards. Its backward runs the model's, and returns their gradients."""
 
     @staticmethod

@@ -119,7 +119,7 @@ def check_counters(
 
     counts, shaped = None, list[str]()
     with suppress(Exception), _copied(model, options, device) as (replica, _):
-        runs = [partial(run, each) for each in (few, *samples.divide(few.batch, 2))]
+        runs = [partial(run, subset) for subset in (few, *samples.divide(few.batch, 2))]
         counts, shaped = find_counts(replica, begun, runs)
     if shaped:
         warn(
@@ -147,11 +147,11 @@ def _compare(
     keep_apart: Callable[[nn.Module], None],
 ) -> _Found:
     with _copied(model, options, device) as (replica, random_state):
-        normalizes = any(isinstance(each, BatchNorm) and each.training for each in replica.model.modules())
+        normalizes = any(isinstance(module, BatchNorm) and module.training for module in replica.model.modules())
         keep_apart(replica.model)
         few_weights = _smallest(replica.parameters)
         for parameter in replica.parameters:
-            parameter.requires_grad_(any(parameter is each for each in few_weights))
+            parameter.requires_grad_(any(parameter is weight for weight in few_weights))
         compiled = options.compile or is_compiled(model)
         attempt = partial(_try, options, replica.model, few_weights, device, compiled=compiled)
         whole, after = attempt(few), RandomState(device)
@@ -164,9 +164,9 @@ def _compare(
         again = attempt(few)  # runs unconditionally on every rank, since a loss may contain collectives
         tolerated = ROUGHLY if whole.clues.is_rough else TOLERATED
         # Use the largest norm, since near a minimum the halves' gradients cancel and leave only rounding error.
-        size = max(float(each.gradient.norm()) for each in (whole, *parts))
+        size = max(float(trial.gradient.norm()) for trial in (whole, *parts))
         is_steady = draws_alike and _distance(again.gradient, whole.gradient, size) < tolerated
-        mean = sum(each.gradient * each.weight for each in parts) / sum(each.weight for each in parts)
+        mean = sum(trial.gradient * trial.weight for trial in parts) / sum(trial.weight for trial in parts)
         difference = _distance(mean, whole.gradient, size)
 
         def repeat(rounding: OtherRounding | None) -> dict[str, float]:
@@ -179,17 +179,17 @@ def _compare(
             with suppress(Mismatch):  # a difference that could hide a fault gets its warning
                 tolerated = MeasuredRounding(repeat).tolerance_in_check(GRADIENT, tolerated, within(difference))
     words = options.words
-    unlike = _cuts_time(whole, parts, words) or _weighs_unlike([whole, *parts], words)
+    unlike = _cuts_time(whole, parts, words) or _weights_unequally([whole, *parts], words)
     if is_steady:
         unlike = unlike or (_differs(few, difference, words) if difference > tolerated else "")
     numbers = [half.numbers or () for half in halves]
-    together = {name: joined([each.outputs.get(name) for each in parts], numbers) for name in whole.outputs}
+    together = {name: joined([trial.outputs.get(name) for trial in parts], numbers) for name in whole.outputs}
     single = (name for name, output in whole.outputs.items() if _outline(together[name]) != _outline(output))
     is_sum = difference > ROUGHLY and _is_sum(whole, parts, is_steady=is_steady, samples=few.samples or 0)
     return _Found(is_sum, unlike, frozenset(single), normalizes and whole.clues.normalizes_samples)
 
 
-def _is_sum(whole: _Tried, parts: Sequence[_Tried], *, is_steady: bool, samples: int) -> bool:
+def _is_sum(whole: _Trial, parts: Sequence[_Trial], *, is_steady: bool, samples: int) -> bool:
     """Return whether the whole loss is the sum of its halves' losses. A noisy loss need only match roughly."""
     gradient = sum((part.gradient for part in parts), torch.zeros(()))
     is_exact = _distance(gradient, whole.gradient, float(whole.gradient.norm())) < ROUGHLY
@@ -214,7 +214,7 @@ def _copied(model: nn.Module, options: Options, device: Device) -> Iterator[tupl
         random_state.restore()
 
 
-class _Tried(NamedTuple):
+class _Trial(NamedTuple):
     loss: Tensor
     gradient: Tensor
     weight: float
@@ -224,7 +224,7 @@ class _Tried(NamedTuple):
 
 def _try(
     options: Options, model: nn.Module, parameters: list[nn.Parameter], device: Device, part: Part, *, compiled: bool
-) -> _Tried:
+) -> _Trial:
     assert part.samples is not None
     with _SameNoise(part.samples), _Clues(model) as clues, autocasting(device.device, options.autocast):
         loss, weight, outputs = split_result(options.loss(model, move(part.batch, device.device, copy=True)))
@@ -234,11 +234,11 @@ def _try(
         gradients = torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True, retain_graph=True)
     except RuntimeError:  # reentrant checkpointing does not support autograd.grad
         loss.backward()
-        gradients = tuple(torch.zeros_like(each) if each.grad is None else each.grad for each in parameters)
+        gradients = tuple(torch.zeros_like(leaf) if leaf.grad is None else leaf.grad for leaf in parameters)
         model.zero_grad()
     clues.is_weighted = weight is not None
     gradient = torch.cat([gradient.to_dense().flatten().float() for gradient in gradients])
-    return _Tried(loss.detach(), gradient, part.samples if weight is None else weight, outputs, clues)
+    return _Trial(loss.detach(), gradient, part.samples if weight is None else weight, outputs, clues)
 
 
 class _SameNoise(TorchDispatchMode):
@@ -261,11 +261,11 @@ class _SameNoise(TorchDispatchMode):
         if not draws or not any(map(self._has_samples, (*args, *named.values()))):
             return func(*args, **named)
         self._num_draws += 1
-        drawn, states = [], [each.get_state() for each in self._generators]
+        drawn, states = [], [generator.get_state() for generator in self._generators]
         for sample in range(self._samples):
             for generator in self._generators:
                 generator.manual_seed(self._num_draws)
-            own = partial(self._of_one, sample)
+            own = partial(self._select_sample, sample)
             drawn.append(func(*map(own, args), **{name: own(value) for name, value in named.items()}))
         for generator, state in zip(self._generators, states, strict=True):
             generator.set_state(state)
@@ -277,7 +277,7 @@ class _SameNoise(TorchDispatchMode):
         """Whether ``value`` is a tensor with one entry per sample, or the shape of one."""
         return isinstance(value, (Tensor, list)) and list(getattr(value, "shape", value))[:1] == [self._samples]
 
-    def _of_one(self, sample: int, value: Any) -> Any:
+    def _select_sample(self, sample: int, value: Any) -> Any:
         if isinstance(value, torch.Generator):
             return None
         if not self._has_samples(value):
@@ -294,7 +294,7 @@ class _Clues(TorchFunctionMode):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self.is_weighted = self.counts_unlike = False
+        self.is_weighted = self.has_unequal_targets = False
         self.normalizes_samples = False
         self.is_rough = not next(model.parameters()).is_cpu  # a GPU may use less precision than the dtype says
         self.counted: list[float] = []  # the class-weighted number of targets of each mean cross-entropy
@@ -307,10 +307,10 @@ class _Clues(TorchFunctionMode):
         named = kwargs or {}
         if func in (cross_entropy, nll_loss) and named.get("reduction") == "mean":
             weights, targets = named.get("weight"), args[1]
-            self.counts_unlike |= weights is not None and len(weights.unique()) > 1
+            self.has_unequal_targets |= weights is not None and len(weights.unique()) > 1
             if not targets.is_floating_point():
                 left = targets[targets != named.get("ignore_index")]
-                self.counts_unlike |= len(left) < targets.numel()
+                self.has_unequal_targets |= len(left) < targets.numel()
                 self.counted.append(float(len(left) if weights is None else weights[left].sum()))
         self.normalizes_samples |= func is batch_norm and args[0].dim() == 2
         result = func(*args, **named)
@@ -322,7 +322,7 @@ class _Clues(TorchFunctionMode):
             self.lengths.append(given[0].size(1 if module.batch_first else 0))
 
 
-def _cuts_time(whole: _Tried, parts: Sequence[_Tried], words: Words) -> str:
+def _cuts_time(whole: _Trial, parts: Sequence[_Trial], words: Words) -> str:
     longest = map(max, zip(*(part.clues.lengths for part in parts), strict=False))
     if all(map(operator.le, whole.clues.lengths, longest)):
         return ""
@@ -332,12 +332,12 @@ def _cuts_time(whole: _Tried, parts: Sequence[_Tried], words: Words) -> str:
     )
 
 
-def _weighs_unlike(tried: Sequence[_Tried], words: Words) -> str:
-    if not tried[0].clues.counts_unlike:
+def _weights_unequally(tried: Sequence[_Trial], words: Words) -> str:
+    if not tried[0].clues.has_unequal_targets:
         return ""
     if tried[0].clues.is_weighted:  # see if the weight matches any cross-entropy; the model may compute unused ones
-        weights = [each.weight for each in tried]
-        for counted in zip(*(each.clues.counted for each in tried), strict=False):
+        weights = [trial.weight for trial in tried]
+        for counted in zip(*(trial.clues.counted for trial in tried), strict=False):
             shares = [weight / count for weight, count in zip(weights, counted, strict=True) if count]
             if max(shares, default=1.0) < 1.01 * min(shares, default=1.0):
                 return ""
@@ -356,9 +356,11 @@ def _differs(few: Part, difference: float, words: Words) -> str:
 
 def _smallest(parameters: Sequence[nn.Parameter]) -> list[nn.Parameter]:
     """Choose the smallest parameters, such as biases, whose gradients reveal as much and take less memory."""
-    trained = sorted((each for each in parameters if each.requires_grad), key=Tensor.numel)
+    trained = sorted((weight for weight in parameters if weight.requires_grad), key=Tensor.numel)
     sizes = itertools.accumulate(map(Tensor.numel, trained))
-    return [each for each, size in zip(trained, sizes, strict=True) if size <= MOST_ELEMENTS or each is trained[0]]
+    return [
+        weight for weight, size in zip(trained, sizes, strict=True) if size <= MOST_ELEMENTS or weight is trained[0]
+    ]
 
 
 def _distance(found: Tensor | float, wanted: Tensor, size: float) -> float:

@@ -49,17 +49,17 @@ class UserState:
         self.attributes = Attributes(self._modules)
         self._buffers = BufferSlots(model)
         self._shown_buffers = self._buffers.values()
-        show = _without_owner(newest)
+        show = _weakly_bound(newest)
         self._guard = Guard(show)
-        self._shards = is_sharded(model)
+        self._is_sharded = is_sharded(model)
         self.optimizers = members(optimizer)
-        self._hooks = [hook for each in self.optimizers for hook in _before_use(each, show)]
-        if self._shards:  # an FSDP2 forward reads its weights without passing the guard
+        self._hooks = [hook for member in self.optimizers for hook in _before_use(member, show)]
+        if self._is_sharded:  # an FSDP2 forward reads its weights without passing the guard
             self._hooks.append(model.register_forward_pre_hook(lambda *_: show(), prepend=True))
             self._hooks.append(model.register_state_dict_pre_hook(lambda *_: show()))
         self._seen = self._wanted = read_hyper_parameters(optimizer)
         self._remember_groups()
-        self._prints: list[int] = []
+        self._fingerprints: list[int] = []
         self._states: list[tuple[Any, int]] = []
 
     def attach(self, rule: UpdateRule, buffers: list[Tensor | None]) -> None:
@@ -132,7 +132,7 @@ class UserState:
         """
         self._show()
         self._states = self._optimizer_state()
-        self._prints = fingerprints(self.parameters)
+        self._fingerprints = fingerprints(self.parameters)
         self._check_parameters()
 
     def leave(self) -> None:
@@ -151,7 +151,7 @@ class UserState:
             self.read_buffers()
         self._guard.lower()
         for parameter, newest in zip(self.parameters, rule.weights[rule.newest], strict=True):
-            if self._shards:  # FSDP2 gathers from fixed storage, which must not be replaced
+            if self._is_sharded:  # FSDP2 gathers from fixed storage, which must not be replaced
                 local(parameter).copy_(newest.detach())
             elif parameter.data_ptr() != newest.data_ptr() or parameter.numel() == 0:
                 parameter.data = newest.data
@@ -187,7 +187,7 @@ class UserState:
                     f"{self._names[index]!r} has changed from {tuple(weight.shape)}, {weight.dtype} to "
                     f"{tuple(parameter.shape)}, {parameter.dtype}: make a new engine for the new model."
                 )
-        changed = list(map(operator.ne, fingerprints(self.parameters), self._prints))
+        changed = list(map(operator.ne, fingerprints(self.parameters), self._fingerprints))
         for index in itertools.compress(range(len(changed)), changed):
             rule.write(index, own[index].data)
         if any(parameter.grad is not None for parameter in itertools.compress(self.parameters, changed)):
@@ -237,7 +237,7 @@ class UserState:
                 self._guard.raise_([shown])
 
     def _check_parameters(self) -> None:
-        if self._shards:
+        if self._is_sharded:
             reshard(self.model)
         if [id(p) for p in self.model.parameters()] != [id(p) for p in self.parameters]:
             raise ValueError("the model's parameters were replaced by others: make a new engine for the new model.")
@@ -248,7 +248,7 @@ class UserState:
 
     def _remember_groups(self) -> None:
         self._members = self._group_members()
-        self._group_lists = [each.param_groups for each in self.optimizers]
+        self._group_lists = [optimizer.param_groups for optimizer in self.optimizers]
 
     def _groups_fit(self) -> bool:
         known = {id(parameter) for parameter in self.parameters}
@@ -258,7 +258,7 @@ class UserState:
 
     def _loaded(self) -> bool:
         """Return whether ``load_state_dict`` was called, which gives an optimizer a new list of groups."""
-        lists = [each.param_groups for each in self.optimizers]
+        lists = [optimizer.param_groups for optimizer in self.optimizers]
         return not all(map(operator.is_, lists, self._group_lists))
 
     def _group_members(self) -> list[list[int]]:
@@ -294,7 +294,7 @@ def _before_use(optimizer: Optimizer, show: Callable[[], None]) -> list[Removabl
     return [optimizer.register_state_dict_pre_hook(call), optimizer.register_load_state_dict_pre_hook(call)]
 
 
-def _without_owner(method: Callable[[], None]) -> Callable[[], None]:
+def _weakly_bound(method: Callable[[], None]) -> Callable[[], None]:
     """Wrap a bound method without keeping its object alive."""
     found = weakref.WeakMethod(method)
 

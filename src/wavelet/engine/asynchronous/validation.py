@@ -34,8 +34,8 @@ def check_optimizer_copies(optimizer: Optimizer, model: nn.Module) -> None:
     """
     if not isinstance(optimizer, Optimizer):
         raise ValueError(f"optimizer is a {type(optimizer).__name__}: it must be a torch.optim.Optimizer.")
-    for each in members(optimizer):
-        _check_step(each)
+    for member in members(optimizer):
+        _check_step(member)
     check_inside_model(optimizer, model)
     check_all_optimized(optimizer, model)
 
@@ -82,7 +82,7 @@ def needs_plain_forwards(options: Options, model: nn.Module) -> str:
     settings = {
         "a budget or a plan": options.request is not None,
         "a sharded model": is_sharded(model),
-        "DDP": any(isinstance(each, nn.parallel.DistributedDataParallel) for each in model.modules()),
+        "DDP": any(isinstance(module, nn.parallel.DistributedDataParallel) for module in model.modules()),
         "a compiled model": options.compile or is_compiled(model),
     }
     return next((setting for setting, is_used in settings.items() if is_used), "")
@@ -96,18 +96,18 @@ def check_torch_allows_waves(rule: str) -> None:
 
 def check_sharded_replicas(model: nn.Module, waves: object) -> None:
     """Raise a ValueError if the waves cannot train replicas of this model, which ``fully_shard`` has sharded."""
-    if any(local(each) is each for each in model.parameters()):
+    if any(local(parameter) is parameter for parameter in model.parameters()):
         raise ValueError(
             "a part of the model is sharded and another is not: call fully_shard on the whole model too, without "
             "ignored_params."
         )
-    spread: Any = next(model.parameters())
-    if spread.device_mesh.ndim > 1:
+    dtensor: Any = next(model.parameters())
+    if dtensor.device_mesh.ndim > 1:
         raise ValueError("the model is sharded over a mesh of several dimensions: waves take fully_shard over one.")
-    if spread.device.type != "cpu" and waves != 1:
+    if dtensor.device.type != "cpu" and waves != 1:
         raise ValueError(
             "two waves of a sharded model would start collectives in an order that differs between GPUs, which may "
-            "wait for each other for good: use waves=1."
+            "deadlock: use waves=1."
         )
 
 
@@ -119,8 +119,8 @@ def check_draws(before: RandomState) -> None:
     """
     if not before.is_current():
         raise ValueError(
-            "the backward or the update draws random numbers, which in a wave's thread fall at a moment that nobody "
-            "chose: draw them in the forward, or use waves=1."
+            "the backward or the update draws random numbers, which a wave's thread would do at an unpredictable "
+            "moment: draw them in the forward, or use waves=1."
         )
 
 
@@ -174,7 +174,7 @@ class Leaves:
                 raise ValueError(
                     f"the loss depends on a {'parameter' if is_parameter else 'tensor'} of shape {tuple(leaf.shape)} "
                     "that requires a gradient and is not in the model, so a wave's thread would write its gradient at "
-                    "a moment that nobody chose: make it a part of the model, detach it, or use waves=1."
+                    "an unpredictable moment: make it a part of the model, detach it, or use waves=1."
                 )
         if others and num_nodes not in self._open:
             self._met.update(others)

@@ -86,7 +86,7 @@ class Wave:
     @property
     def has_gradients(self) -> bool:
         """Whether this idle wave's parameters hold accumulated gradients of an open round."""
-        return not self._rule.whole_rounds and self._rule.folded(self.index) > 0
+        return not self._rule.whole_rounds and self._rule.num_accumulated(self.index) > 0
 
     def start(self) -> None:
         """Start the thread, once. A single wave has nothing to overlap with and works in the caller's thread."""
@@ -298,8 +298,8 @@ class WaveGroup:
         A wave's thread may not wait, nor may any other while the submitting thread is alive. In a forked process no
         wave runs.
         """
-        run = [wave.thread is None or wave.thread.is_alive() for wave in self.waves]
-        if all(run) and not self.is_wave_thread() and self.take_over():
+        alive = [wave.thread is None or wave.thread.is_alive() for wave in self.waves]
+        if all(alive) and not self.is_wave_thread() and self.take_over():
             with suppress(NoProgressError):
                 self.wait(lambda: self.idle)
 

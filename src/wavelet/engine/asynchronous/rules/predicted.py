@@ -45,14 +45,14 @@ class WholeRounds(UpdateRule):
     def steps_after(self, position: int) -> bool:
         return position == self.round_size - 1
 
-    def given_after(self, position: int) -> int:
+    def num_contributed(self, position: int) -> int:
         return position + 1
 
-    def folded(self, wave: int) -> int:
-        return sum(self._num_folded)
+    def num_accumulated(self, wave: int) -> int:
+        return sum(self._num_accumulated)
 
     def pending(self) -> list[int]:
-        return [self.num_waves - 1] if any(self._num_folded) else []
+        return [self.num_waves - 1] if any(self._num_accumulated) else []
 
     def unscale_(self, gradients: Sequence[Tensor | None], wave: int) -> None:
         """Do nothing, since each part's gradients were already unscaled by its own scale."""
@@ -72,7 +72,7 @@ class WholeRounds(UpdateRule):
         gradients = super().fold(wave, indexes)
         super().unscale_(gradients, wave)
         sums = [self._total[index] for index in indexes]
-        self._device.retire([each for each in sums if each is not None], turns=self.num_waves)
+        self._device.retire([total for total in sums if total is not None], turns=self.num_waves)
         add_(sums, gradients)
         for index in indexes:
             self._total[index] = None
@@ -93,7 +93,7 @@ class WholeRounds(UpdateRule):
     def _take(self, wave: int) -> tuple[Gradients, Share]:
         total, share = self._total, self._share
         self._device.retire([gradient for gradient in total if gradient is not None], turns=self.num_waves - 1)
-        self._total, self._share, self._num_folded = [None] * len(total), Share(0.0), [0] * self.num_waves
+        self._total, self._share, self._num_accumulated = [None] * len(total), Share(0.0), [0] * self.num_waves
         return total, share
 
 
@@ -162,7 +162,7 @@ class Predicted(WholeRounds):
                 hyper_parameters = self._numbers.replaced(hyper_parameters, numbers)
         # The real update still needs the sum.
         if total is self._total and not (divisor == 1 and self._predictor.only_reads()):
-            total = [None if each is None else each.clone() for each in total]
+            total = [None if gradient is None else gradient.clone() for gradient in total]
         gradients = self._mean(total, divisor)
         self._note_trained(wave, gradients)
         target, newest = self.weights[wave], self.weights[self.newest]
@@ -185,6 +185,6 @@ class Predicted(WholeRounds):
         """Record which weights may have changed. The others are equal in all waves, and need not be copied."""
         writes = self.after_update is not None
         # These include weights that were frozen after their backward.
-        given = [each is not None for each in gradients or [None] * len(self._ever_trained)]
+        given = [gradient is not None for gradient in gradients or [None] * len(self._ever_trained)]
         trained = [parameter.requires_grad for parameter in self.weights[wave]]  # perhaps used only by another rank
-        self._ever_trained = [writes or any(each) for each in zip(self._ever_trained, given, trained, strict=True)]
+        self._ever_trained = [writes or any(flags) for flags in zip(self._ever_trained, given, trained, strict=True)]

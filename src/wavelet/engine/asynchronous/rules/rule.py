@@ -65,7 +65,7 @@ class UpdateRule(ABC):
         self.after_update: Callable[[int], object] | None = None  # called with the wave that has just been updated
         self._is_fused = False
         self.hook_lock = HookLock()
-        self._num_folded = [0] * self.num_waves
+        self._num_accumulated = [0] * self.num_waves
         self._numbers = Numbers(read_hyper_parameters(optimizer))
         self.optimizers = self._make_optimizers(list(user_parameters), optimizer)
 
@@ -105,7 +105,7 @@ class UpdateRule(ABC):
 
     def pending(self) -> list[int]:
         """Return the waves that would update if the round were closed now, in that order."""
-        return [wave for wave, count in enumerate(self._num_folded) if count]
+        return [wave for wave, count in enumerate(self._num_accumulated) if count]
 
     def share_frozen(self) -> None:
         """Let all waves share the storage of each frozen weight. Do not call this if `after_update` may write one."""
@@ -138,13 +138,13 @@ class UpdateRule(ABC):
         """Return the factor by which `unscale_` multiplies."""
         return 1.0 if self.loss_scale is None else self.loss_scale.inverse(wave)
 
-    def given_after(self, position: int) -> int:
+    def num_contributed(self, position: int) -> int:
         """Return how many parts a rank contributes to the update that follows ``position`` of a round."""
         return self.settings.accumulate
 
-    def folded(self, wave: int) -> int:
+    def num_accumulated(self, wave: int) -> int:
         """Return how many parts have been accumulated for the next update of ``wave``."""
-        return self._num_folded[wave]
+        return self._num_accumulated[wave]
 
     def next_update(self, position: int) -> int:
         """Return the wave that updates next, after ``position`` parts of a round."""
@@ -188,7 +188,7 @@ class UpdateRule(ABC):
 
     def turn(self, wave: int, hyper_parameters: HyperParameters, share: Share, *, updates: bool) -> None:
         """Accumulate the gradient of a backward of ``wave``, and update if one is due."""
-        self._num_folded[wave] += 1
+        self._num_accumulated[wave] += 1
         if updates:
             self.update(wave, hyper_parameters)
 
@@ -304,11 +304,11 @@ class UpdateRule(ABC):
     def kept(self) -> dict[str, Any]:
         """Return the rule's own state between updates for a checkpoint, without copying its tensors."""
         gradients = [[parameter.grad for parameter in wave] for wave in self.weights]
-        return {"gradients": gradients, "num_folded": list(self._num_folded), "newest": self.newest}
+        return {"gradients": gradients, "num_folded": list(self._num_accumulated), "newest": self.newest}
 
     def load_kept(self, kept: dict[str, Any]) -> None:
         """Restore what `kept` returned."""
-        self.newest, self._num_folded = kept["newest"], list(kept["num_folded"])
+        self.newest, self._num_accumulated = kept["newest"], list(kept["num_folded"])
         for wave, gradients in zip(self.weights, kept["gradients"], strict=True):
             for parameter, gradient in zip(wave, gradients, strict=True):
                 parameter.grad = gradient
@@ -318,7 +318,7 @@ class UpdateRule(ABC):
 
     def _take(self, wave: int) -> tuple[Gradients, Share]:
         """Take the gradient sum for the update of ``wave``, together with this rank's share of it."""
-        count, self._num_folded[wave] = self._num_folded[wave], 0
+        count, self._num_accumulated[wave] = self._num_accumulated[wave], 0
         return take_gradients(self.weights[wave]), Share(count)
 
     def _largest_norm(self, hyper_parameters: HyperParameters) -> float | None:
