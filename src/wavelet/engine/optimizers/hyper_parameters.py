@@ -74,7 +74,7 @@ class Numbers:
             new = [next(rest) for _ in range(size)]
             own = _entry(groups, index, name)
             if len(own) == size and own != new:
-                groups[index][name] = _as(groups[index][name], new)
+                groups[index][name] = _converted_like(groups[index][name], new)
         return tuple(groups)
 
     def _read(self, hyper_parameters: HyperParameters) -> list[float]:
@@ -90,7 +90,7 @@ def _entry(groups: Sequence[dict[str, Any]], index: int, name: str) -> list[floa
     return _numbers(groups[index].get(name)) if index < len(groups) else []
 
 
-def _as(value: Any, numbers: list[float]) -> Any:
+def _converted_like(value: Any, numbers: list[float]) -> Any:
     """Convert ``numbers`` to the form of ``value``: a tensor, a tuple, a list or a scalar."""
     if isinstance(value, Tensor):
         return torch.full_like(value, numbers[0])

@@ -24,14 +24,14 @@ def check_optimizer_state(optimizer: Optimizer, saved: dict[str, Any], saved_kin
         )
     own = optimizer.param_groups
     groups = saved.get("param_groups", own)  # some optimizers save no groups
-    settings, own_settings = ([set(group) for group in each] for each in (groups, own))
+    settings, own_settings = ([set(group) for group in side] for side in (groups, own))
     own_kind = kind(optimizer)
     if saved_kind not in (None, own_kind) and settings != own_settings:  # Adam's state also fits AdamW
         raise ValueError(
             f"the state was saved with {saved_kind}, this engine has {own_kind}: give it the same optimizer, or "
             "give its model the weights alone."
         )
-    theirs, ours = ([len(group["params"]) for group in each] for each in (groups, own))
+    theirs, ours = ([len(group["params"]) for group in side] for side in (groups, own))
     if theirs != ours:
         raise ValueError(
             f"the state was saved with parameter groups of {theirs} parameters, this optimizer's have {ours}."

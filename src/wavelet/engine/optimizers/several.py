@@ -39,7 +39,7 @@ class Several(Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return each member's state, and all their groups in one list."""
         saved = [member.state_dict() for member in self.members]
-        return {"members": saved, "param_groups": [group for each in saved for group in each["param_groups"]]}
+        return {"members": saved, "param_groups": [group for state in saved for group in state["param_groups"]]}
 
 
 def together(optimizers: Optimizers | None) -> Optimizer:
@@ -52,16 +52,16 @@ def together(optimizers: Optimizers | None) -> Optimizer:
         return Several([])
     if not isinstance(optimizers, (list, tuple)):
         return optimizers  # type: ignore[return-value]
-    for each in optimizers:
-        if not isinstance(each, Optimizer):
-            raise ValueError(f"optimizer holds a {type(each).__name__}: give a list of torch.optim.Optimizer.")
+    for optimizer in optimizers:
+        if not isinstance(optimizer, Optimizer):
+            raise ValueError(f"optimizer holds a {type(optimizer).__name__}: give a list of torch.optim.Optimizer.")
     if not optimizers:
         raise ValueError("optimizer is an empty list: give at least one torch.optim.Optimizer.")
-    one = optimizers[0] if len(optimizers) == 1 else Several(optimizers)
-    held = Counter(id(parameter) for group in one.param_groups for parameter in group["params"])
+    combined = optimizers[0] if len(optimizers) == 1 else Several(optimizers)
+    held = Counter(id(parameter) for group in combined.param_groups for parameter in group["params"])
     if max(held.values(), default=1) > 1:
         raise ValueError("two of the optimizers have the same parameter: give each parameter to one of them.")
-    return one
+    return combined
 
 
 def members(optimizer: Optimizer) -> Sequence[Optimizer]:

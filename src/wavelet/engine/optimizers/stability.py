@@ -47,44 +47,44 @@ def contraction(update: str, waves: int, rate: float, step: Step | None = None) 
     start = np.eye(3 * waves)
     ends = start.copy()
     for state in ends:
-        weights, speeds, gradients = state.reshape(3, waves)
-        _ROUNDS[update](weights, speeds, gradients, rate, step or partial(_sgd, 0.0, 0.0, False))
+        weights, velocities, gradients = state.reshape(3, waves)
+        _ROUNDS[update](weights, velocities, gradients, rate, step or partial(_sgd, 0.0, 0.0, False))
     used = (ends != start).any(0) | (ends != start).any(1)
     return float(np.abs(np.linalg.eigvals(ends[used][:, used])).max())
 
 
-def _sgd(momentum: float, dampening: float, nesterov: bool, speed: float, gradient: float) -> tuple[float, float]:
-    speed = momentum * speed + (1 - dampening) * gradient
-    return speed, gradient + momentum * speed if nesterov else speed
+def _sgd(momentum: float, dampening: float, nesterov: bool, velocity: float, gradient: float) -> tuple[float, float]:
+    velocity = momentum * velocity + (1 - dampening) * gradient
+    return velocity, gradient + momentum * velocity if nesterov else velocity
 
 
 # Each function runs one round of a rule for h = 1. It updates the waves' weights, momentum buffers and last gradients
 # in place.
 
 
-def _synchronous(weights: Numbers, speeds: Numbers, _: Numbers, rate: float, step: Step) -> None:
-    speeds[0], change = step(speeds[0], weights[0])
+def _synchronous(weights: Numbers, velocities: Numbers, _: Numbers, rate: float, step: Step) -> None:
+    velocities[0], change = step(velocities[0], weights[0])
     weights[:] = weights[0] - rate * change
 
 
-def _predicted(weights: Numbers, speeds: Numbers, _: Numbers, rate: float, step: Step) -> None:
+def _predicted(weights: Numbers, velocities: Numbers, _: Numbers, rate: float, step: Step) -> None:
     total, newest = 0.0, weights[-1]
     for wave, gradient in enumerate(weights.copy()):
         total += gradient
-        speed, change = step(speeds[0], total / (wave + 1))
+        velocity, change = step(velocities[0], total / (wave + 1))
         weights[wave] = newest - rate * change
-    speeds[0] = speed
+    velocities[0] = velocity
 
 
-def _neighbour(weights: Numbers, speeds: Numbers, gradients: Numbers, rate: float, step: Step) -> None:
+def _neighbour(weights: Numbers, velocities: Numbers, gradients: Numbers, rate: float, step: Step) -> None:
     for wave in range(len(weights)):
         gradients[wave] = weights[wave]  # replaces the oldest gradient
-        speeds[wave], change = step(speeds[wave], gradients.mean())
+        velocities[wave], change = step(velocities[wave], gradients.mean())
         weights[wave] -= rate * change
 
 
-def _delayed(weights: Numbers, speeds: Numbers, _: Numbers, rate: float, step: Step) -> None:
-    speeds[0], change = step(speeds[0], weights[-1])
+def _delayed(weights: Numbers, velocities: Numbers, _: Numbers, rate: float, step: Step) -> None:
+    velocities[0], change = step(velocities[0], weights[-1])
     weights[:] = [weights[0] - rate * change, *weights[:-1]]
 
 
