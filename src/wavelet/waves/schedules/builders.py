@@ -71,9 +71,9 @@ def inside_modules(calls: Sequence[tuple[str, Schedule]], threads: int, *, shard
     ``calls`` holds each module's name and its `recomputation` schedule. In a ``sharded`` model, the microbatches pass
     through an FSDP2 unit while it is gathered, which is the paper's model-parallel schedule.
     """
-    actions = [Action("forward", at, threads, module=name) for name, each in calls for at in range(each.microbatches)]
-    actions += [action._replace(module=name) for name, each in reversed(calls) for action in each.actions]
-    count, waves = max(each.microbatches for _, each in calls), max(each.waves for _, each in calls)
+    actions = [Action("forward", i, threads, module=name) for name, call in calls for i in range(call.microbatches)]
+    actions += [action._replace(module=name) for name, call in reversed(calls) for action in call.actions]
+    count, waves = max(call.microbatches for _, call in calls), max(call.waves for _, call in calls)
     return Schedule("model parallel" if sharded else "inside modules", count, waves, tuple(actions))
 
 

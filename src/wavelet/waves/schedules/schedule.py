@@ -154,9 +154,8 @@ class Schedule:
         """Whether a part of the reason prevents a larger gain."""
         if finding.startswith(_PASSED):
             return False
-        if finding == WHOLE_BY_OPTIONS and (
-            self.batches > 1 or self.overlap
-        ):  # that is how the user asks for the overlap
+        # Asking for whole batches is how the user asks for the overlap.
+        if finding == WHOLE_BY_OPTIONS and (self.batches > 1 or self.overlap):
             return False
         return not (self._gains() and finding.endswith(_WOULD_NOT_PAY))
 
