@@ -146,7 +146,7 @@ MUTANTS = [
     Mutant(
         "overlap-operators",
         HAZARDS,
-        "self._require_unread(storages_of(_written_without_saying(func, args, kwargs)))",
+        "self._require_unread(storages_of(_implicitly_written(func, args, kwargs)))",
         "pass",
         f"{CARRIED}[operator]",
     ),

@@ -93,7 +93,7 @@ class Hazards:
             self._require_unread(storages)
         elif func in _NORMS or is_operator(func):
             with without_modes():
-                self._require_unread(storages_of(_written_without_saying(func, args, kwargs)))
+                self._require_unread(storages_of(_implicitly_written(func, args, kwargs)))
 
     def after_forward(self, alarms: Alarms) -> None:
         """Detect writes that no torch call revealed, whose results the backward may have read."""
@@ -112,7 +112,7 @@ def storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
     return {tensor.untyped_storage() for tensor in tensors if has_own_storage(tensor)}
 
 
-def _written_without_saying(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
+def _implicitly_written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
     """Return the running statistics that one of `_NORMS` updates, or what an operator of ``torch.ops`` may write to."""
     if func is F.batch_norm:
         return list(args[1:3]) if kwargs["training"] else []
