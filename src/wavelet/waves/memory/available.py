@@ -37,8 +37,8 @@ def available_bytes(device: torch.device, root: Path = Path("/")) -> int:
         for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
             _, controller, path = line.split(":", 2)
             own = Path(path.lstrip("/"))
-            for each in (own, *own.parents) if controller in _CGROUP_FILES else ():
-                folder, (limit, used, cache) = root / "sys/fs/cgroup" / controller / each, _CGROUP_FILES[controller]
+            for level in (own, *own.parents) if controller in _CGROUP_FILES else ():
+                folder, (limit, used, cache) = root / "sys/fs/cgroup" / controller / level, _CGROUP_FILES[controller]
                 with suppress(OSError, ValueError):  # the limit is "max", or this level is not visible
                     left = int((folder / limit).read_bytes()) - int((folder / used).read_bytes())
                     free.append(left + _table(folder / "memory.stat").get(cache, 0))
@@ -49,7 +49,7 @@ def is_allocation_failure(error: BaseException) -> bool:
     """Whether an error says that memory has run out. On a CPU torch raises a plain RuntimeError."""
     phrases = ("can't allocate memory", "not enough memory", "out of memory", "std::bad_alloc")
     return isinstance(error, (MemoryError, torch.OutOfMemoryError)) or (
-        isinstance(error, RuntimeError) and any(each in str(error) for each in phrases)
+        isinstance(error, RuntimeError) and any(phrase in str(error) for phrase in phrases)
     )
 
 

@@ -55,10 +55,12 @@ class BlockEdges:
         self._forwards = WatchedForwards()
         for name, module in model.named_modules():
             block = numbers.get(name, 1)
-            told = block > 1 and (blocks is None or block in blocks)
-            awaited = block > 1 and (positions is None or self._position(block) in positions)
-            if told or awaited:
-                self._forwards.watch(module, self._at_start(name, block, told=told, awaited=awaited))
+            reports_start = block > 1 and (blocks is None or block in blocks)
+            reports_end = block > 1 and (positions is None or self._position(block) in positions)
+            if reports_start or reports_end:
+                self._forwards.watch(
+                    module, self._at_start(name, block, reports_start=reports_start, reports_end=reports_end)
+                )
             elif paths is not None:
                 self._forwards.watch(module, self._at_call(name))
 
@@ -87,7 +89,7 @@ class BlockEdges:
     def _count(self, name: str) -> int:
         self.calls[name] = count = self.calls.get(name, 0) + 1
         if self._paths is not None and count > self._path.get(name, 0):
-            fit = (path for path in self._paths if all(n <= path.get(each, 0) for each, n in self.calls.items()))
+            fit = (path for path in self._paths if all(n <= path.get(key, 0) for key, n in self.calls.items()))
             self._path = next(fit, {})
             if not self._path:
                 self._watcher.unseen(name)
@@ -100,7 +102,7 @@ class BlockEdges:
 
         return count
 
-    def _at_start(self, name: str, block: int, *, told: bool, awaited: bool) -> Before:
+    def _at_start(self, name: str, block: int, *, reports_start: bool, reports_end: bool) -> Before:
         position = self._position(block)
 
         def left(_gradient: Tensor) -> None:
@@ -110,9 +112,9 @@ class BlockEdges:
         def start(inputs: Any, named: Any) -> None:
             if not self._in_forward or self._count(name) > 1:
                 return
-            if told:
+            if reports_start:
                 self._watcher.starts(block)
-            if awaited:
+            if reports_end:
                 for tensor in tensors_in((inputs, named)):
                     # The fast path would take this for a hook of the user's, which reads the gradient.
                     with without_modes() if type(tensor) is Tensor else nullcontext():

@@ -12,7 +12,7 @@ from wavelet.waves.memory.interlock import Chain, Interlock
 from wavelet.waves.progress_events import Event, Watcher
 from wavelet.waves.turns import Turns
 
-_NOBODY = math.inf
+_NO_WAITER = math.inf
 
 
 class NewPath(BaseException):
@@ -52,7 +52,7 @@ class Passage(Watcher):
         self._interlock, self._ahead = interlock, ahead
         self._turns, self._device, self._log, self._chain = turns, device, log, chain
         self._done = interlock.num_blocks + 1
-        self._wanted: float = _NOBODY
+        self._wanted: float = _NO_WAITER
         self._orders: list[tuple[int, object]] = []
         self._passed = [-1] * len(ahead)
 
@@ -107,7 +107,7 @@ class Passage(Watcher):
             lambda: "a forward waits for memory that the previous microbatch still holds",
             casting=casting,
         )
-        self._wanted = _NOBODY
+        self._wanted = _NO_WAITER
         if self.position >= position:
             return
         if self._turns.failure is not None:

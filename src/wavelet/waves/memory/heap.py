@@ -54,7 +54,7 @@ class GpuHeapRecord:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.marks: list[Mark] = []
-        self._peak = self._elsewhere = 0
+        self._peak = self._excluded = 0
         with suppress(RuntimeError):  # a custom allocator may raise
             if torch.cuda.memory_allocated(device) > 0:  # at least the model must be allocated
                 return
@@ -65,17 +65,17 @@ class GpuHeapRecord:
 
     def mark(self, name: str) -> None:
         """Record the current and the peak memory under ``name``."""
-        held = self._look()
+        held = self._read_allocated()
         self.marks.append(Mark(name, held, self._peak))
         self._peak = held
 
     def discount(self, count: int) -> None:
         """Exclude ``count`` allocated bytes from later marks, because they are accounted for elsewhere."""
-        self._look()
-        self._elsewhere += count
+        self._read_allocated()
+        self._excluded += count
 
     def __enter__(self) -> GpuHeapRecord:
-        self._elsewhere = self._look()
+        self._excluded = self._read_allocated()
         self._peak = 0
         return self
 
@@ -85,12 +85,12 @@ class GpuHeapRecord:
         if kind is None:
             self.mark("end")
 
-    def _look(self) -> int:
+    def _read_allocated(self) -> int:
         """Return the bytes that are allocated now, and update the peak with the time since the last call."""
         torch.cuda.synchronize(self._device)  # otherwise memory with a pending free would count
-        self._peak = max(self._peak, torch.cuda.max_memory_allocated(self._device) - self._elsewhere)
+        self._peak = max(self._peak, torch.cuda.max_memory_allocated(self._device) - self._excluded)
         torch.cuda.reset_peak_memory_stats(self._device)
-        return torch.cuda.memory_allocated(self._device) - self._elsewhere
+        return torch.cuda.memory_allocated(self._device) - self._excluded
 
 
 class HeapRecord:
@@ -144,7 +144,7 @@ class HeapRecord:
         self._thread = None
         self._recording.close()
         if kind is None:
-            self.marks = _marks(_all_in(event_tree(self._profiler)), self._device)
+            self.marks = _marks(_flattened(event_tree(self._profiler)), self._device)
 
 
 def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
@@ -154,17 +154,17 @@ def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
     sizes: dict[int, int] = {}
     held = peak = 0
     for event in sorted(events, key=lambda event: event.start_time_ns):  # stable, so ties keep their order
-        kind, what = event.typed
+        kind, details = event.typed
         name = "" if kind == ALLOCATION_EVENT else event.name
         if kind == ALLOCATION_EVENT:
-            if what.device.type != device.type:
+            if details.device.type != device.type:
                 continue
-            if what.alloc_size > 0:
-                sizes[what.ptr] = what.alloc_size
-                held += what.alloc_size
+            if details.alloc_size > 0:
+                sizes[details.ptr] = details.alloc_size
+                held += details.alloc_size
                 peak = max(peak, held)
             else:
-                held -= sizes.pop(what.ptr, 0)
+                held -= sizes.pop(details.ptr, 0)
         elif name == _PREFIX + "start":
             sizes.clear()
             held = peak = 0
@@ -176,7 +176,7 @@ def _marks(events: Iterator[Any], device: torch.device) -> list[Mark]:
     return marks
 
 
-def _all_in(events: list[Any]) -> Iterator[Any]:
+def _flattened(events: list[Any]) -> Iterator[Any]:
     """Yield ``events`` and their descendants, depth first."""
     waiting = events[::-1]
     while waiting:

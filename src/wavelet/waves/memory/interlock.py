@@ -40,7 +40,7 @@ class Chain:
         if lengths[0] < 1 or len(set(lengths)) != 1:
             raise ValueError(f"a chain needs at least one block, and as many entries everywhere: {lengths}.")
         if self.rising[0] != 0 or self.falling[-1] != 0:
-            raise ValueError("a batch that has not begun, or has had its turn, holds nothing.")
+            raise ValueError("rising must start with 0, and falling must end with 0.")
         seconds = (*self.forward_seconds, *self.backward_seconds, self.update_seconds)
         if min(*self.rising, *self.falling, *seconds) < 0:
             raise ValueError("bytes and seconds cannot be negative.")
@@ -70,20 +70,18 @@ class Chain:
             backward_seconds: The duration of each block's backward; zeros by default.
             update_seconds: The duration of the turn.
         """
-        nothing = [0] * len(saved)
-        rising = [held + extra for held, extra in zip(accumulate(saved), forward_transient or nothing, strict=True)]
+        zeros = [0] * len(saved)
+        rising = [held + extra for held, extra in zip(accumulate(saved), forward_transient or zeros, strict=True)]
         held, done = sum(saved), 0
         falling = []
-        for bytes_, gradient, extra in reversed(
-            list(zip(saved, gradients, backward_transient or nothing, strict=True))
-        ):
+        for bytes_, gradient, extra in reversed(list(zip(saved, gradients, backward_transient or zeros, strict=True))):
             falling.append(held + done + extra)
             held, done = held - bytes_, done + gradient
         return cls(
             (0, *rising),
             (*falling, done + update_transient, 0),
-            tuple(forward_seconds or nothing),
-            tuple(backward_seconds or nothing),
+            tuple(forward_seconds or zeros),
+            tuple(backward_seconds or zeros),
             update_seconds,
         )
 
@@ -113,7 +111,7 @@ class Interlock:
     def __post_init__(self) -> None:
         last = len(self.entries) + 1
         if not self.entries or len({len(entry) for entry in self.entries}) != 1:
-            raise ValueError("an interlock needs one entry a block, each with K−1 positions.")
+            raise ValueError("an interlock needs one entry per block, each with K−1 positions.")
         for entry, later in zip(self.entries, (*self.entries[1:], (last,) * len(self.entries[0])), strict=True):
             if any(not 0 <= position <= after <= last for position, after in zip(entry, later, strict=True)):
                 raise ValueError(f"positions must lie in 0..{last} and never fall from block to block: {self.entries}")

@@ -168,12 +168,12 @@ def make_plan(
 
 def _plan_for(profile: Profile, budget: Budget, waves: int, update: str, accumulate: int) -> Plan:
     resting = resting_bytes(profile, waves, update, accumulate)
-    one_wave, beside = one_wave_bytes(profile), overhead_bytes(profile)
+    one_wave, overhead = one_wave_bytes(profile), overhead_bytes(profile)
     allowed = budget.step_bytes(one_wave=one_wave, resting=resting)
     if allowed < one_wave:
         raise BudgetError(_too_small(profile, allowed, one_wave, resting))
     chain = chain_of(profile, waves)
-    interlock = best_interlock(chain, waves, allowed - beside)
+    interlock = best_interlock(chain, waves, allowed - overhead)
     alone = profile.timings.get(1)
     return Plan(
         waves=waves,
@@ -183,7 +183,7 @@ def _plan_for(profile: Profile, budget: Budget, waves: int, update: str, accumul
         budget_bytes=resting + allowed,
         resting_bytes=resting,
         one_wave_step_bytes=one_wave,
-        peak_step_bytes=least_budget(chain, interlock) + beside,
+        peak_step_bytes=least_budget(chain, interlock) + overhead,
         samples_per_second=predict(profile, interlock, update, accumulate),
         one_wave_samples_per_second=None if alone is None else profile.samples / _seconds_alone(alone),
         profile=profile,
@@ -207,10 +207,10 @@ def _samples_that_fit(profile: Profile, allowed: int) -> int | None:
     """Estimate how many samples fit in ``allowed`` bytes, linearly from two profiled batch sizes, or return None."""
     if profile.smaller is None or profile.smaller.samples >= profile.samples:
         return None
-    each = (profile.peak - profile.smaller.peak) / (profile.samples - profile.smaller.samples)
-    always = profile.peak - each * profile.samples + SMALL_BYTES
-    each += profile.batch_bytes / profile.samples
-    return int((allowed - always) / each) if each > 0 and allowed > always + each else None
+    per_sample = (profile.peak - profile.smaller.peak) / (profile.samples - profile.smaller.samples)
+    fixed = profile.peak - per_sample * profile.samples + SMALL_BYTES
+    per_sample += profile.batch_bytes / profile.samples
+    return int((allowed - fixed) / per_sample) if per_sample > 0 and allowed > fixed + per_sample else None
 
 
 def at_least(count: int) -> str:

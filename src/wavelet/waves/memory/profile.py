@@ -142,7 +142,7 @@ class Profile:
     @property
     def calls(self) -> dict[str, int]:
         """The most calls of each module on any measured path. Deprecated: use `paths`."""
-        return {name: max(each.get(name, 0) for each in self.paths) for path in self.paths for name in path}
+        return {name: max(counts.get(name, 0) for counts in self.paths) for path in self.paths for name in path}
 
     @property
     def peak(self) -> int:

@@ -72,14 +72,16 @@ class BytesRecorder(Watcher):
         self._places = [0]  # the phase between two marks: j in block j's forward, −1−i from position i
         self._position = 0
         self._gradients = [0] * num_blocks
-        self._there = {id(parameter) for parameter in model.parameters() if parameter.grad is not None}
+        self._had_gradient = {id(parameter) for parameter in model.parameters() if parameter.grad is not None}
         self._gradients_stay = gradients_stay
         self._nodes = [0] * (num_blocks + 1)  # autograd's node counter at the start, and at the end of each block
 
     @contextmanager
     def recording(self, *, hooked: bool = True) -> Iterator[None]:
         """Wrap the whole step. With ``hooked=False``, the caller must pass each parameter to `count` itself."""
-        hooks = [each.register_post_accumulate_grad_hook(self.count) for each in self._trainable(self._model) if hooked]
+        hooks = [
+            weight.register_post_accumulate_grad_hook(self.count) for weight in self._trainable(self._model) if hooked
+        ]
         try:
             with self._heap:
                 yield
@@ -120,12 +122,12 @@ class BytesRecorder(Watcher):
         for position in range(1, self._num_blocks + 1):
             falling.setdefault(position, falling[position - 1])  # an unreported position keeps the previous peak
         graph = self._graph()
-        always = self._batch_bytes + graph[-1]  # the graph is freed as a whole, after the backward
+        fixed = self._batch_bytes + graph[-1]  # the graph is freed as a whole, after the backward
         return BlockBytes(
             saved=tuple(after - before for before, after in pairwise(held)),
             gradients=tuple(self._gradients),
             rising=tuple(max(peak, 0) + self._batch_bytes + built for peak, built in zip(rising, graph, strict=True)),
-            falling=tuple(max(falling[position], 0) + always for position in range(self._num_blocks)),
+            falling=tuple(max(falling[position], 0) + fixed for position in range(self._num_blocks)),
             turn=max(falling[self._num_blocks], 0) + NODE_BYTES * len(self._trainable(self._model)),
         )
 
@@ -143,7 +145,7 @@ class BytesRecorder(Watcher):
     def count(self, parameter: torch.Tensor) -> None:
         """Record that the backward has computed this parameter's gradient."""
         self._gradients[max(0, self._num_blocks - 1 - self._position)] += parameter.nbytes
-        if self._gradients_stay and id(parameter) not in self._there and parameter.grad is not None:
+        if self._gradients_stay and id(parameter) not in self._had_gradient and parameter.grad is not None:
             self._heap.discount(bytes_of(parameter.grad))
 
     @staticmethod

@@ -44,7 +44,7 @@ class Request:
         if budget is None and plan is None:
             return None
         check_waves(waves)
-        device = next((each.device for each in model.parameters()), torch.device("cpu"))
+        device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
         allowed = None if budget is None else Budget.of(budget).resolved(device, sum(map(bytes_of, model.parameters())))
         return cls(allowed, plan, block_names(model, blocks))
 

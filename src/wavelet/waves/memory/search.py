@@ -51,7 +51,7 @@ def interlock_between(earlier: Chain, later: Chain, budget: int) -> Interlock:
     """Return the minimal waits of ``later`` for ``earlier`` that keep both within ``budget``. Each must fit alone."""
     still_held = list(accumulate(reversed(earlier.falling), max))[::-1]
     needed = accumulate((*later.rising[1:-1], later.peak), max)  # there is no gate after the last block's
-    return Interlock(tuple((sum(held + each > budget for held in still_held),) for each in needed))
+    return Interlock(tuple((sum(held + need > budget for held in still_held),) for need in needed))
 
 
 def _group_sizes(num_blocks: int) -> list[int]:
@@ -125,7 +125,7 @@ class _Search:
             return self._forward_fits(block, entry, entries[-1])
         lowered = [*entries[:-1], entry]  # the last gate limits where the older batches can be
         return self._backwards_fit(entry) and all(
-            self._forward_fits(number, each, entry) for number, each in enumerate(lowered, start=1)
+            self._forward_fits(number, gate, entry) for number, gate in enumerate(lowered, start=1)
         )
 
     def _forward_fits(self, block: int, entry: Entry, last: Entry) -> bool:

@@ -205,11 +205,11 @@ def _work(events: Iterable[Event]) -> tuple[list[list[Interval]], list[list[Inte
         batches[event.batch].append(event)
     forwards: list[list[Interval]] = []
     backwards: list[list[Interval]] = []
-    for story in batches.values():
-        moments = {event.what: event.seconds for event in story}
+    for history in batches.values():
+        moments = {event.what: event.seconds for event in history}
         if not {"starts", "forward_done", "backward_done", "updates", "update_done"} <= moments.keys():
             continue
-        forwards.append([(one.seconds, other.seconds) for one, other in pairwise(story) if one.what == "starts"])
+        forwards.append([(one.seconds, other.seconds) for one, other in pairwise(history) if one.what == "starts"])
         backwards.append(
             [(moments["forward_done"], moments["backward_done"]), (moments["updates"], moments["update_done"])]
         )
@@ -217,17 +217,17 @@ def _work(events: Iterable[Event]) -> tuple[list[list[Interval]], list[list[Inte
 
 
 def _slowdown(mine: list[list[Interval]], everything: list[list[Interval]], alone: float) -> float:
-    beside = free = 0.0
+    overlapped = free = 0.0
     for batch in mine:
         others = [interval for other in everything if other is not batch for interval in other]
         for start, end in batch:
             covered = _covered(start, end, others)
-            beside += covered
+            overlapped += covered
             free += end - start - covered
     worked = alone * len(mine) - free  # the time that the overlapped work would take alone
     if worked <= 0.1 * alone * len(mine):
         return 1.0  # too little overlap for an estimate
-    return min(max(beside / worked, LIMITS[0]), LIMITS[1])
+    return min(max(overlapped / worked, LIMITS[0]), LIMITS[1])
 
 
 def _covered(start: float, end: float, others: Iterable[Interval]) -> float:
