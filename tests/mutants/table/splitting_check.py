@@ -31,14 +31,14 @@ MUTANTS = [
     Mutant(
         "check-gradient-comparison",
         CHECK,
-        "SplitError(overall, max(overall, of_parameter), name)",
+        "SplitError(overall, max(overall, parameter_error), name)",
         "SplitError(0.0, 0.0, name)",
         f"{SPLITTING_GUARDS}::test_the_check_keeps_the_batch_whole[gradient]",
     ),
     Mutant(
         "check-comparison-for-each-parameter",
         CHECK,
-        "max(overall, of_parameter)",
+        "max(overall, parameter_error)",
         "overall",
         f"{SAMPLED_CHECK_TESTS}::test_a_small_parameter_cannot_hide_in_the_norm",
     ),

@@ -130,9 +130,9 @@ class Check:
         names = {id(parameter): name for name, parameter in self.runs.model.named_parameters()}
 
         def error_of(shares: Sequence[float]) -> SplitError:
-            overall, of_parameter, parameter_id = comparison.errors(shares)
+            overall, parameter_error, parameter_id = comparison.errors(shares)
             name = names.get(parameter_id, "") if overall <= self.runs.probe.tolerance else ""
-            return SplitError(overall, max(overall, of_parameter), name)
+            return SplitError(overall, max(overall, parameter_error), name)
 
         evidence = replace(
             evidence,
@@ -302,8 +302,10 @@ class Check:
         """Order the samples for the comparison of gradients, which takes the first few."""
         order = shortest_first(rows, evidence.sides)
         shares = known_shares([make_microbatch(rows, [index], (), self._padding_ids) for index in order])
-        of_labels = [share for name, share in shares.items() if str(IGNORED) in name] or [shares[SAMPLES]]
-        labelled = [index for index, share in zip(order, numpy.min(of_labels, axis=0), strict=True) if share] or order
+        label_shares = [share for name, share in shares.items() if str(IGNORED) in name] or [shares[SAMPLES]]
+        labelled = [
+            index for index, share in zip(order, numpy.min(label_shares, axis=0), strict=True) if share
+        ] or order
         shortest, median = labelled[0], labelled[len(labelled) // 2]
 
         if self.runs.limit is not None and not evidence.weightings:  # only short samples are sure to fit

@@ -21,7 +21,7 @@ from wavelet.waves.refusal import Code, Refusal
 NOT_FASTER = Refusal(Code.NOT_FASTER, "microbatches would not be faster")
 TOO_SMALL = Refusal(Code.TOO_SMALL, "the model and the batch are too small to gain from microbatches or from skipping")
 """Unlike `NOT_FASTER`, this refusal also turns off all kernels except those that gain in a small forward."""
-_MUCH = 0.25
+_MIN_SAVING = 0.25
 """The fraction of peak memory that microbatches must save if they are no faster, since a whole batch is simpler."""
 
 
@@ -281,7 +281,9 @@ class SplitRequest:
         whole_time = cost.time_of(batches * whole, batches, overhead, overlaps=overlaps) / batches
         is_faster = whole_time > cost.AS_FAST * cost.time_of(sum(sizes), len(sizes), overhead, overlaps=overlaps)
         bytes_per_token = measured.saved * elements_per_token
-        saves_memory = bytes_per_token * (whole - max(sizes)) > _MUCH * (self.resting_bytes + bytes_per_token * whole)
+        saves_memory = bytes_per_token * (whole - max(sizes)) > _MIN_SAVING * (
+            self.resting_bytes + bytes_per_token * whole
+        )
         return _Fastest(groups, skips, pays=bool((may_be_faster and is_faster) or saves_memory))
 
 
