@@ -33,11 +33,10 @@ _STREAMS = ("auto", "separate", "shared")
 
 
 def make_device(device: torch.device, num_waves: int, streams: str = "auto", *, bounded: bool = False) -> Device:
-    """The device that ``num_waves`` waves share; ``bounded``: under a budget.
+    """Return the `Device` that ``num_waves`` waves share. Set ``bounded`` if there is a memory budget.
 
     Raises:
-        ValueError: for an unknown ``streams``, streams under which a budget cannot be kept, or a device that is neither
-            CPU nor CUDA.
+        ValueError: ``streams`` is unknown or cannot keep to a budget, or the device is neither CPU nor CUDA.
     """
     check_streams(streams)
     if device.type == "cpu":
@@ -50,14 +49,14 @@ def make_device(device: torch.device, num_waves: int, streams: str = "auto", *, 
 
 
 def make_own_device(device: torch.device) -> Device:
-    """The device of a runtime that works on the caller's stream. Any type is accepted."""
+    """Return the `Device` for a runtime that works on the caller's stream. Any device type is accepted."""
     if device.type == "cuda":
         return make_device(device, 1)
     return Inline(device, 1)
 
 
 def make_streams(device: Device, streams: str) -> Streams:
-    """Return where the batches of one update run on such a device."""
+    """Return the streams on which the batches of one update launch their kernels."""
     if isinstance(device, Cpu) or streams != "separate":
         return Streams()
     from wavelet.devices.cuda import TwoStreams

@@ -1,4 +1,4 @@
-"""A CPU allocator for torch, compiled when it is first wanted: one heap for all threads.
+"""The pool: a CPU allocator for torch with one heap for all threads. It is compiled on first use.
 
 Waves free in one thread what another allocated. glibc keeps a heap for each thread, so one wave cannot reuse what the
 other has freed, and resident memory is a multiple of what is allocated. The pool (``pool.hpp``) gives
@@ -43,8 +43,11 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
 class PoolStats(NamedTuple):
-    """Bytes `allocated` through the pool now, small blocks too, their `peak` since the last reset, and bytes
-    `reserved` for blocks of 64 KiB and more. What was allocated before the pool was installed does not count."""
+    """The pool's memory use in bytes, excluding what was allocated before the pool was installed.
+
+    ``allocated`` is the current total, including small blocks, and ``peak`` is its maximum since the last reset.
+    ``reserved`` is what the pool holds for blocks of 64 KiB and more.
+    """
 
     allocated: int
     peak: int
@@ -52,7 +55,7 @@ class PoolStats(NamedTuple):
 
 
 class PoolUnavailable(Exception):
-    """The pool cannot be had; the message is a sentence without its full stop."""
+    """The pool cannot be built or installed. The message is a clause, for use inside a longer sentence."""
 
 
 def install_from_environment() -> None:
@@ -69,10 +72,10 @@ def install_from_environment() -> None:
 
 
 def install_pool() -> None:
-    """Give torch the pool for all CPU memory that it allocates from now on; before the model is best.
+    """Make torch allocate all CPU memory from the pool from now on. It is best called before the model is built.
 
     Raises:
-        PoolUnavailable: not on x86-64 Linux, no compiler, or it does not compile.
+        PoolUnavailable: The machine is not x86-64 Linux, or the pool cannot be compiled.
     """
     _use_pool(_PROCESS)
 
@@ -102,7 +105,7 @@ class MemoryReuse:
 
 
 def _use_huge_pages(tensors: Iterable[torch.Tensor]) -> None:
-    """Ask Linux to put tensors that are older than the pool on huge pages, at the addresses that they have.
+    """Ask Linux to back the parameters that were allocated before the pool with huge pages, at the same addresses.
 
     Every microbatch reads all weights, so their TLB misses count several times per step. A refusal does no harm.
     """
@@ -155,7 +158,7 @@ def standard_allocator() -> str:
 
 
 def allocator_in_use() -> str:
-    """The allocator of this process: the pool if torch has it, else by the libraries that are loaded."""
+    """Return the name of this process's allocator: the pool, a loaded library such as tcmalloc, or the C library's."""
     if pool_in_use():
         return "wavelet's pool"
     try:
@@ -166,7 +169,7 @@ def allocator_in_use() -> str:
 
 
 def pool_stats() -> PoolStats | None:
-    """Exact counts of bytes; None where the pool is not in use."""
+    """Return the pool's exact memory use, or None if the pool is not in use."""
     if _library is None or not _users:
         return None
     numbers = (ctypes.c_size_t * 3)()
@@ -175,13 +178,13 @@ def pool_stats() -> PoolStats | None:
 
 
 def reset_peak() -> None:
-    """Let the peak begin again at what is allocated now; nothing where the pool is not in use."""
+    """Reset the pool's peak to the bytes that are allocated now. Without the pool, do nothing."""
     if _library is not None:
         _library.wavelet_pool_reset_peak()
 
 
 def give_back() -> None:
-    """Give the free pages of the pool and of glibc to the system now; nothing without the pool."""
+    """Release the free pages of the pool and of glibc to the operating system. Without the pool, do nothing."""
     if _library is not None:
         _library.wavelet_pool_give_back()
         if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
@@ -189,10 +192,10 @@ def give_back() -> None:
 
 
 def find_or_build() -> Path:
-    """The compiled pool: one that lies beside this file, or in the cache, or built into it now.
+    """Return the path of the pool's library, beside this file or in the cache. Compile it if there is none.
 
     Raises:
-        PoolUnavailable: not on x86-64 Linux, no compiler, or it does not compile.
+        PoolUnavailable: The machine is not x86-64 Linux, or the pool cannot be compiled.
     """
     if not sys.platform.startswith("linux"):
         raise PoolUnavailable("it is for Linux")
@@ -223,7 +226,7 @@ def _install_or_warn() -> None:
 
 
 def _prebuilt() -> Iterator[Path]:
-    """Libraries beside this file that were compiled for this torch: the interface of its allocators may change."""
+    """Yield the libraries beside this file that match torch's version, since its allocator interface may change."""
     for path in sorted(_FOLDER.glob("pool*.so")):
         with contextlib.suppress(PoolUnavailable):
             if _load(path).wavelet_pool_torch().decode() == _torch_version():
@@ -275,7 +278,7 @@ _FOLDERS = ("/usr/lib", f"/usr/lib/{platform.machine()}-linux-gnu", "/usr/lib64"
 
 
 def find_tcmalloc() -> Path | None:
-    """The tcmalloc library in the usual folders, on Linux."""
+    """Return the path of tcmalloc if it is in one of Linux's usual library folders, or None."""
     if not sys.platform.startswith("linux"):
         return None
     candidates = (Path(folder, name) for name in _NAMES for folder in _FOLDERS)
@@ -283,7 +286,7 @@ def find_tcmalloc() -> Path | None:
 
 
 def environment(allocator: str, base: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """The environment for a process that is to run under `allocator`, whatever this one runs under.
+    """Return the environment variables that make a child process use ``allocator``, whatever this process uses.
 
     Raises:
         ValueError: `allocator` is not known or not installed.
@@ -293,7 +296,7 @@ def environment(allocator: str, base: Mapping[str, str] = os.environ) -> dict[st
         return names
     if allocator == "pool":
         try:
-            find_or_build()  # once, here: a process that is measured finds it built
+            find_or_build()  # compile now, so that a process that is being measured does not have to
         except PoolUnavailable as error:
             raise ValueError(f"the pool cannot be had: {error}") from error
         return {**names, VARIABLE: "pool"}

@@ -1,6 +1,6 @@
 """Finding, copying and moving the tensors of a batch, also those inside objects such as a ``BatchEncoding``.
 
-`map_paths` is the one definition of which containers hold its fields, and of how they are rebuilt.
+`map_paths` alone defines which containers are searched for a batch's fields, and how they are rebuilt.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ def map_paths(
     """Return ``value`` with ``change(path, leaf)`` in the place of everything that is not a container.
 
     Args:
-        value: of any structure.
-        change: returns the same object where nothing changes.
-        opens: whether to look into a container. Otherwise it is a leaf.
-        path: of ``value`` itself.
-        copies: whether to copy every container that can be written, and not only those in which something changes.
+        value: A leaf, or containers nested to any depth.
+        change: The function that maps a path and a leaf to the new leaf. It returns the same object for no change.
+        opens: A predicate that says whether to look into a container. One that it rejects is treated as a leaf.
+        path: The path of ``value`` itself, which is the prefix of all other paths.
+        copies: Whether to copy every mutable container, and not only those in which something changes.
     """
     if isinstance(value, Tensor) or not opens(value) or (entries := entries_of(value)) is None:
         return change(path, value)
@@ -103,17 +103,17 @@ def _rebuilt(old: Any, entries: Mapping[Any, Any], changed: dict[Any, Any]) -> A
 
 
 def move(batch: Any, device: torch.device | None, *, copy: bool = False, but: Iterable[Tensor] = ()) -> Any:
-    """``batch`` with its tensors on ``device``; the same object where nothing has to move.
+    """Return ``batch`` with its tensors on ``device``. It is the same object if nothing is moved or copied.
 
     Tensors are found in mappings, sequences, named tuples, dataclasses, and in objects with a ``to(device)`` of their
     own (``BatchEncoding``, ``PackedSequence``) or that hold nothing but values. Anything else is passed on as it is.
 
     Args:
-        batch: of any structure.
-        device: where its tensors are to be; None for where each is.
-        copy: copy those that are there already, and the containers. A loader may fill the same memory again while a
-            backward reads it, and a loss function may edit its batch.
-        but: tensors that need no copy.
+        batch: A tensor, or any nested structure that holds tensors.
+        device: The target device, or None to leave each tensor where it is.
+        copy: Whether to copy the containers, and the tensors that are on the device already. A loader may fill the same
+            memory again while a backward reads it, and a loss function may edit its batch.
+        but: The tensors that are exempt from copying.
     """
     flat = () if copy else _flat_tensors(batch)
     if flat and all(tensor.device == device for tensor in flat):
@@ -132,9 +132,9 @@ def move(batch: Any, device: torch.device | None, *, copy: bool = False, but: It
     def own(value: Any) -> Any:
         if isinstance(value, (numpy.ndarray, set, deque)):
             return value.copy()
-        if id(value) not in copies or value.requires_grad:  # it is new, or the loader trains it
+        if id(value) not in copies or value.requires_grad:  # the move has copied it, it is exempt, or it is trained
             return value
-        if copies[id(value)] is None:  # two names of one tensor stay that
+        if copies[id(value)] is None:  # a tensor that appears twice gets one shared copy
             copies[id(value)] = value.clone()
             if value.is_cuda and (known := known_values(value)) is not None:
                 remember(copies[id(value)], known)
@@ -152,18 +152,18 @@ def map_inside(
     done: dict[int, Any] | None = None,
     copies: bool = False,
 ) -> Any:
-    """`map_tensors`, also in the attributes of objects that ``enters`` holds for; they are copied where one changes.
+    """Like `map_tensors`, but also map the attributes of objects. An object is copied if an attribute changes.
 
     Args:
-        value: of any structure.
-        change: as of `map_tensors`.
-        enters: whether to look into an object.
-        done: what became of the objects seen so far, by their ids.
-        copies: as of `map_paths`.
+        value: A leaf, or containers and objects nested to any depth.
+        change: The function that maps a leaf to the new leaf. It returns the same object for no change.
+        enters: A predicate that says whether to look into an object's attributes.
+        done: The results for the objects visited so far, keyed by their ids.
+        copies: Whether to copy every mutable container, and not only those in which something changes.
     """
     known: dict[int, Any] = {} if done is None else done
 
-    def inside(item: Any) -> Any:  # a function that called itself would keep the tensors until garbage is collected
+    def inside(item: Any) -> Any:  # a recursive closure would keep the tensors alive until garbage collection
         if (
             isinstance(item, (Tensor, type, nn.Module, ModuleType))
             or not (held := attributes_held_by(item))
@@ -194,7 +194,7 @@ def _is_batch(value: Any) -> bool:
 
 
 def attributes_held_by(value: Any) -> dict[str, Any]:
-    """What an object holds under names, in slots too."""
+    """Return an object's instance attributes by name, including those in ``__slots__``."""
     if isinstance(value, (str, int, float, NoneType)):
         return {}
     slots = (vars(kind).get("__slots__", ()) for kind in type(value).__mro__)
@@ -212,7 +212,7 @@ _GENERATORS_AND_ARRAYS = (
 
 
 def holds_values(value: Any) -> bool:
-    """Whether it is an object of values alone, as a counter or a generator; no module, nor what speaks to others."""
+    """Whether an object holds only plain data, like a counter or a random generator and unlike a module or a logger."""
     held = attributes_held_by(value)
     return isinstance(value, _GENERATORS_AND_ARRAYS) or (bool(held) and not callable(value) and _is_value(held))
 
@@ -228,9 +228,9 @@ def _has_no_to(value: Any) -> bool:
 
 
 def _flat_tensors(value: Any) -> list[Tensor]:
-    """Return the items of a plain container that holds only tensors, and otherwise none.
+    """Return the items of a tuple, list or dict that holds only tensors, and otherwise an empty list.
 
-    Most batches are such, and the general walk through them would cost a tiny model a few percent of its step.
+    Most batches have this form, and the general traversal would cost a tiny model a few percent of its step.
     """
     if type(value) not in (tuple, list, dict):
         return []
@@ -239,7 +239,7 @@ def _flat_tensors(value: Any) -> list[Tensor]:
 
 
 def tensors_in(value: Any) -> list[Tensor]:
-    """The tensors in containers, and in objects with a ``to(device)`` of their own, or of values alone."""
+    """Return the tensors in containers, and in objects that have a ``to(device)`` method or hold only plain data."""
     if flat := _flat_tensors(value):
         return flat
     found: list[Tensor] = []
@@ -273,14 +273,14 @@ def reachable_tensors(roots: Iterable[Any]) -> Iterator[Tensor]:
 
 
 def num_samples(batch: Any) -> int:
-    """The length of its first tensor that has one; 1 without."""
+    """Return the length of the batch's first tensor that is not a scalar, or 1 if there is none."""
     return next((len(tensor) for tensor in tensors_in(batch) if tensor.dim()), 1)
 
 
 def parts_of(tensor: Tensor) -> list[Tensor]:
-    """The tensors that hold the elements of a sparse or quantized one, or of one that is spread over ranks.
+    """Return the dense local tensors that store the data of a sparse, quantized or distributed tensor.
 
-    Any other tensor is its own.
+    For any other tensor, return ``[tensor]``.
     """
     tensor = local(tensor)
     if inner := inner_tensors(tensor):
@@ -297,5 +297,5 @@ def parts_of(tensor: Tensor) -> list[Tensor]:
 
 
 def bytes_of(tensor: Tensor) -> int:
-    """Of a tensor of any layout."""
+    """Return the bytes that a tensor of any layout takes on this rank."""
     return sum(part.nbytes for part in parts_of(tensor))

@@ -1,4 +1,4 @@
-"""Loading Wavelet's C++ sources when they are first wanted: from the package, from the cache, or else built into it."""
+"""Loads Wavelet's C++ libraries on first use, from the package or the cache, and compiles those that are missing."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from wavelet.devices import library_cache
 _Loaded = TypeVar("_Loaded")
 
 _UNUSABLE = BuildFailed, OSError, AttributeError
-"""What a trial raises, and what ``ctypes`` does for a library that it cannot load or that lacks a function."""
+"""The errors of a failed self-test, and of ``ctypes`` for a library that cannot be loaded or lacks a function."""
 _TOLERANCE = 1e-5
-"""Of a kernel's relative error in its trial. Rounding gives a few times 1e-7, and a simplified exponential 0.1."""
+"""The largest relative error in a self-test. Rounding gives a few times 1e-7, and a simplified exponential 0.1."""
 
 
 class LoadedKernel(NamedTuple):
@@ -36,11 +36,11 @@ class LoadedKernel(NamedTuple):
 
 
 Trial = Callable[[LoadedKernel], Iterable[tuple[Tensor, Tensor]]]
-"""Makes a small call of a kernel, and returns each of its results together with torch's."""
+"""A kernel's self-test. It makes a small call, and returns each result paired with torch's."""
 
 
 def obstacle_to_kernels() -> str:
-    """Return why no compiler could give this machine a kernel, or an empty string."""
+    """Return why this machine cannot run the kernels even with a compiler, or an empty string."""
     return "this build of torch has no OpenMP threads that it could use" if openmp_entry() is None else ""
 
 
@@ -49,11 +49,11 @@ def load_kernel(
 ) -> LoadedKernel:
     """Load the functions ``name`` and ``name_workspace`` of a source, built for this processor and compared with torch.
 
-    ``structure`` is Python's copy of their argument. With those nested in it, it must have ``name_call_size()`` bytes.
-    With further ``flags`` for the compiler, the package's own library is not used.
+    ``structure`` mirrors the C++ struct that both functions take. Its size, including nested structs, must equal the
+    library's ``name_call_size()``. With extra compiler ``flags``, the package's prebuilt library is not used.
 
     Raises:
-        BuildFailed: it cannot be had on this machine.
+        BuildFailed: The kernel cannot be built or loaded on this machine.
     """
     if obstacle := obstacle_to_kernels():
         raise BuildFailed(obstacle)
@@ -101,17 +101,17 @@ def load_library(
     how_to_install: str,
     headers: Sequence[Path] = (),
 ) -> _Loaded:
-    """Return what ``load`` makes of the first library of a source that it accepts.
+    """Try the cached and then the newly compiled libraries of a source, and return the first result of ``load``.
 
     Args:
-        source, flags: for the compiler.
-        load: refuses a library by raising `BuildFailed`, or what ``ctypes`` raises.
-        compilers: in the order of preference. What one has left in the cache is used even if it is not installed.
-        how_to_install: the remedy if none is installed.
-        headers: those of Wavelet's that the source includes.
+        source, flags: The C++ file, and the flags to compile it with.
+        load: The function that loads a library. It rejects one by raising `BuildFailed` or an error of ``ctypes``.
+        compilers: The compilers in order of preference. A cached library is used even if its compiler is missing.
+        how_to_install: The advice that the error message gives if no compiler is installed.
+        headers: Wavelet's own headers that the source includes.
 
     Raises:
-        BuildFailed: with the first thing that went wrong.
+        BuildFailed: No library could be loaded. The message gives the first failure.
     """
     failures: list[str] = []
     for compiler in compilers:
@@ -129,7 +129,7 @@ def load_library(
 
 
 def _libraries(compiler: Compiler, source: Path, flags: Sequence[str], headers: Sequence[Path]) -> Iterator[Path]:
-    """Yield those in the cache, and then a new one in each of its folders, since one may forbid running code."""
+    """Yield the cached libraries, and then a new build in each cache folder, since a folder may forbid execution."""
     name = f"{source.stem}-{_fingerprint([*compiler.options, *flags], [source, *headers])}"
     yield from library_cache.find(name)
     if not compiler.is_installed:
@@ -139,7 +139,7 @@ def _libraries(compiler: Compiler, source: Path, flags: Sequence[str], headers: 
 
 
 def _fingerprint(flags: Sequence[str], sources: Sequence[Path]) -> str:
-    """Changes with the sources, the torch, the architecture and the flags, but not with the compiler's name."""
+    """Return the cache key: a hash of the sources, torch's version, the architecture and flags, not the compiler."""
     try:
         texts = [source.read_bytes() for source in sources]
     except OSError as error:
@@ -148,7 +148,7 @@ def _fingerprint(flags: Sequence[str], sources: Sequence[Path]) -> str:
 
 
 def _compare_sizes(library: ctypes.CDLL, name: str, structure: type[ctypes.Structure]) -> None:
-    """This comes before the trial, in which a kernel that misreads its pointers would crash the process."""
+    """Raise if the argument struct's size differs between C++ and Python, which could crash the self-test."""
     call_size = library[f"{name}_call_size"]
     call_size.restype = ctypes.c_int64
     if call_size() != ctypes.sizeof(structure):

@@ -23,7 +23,7 @@ def flushes_denormals() -> bool:
 
 
 _lent: dict[int, tuple[int, weakref.WeakSet[Cpu]]] = {}
-"""Of each calling thread: its own number of intra-op threads, and whose waves run beside it."""
+"""By the id of each calling thread: its original number of intra-op threads, and the devices that now share them."""
 
 
 def _callers_threads() -> int:
@@ -44,7 +44,7 @@ def threads_to_restore() -> Callable[[], int]:
 
 
 def _keep_freed_memory() -> None:
-    """Let glibc keep what a step frees for the next one, where it would give it back and fault it in again.
+    """Make glibc keep the memory that a step frees, instead of releasing it and faulting it in again in the next.
 
     Two waves free in one thread what another allocated, which cost 2,000 page faults a step. glibc learns from a freed
     mapping (mallopt(3), M_MMAP_THRESHOLD): after one of almost 32 MiB, never touched, it keeps up to 64 MiB a thread.
@@ -54,7 +54,7 @@ def _keep_freed_memory() -> None:
 
 
 class _Ready(HostValue):
-    """A number and no tensor: one that somebody keeps holds the heap around it, hundreds of KiB a step."""
+    """A CPU scalar, stored as a float. A tensor that is kept would pin the heap around it, hundreds of KiB per step."""
 
     def __init__(self, scalar: Tensor) -> None:
         self._value = float(scalar.item())
@@ -90,11 +90,11 @@ class Cpu(Device):
         self._flush = False
         self.threads_per_wave = max(1, _callers_threads() // num_waves)
         self._cores = share_cores(num_waves)
-        # On one core a forward beside a backward would only take its time, and its cache.
+        # On one core, an overlapping forward would only take time and cache away from the backward.
         self.forwards_wait = hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) == 1
         self._warm: set[int] = set()
         self._all_threads = _callers_threads()
-        self._all_cores: set[int] | None = None  # of the caller, while it is pinned for a forward
+        self._all_cores: set[int] | None = None  # the caller's original affinity, while it is pinned for a forward
         install_from_environment()
         if not pool_in_use():
             _keep_freed_memory()
@@ -106,7 +106,7 @@ class Cpu(Device):
         self._flush = flushes_denormals()
         self._caller = threading.get_ident()
         _, running = _lent.get(self._caller, (0, weakref.WeakSet()))
-        _lent[self._caller] = _callers_threads(), running  # an engine that was collected has not given them back
+        _lent[self._caller] = _callers_threads(), running  # a garbage-collected engine has not returned its threads
         running.add(self)
         self._take_share()
 
@@ -139,7 +139,7 @@ class Cpu(Device):
     def forward(self, wave: int, *, after_turns: bool) -> Iterator[None]:
         self._take_share()  # another engine may have run in between
         if wave not in self._warm or not self._cores:
-            self._warm.add(wave)  # threads that its first forward starts must not inherit the share
+            self._warm.add(wave)  # the first forward is not pinned, since the threads that it starts would inherit that
             yield
             return
         before = self._all_cores = os.sched_getaffinity(0)
@@ -147,7 +147,7 @@ class Cpu(Device):
         try:
             yield
         finally:
-            # This wave's thread wakes up here now; the caller goes where the next wave may be idle.
+            # This wave's thread now wakes up on these cores. Move the caller to the next wave's, which may be idle.
             pin(self._cores[(wave + 1) % self.num_waves])
             pin(before)
             self._all_cores = None
@@ -232,7 +232,7 @@ class Inline(Cpu):
 
 
 def share_cores(num_shares: int) -> list[set[int]]:
-    """The cores of this thread in ``num_shares`` equal shares, or none where that cannot be done.
+    """Divide this thread's cores into ``num_shares`` equal sets. Return an empty list if that is not possible.
 
     Hardware threads of one core stay together; cores are dealt in turn, so that fast and slow ones are mixed alike.
     """
@@ -246,7 +246,7 @@ def share_cores(num_shares: int) -> list[set[int]]:
 
 
 def pin(cores: set[int]) -> None:
-    """Let the calling thread run on ``cores`` alone."""
+    """Restrict the calling thread to ``cores``."""
     os.sched_setaffinity(0, cores)
 
 

@@ -26,7 +26,7 @@ from wavelet.devices.streams import Streams
 
 
 def _workspace_bytes(capability: tuple[int, int]) -> int:
-    """What torch takes from its allocator for cuBLAS, for each thread and stream (``CUBLAS_WORKSPACE_CONFIG``)."""
+    """Return the bytes that torch allocates for cuBLAS for each thread and stream (``CUBLAS_WORKSPACE_CONFIG``)."""
     sizes = re.findall(r":(\d+):(\d+)", os.environ.get("CUBLAS_WORKSPACE_CONFIG", ""))
     if not sizes:
         sizes = [(4096, 8)] if capability >= (9, 0) else [(4096, 2), (16, 8)]
@@ -34,7 +34,7 @@ def _workspace_bytes(capability: tuple[int, int]) -> int:
 
 
 def _record_stream(tensors: Iterable[Tensor], stream: torch.cuda.Stream) -> None:
-    """Keep their memory, once it is freed, until ``stream`` has run what was launched before."""
+    """Keep the tensors' memory from being reused until ``stream`` has run all work launched before they were freed."""
     with without_dispatch_modes():  # the schema declares a write, which a check would copy the tensor to undo
         for tensor in tensors:
             if not tensor.is_cpu:
@@ -42,7 +42,7 @@ def _record_stream(tensors: Iterable[Tensor], stream: torch.cuda.Stream) -> None
 
 
 def _allow_recording_own_stream() -> None:
-    """``cudaMallocAsync`` warns that this has no effect, but torch does not tell which stream has made a tensor."""
+    """Silence a warning about ``record_stream`` on a tensor's own stream, since torch does not tell which that is."""
     if torch.cuda.get_allocator_backend() == "cudaMallocAsync":
         warnings.filterwarnings("ignore", "Called record_stream on tensor whose original", module=re.escape(__name__))
 
@@ -67,13 +67,13 @@ class Cuda(Device):
     """One GPU shared by ``num_waves`` waves.
 
     Args:
-        device: the GPU.
-        num_waves: the number of waves.
-        streams: ``"separate"`` for a stream a wave; ``"shared"`` and ``"auto"`` for the caller's own.
-        bounded: there is a budget.
+        device: The GPU.
+        num_waves: The number of waves.
+        streams: ``"separate"`` gives each wave a CUDA stream. ``"shared"`` and ``"auto"`` use the caller's stream.
+        bounded: Whether there is a memory budget.
 
     Raises:
-        ValueError: a budget cannot be kept with these streams and this allocator.
+        ValueError: A budget cannot be kept with these streams and this allocator.
     """
 
     def __init__(self, device: torch.device, num_waves: int, streams: str, *, bounded: bool = False) -> None:
@@ -116,7 +116,7 @@ class Cuda(Device):
 
     @contextmanager
     def running(self, wave: int) -> Iterator[None]:
-        # Autograd has one worker thread a device, which two backwards would share; this keeps each in its own thread.
+        # Autograd has one worker thread per device, which two backwards would share. Run each in its own thread.
         with torch.cuda.stream(self._streams[wave]), torch.autograd.set_multithreading_enabled(False):
             yield
 
@@ -128,15 +128,15 @@ class Cuda(Device):
                 "the current CUDA stream is another than at the first batch: call engine.drain() before you change it."
             )
         if self._separate:
-            stream.wait_stream(callers)  # and so behind the forward before, which the caller's stream has waited for
+            stream.wait_stream(callers)  # this includes the previous forward, which the caller's stream has waited for
         if after_turns and self._last_turn is not None:
             stream.wait_event(self._last_turn)
         try:
             with self.running(wave):
                 yield
         except BaseException:
-            with suppress(Exception):  # of a GPU that has failed
-                stream.synchronize()  # what the forward has read is given up now
+            with suppress(Exception):  # the GPU itself may have failed
+                stream.synchronize()  # the tensors that the forward reads are about to be freed
             raise
         if self._separate:
             callers.wait_stream(stream)  # the caller may write the batch again, and read outputs
@@ -148,7 +148,7 @@ class Cuda(Device):
         self._read_on(self._streams[wave], tensors)
 
     def _read_on(self, stream: torch.cuda.Stream, tensors: Iterable[Tensor]) -> None:
-        """Their memory belongs to another stream, and the caller frees them, whenever it likes."""
+        """Let ``stream`` safely read tensors that belong to another stream, and that may be freed at any time."""
         if self._separate:
             _record_stream(tensors, stream)
 
@@ -171,7 +171,7 @@ class Cuda(Device):
         kept = self._kept[wave]
         kept.append((self._event(wave), batch if self._separate else None))  # one stream reuses memory in order
         while kept and (len(kept) > 2 or kept[0][0].query()):
-            kept[0][0].synchronize()  # the host runs at most two batches a wave ahead of the device
+            kept[0][0].synchronize()  # the host runs at most two batches per wave ahead of the device
             kept.popleft()
 
     def order(self, wave: int) -> object:

@@ -21,7 +21,7 @@ class HostValue(ABC):
 
     @abstractmethod
     def item(self) -> float:
-        """The value; waits until it has arrived."""
+        """Return the value, and wait for the copy to the host if necessary."""
 
     def without_waiting(self) -> Tensor | float:
         """The value as a number, or as a tensor on the device if the host would have to wait for it."""
@@ -38,7 +38,7 @@ class Device(ABC):
     def __init__(self, device: torch.device, num_waves: int) -> None:
         self.device = device
         self.num_waves = num_waves
-        self.forwards_wait = False  # until no wave is in its backward
+        self.forwards_wait = False  # whether a forward waits until no wave is in its backward
 
     @abstractmethod
     def synchronize(self) -> None:
@@ -50,7 +50,7 @@ class Device(ABC):
 
     @abstractmethod
     def leave(self) -> None:
-        """Give the caller's thread back what `enter` took; everything launched has finished."""
+        """Undo `enter` in the caller's thread, and wait until all launched work has finished."""
 
     @abstractmethod
     def enter_wave(self, wave: int) -> None:
@@ -58,24 +58,29 @@ class Device(ABC):
 
     @abstractmethod
     def running(self, wave: int) -> AbstractContextManager[Any]:
-        """Inside, the current thread launches on behalf of ``wave``."""
+        """Return a context in which the current thread launches kernels on behalf of ``wave``."""
 
     @abstractmethod
     def forward(self, wave: int, *, after_turns: bool) -> AbstractContextManager[Any]:
-        """Inside, the caller's thread runs a forward of ``wave``: after the forward before it, and after all turns if
-        ``after_turns``."""
+        """Return a context in which the caller's thread runs a forward of ``wave``.
+
+        The forward is ordered after the previous forward, and with ``after_turns`` also after all turns so far.
+        """
 
     def with_all_threads(self) -> AbstractContextManager[Any]:
-        """Inside, the caller's thread has the shares of all waves, since no other wave computes."""
+        """Return a context that gives the caller all waves' intra-op threads, for use while no other wave computes."""
         return nullcontext()
 
     @abstractmethod
     def share(self, tensors: Iterable[Tensor]) -> None:
-        """Let this thread read ``tensors`` that a wave has made, whoever frees them. Only streams iterate over them."""
+        """Let this thread safely read ``tensors`` that a wave has made, whichever thread frees them.
+
+        The iterable is consumed only if the waves have separate streams.
+        """
 
     @abstractmethod
     def lend(self, tensors: Sequence[Tensor], wave: int) -> None:
-        """Let ``wave`` read what the caller's thread has made, and may give up at any time."""
+        """Let ``wave`` safely read tensors that the caller's thread has made, and may free at any time."""
 
     @abstractmethod
     def after_turns(self, wave: int) -> None:
@@ -87,13 +92,13 @@ class Device(ABC):
 
     @abstractmethod
     def end_turn(self, wave: int) -> None:
-        """The turn of ``wave`` has been launched."""
+        """Record that ``wave`` has launched all the work of its turn."""
 
     @abstractmethod
     def retire(self, tensors: list[Tensor], *, turns: int = 1) -> None:
-        """Hold tensors that this turn reads for so many more turns.
+        """Keep the tensors that this turn reads alive for ``turns`` more turns.
 
-        By then the wave that made them launches behind this turn, and their memory may be given out again.
+        By then the wave that made the tensors is ordered after this turn, so their memory can be reused.
         """
 
     @abstractmethod
@@ -102,11 +107,11 @@ class Device(ABC):
 
     @abstractmethod
     def order(self, wave: int) -> object:
-        """What later launches can `follow` to be behind all that ``wave`` has launched so far; None if they are."""
+        """Return a marker of the work that ``wave`` has launched so far, for `follow`. It is None on one stream."""
 
     @abstractmethod
     def follow(self, order: object, wave: int) -> None:
-        """Order what ``wave`` launches next behind ``order``."""
+        """Make the next launches of ``wave`` wait for a marker from `order`."""
 
     @abstractmethod
     def to_host(self, scalar: Tensor, wave: int) -> HostValue:
@@ -114,19 +119,19 @@ class Device(ABC):
 
     @abstractmethod
     def moment(self, wave: int) -> Any:
-        """When the device has done what ``wave`` has launched so far; `seconds` turns it into a number."""
+        """Return a timestamp of when the device finishes what ``wave`` has launched so far. `seconds` reads it."""
 
     @abstractmethod
     def seconds(self, moments: list[Any]) -> list[float]:
-        """Of some moments, counted from one beginning; waits until they have come."""
+        """Convert timestamps from `moment` to seconds since a common origin. This waits for the device."""
 
     @abstractmethod
     def library_bytes(self) -> int:
-        """Memory that libraries keep for each thread that launches, from its first batch on."""
+        """Return the bytes that libraries such as cuBLAS keep for each launching thread, from its first batch on."""
 
     @abstractmethod
     def give_back(self) -> None:
-        """Give memory that nobody uses back to the system."""
+        """Release the allocator's unused memory to the system."""
 
     @abstractmethod
     def random_state(self) -> Tensor | None:
@@ -134,11 +139,11 @@ class Device(ABC):
 
     @abstractmethod
     def set_random_state(self, state: Tensor | None) -> None:
-        """Restore what `random_state` gave."""
+        """Restore a state that `random_state` has returned."""
 
 
 def autocasting(device: torch.device, dtype: torch.dtype | None) -> AbstractContextManager[Any]:
-    """Inside, torch computes in this lower precision where that does no harm; as it did before, for None."""
+    """Return an autocast context for ``dtype``, or a context that changes nothing if ``dtype`` is None."""
     return nullcontext() if dtype is None else torch.autocast(device.type, dtype=dtype)
 
 
@@ -153,14 +158,14 @@ def _numpy_state() -> Any:
         return numpy.random.get_state(legacy=True)
     memory = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
     state: Any = _known_states.get(memory)
-    if state is None or state[3]:  # a stored normal draw is used up without a change there
+    if state is None or state[3]:  # using up a cached normal draw does not change that memory
         _known_states.clear()
         state = _known_states[memory] = numpy.random.get_state(legacy=True)
     return state
 
 
 def _comparable(numpy_state: Any) -> Any:
-    """The state is a tuple with an array, or a nested dict for a bit generator other than NumPy's default."""
+    """Make NumPy's state comparable by ``==``. It is a tuple with an array, or a dict for other bit generators."""
     if isinstance(numpy_state, dict):
         return {name: _comparable(value) for name, value in numpy_state.items()}
     if isinstance(numpy_state, tuple):
@@ -173,10 +178,10 @@ def _are_equal(first: Tensor | None, second: Tensor | None) -> bool:
 
 
 class RandomState:
-    """The random states at the moment of construction.
+    """A snapshot of the global random generators of Python, NumPy and torch, taken at construction.
 
     Args:
-        device: whose own generator belongs to them; None for the CPU's alone.
+        device: The device whose default generator is included, or None for only the CPU's generators.
     """
 
     def __init__(self, device: Device | None = None) -> None:
@@ -206,7 +211,7 @@ class RandomState:
                 self._device.set_random_state(self._on_device)
 
     def advanced(self) -> set[GlobalGenerator]:
-        """Return the generators that have another state now, apart from those that other threads draw from."""
+        """Return the generators that have changed since the snapshot, except those that other threads draw from."""
         _known_states.clear()  # ``set_state`` can add a stored normal draw without a change of the memory
         now = RandomState(self._device)
         changed = set()
@@ -219,11 +224,11 @@ class RandomState:
         return changed - used_by_other_threads()
 
     def is_current(self) -> bool:
-        """Whether the training has drawn nothing since."""
+        """Whether the training has drawn no random number since the snapshot."""
         return not self.advanced()
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors and plain numbers only, so that it loads with ``weights_only=True``."""
+        """Return the snapshot as tensors and plain values, so that it loads with ``weights_only=True``."""
         kind, keys, *rest = self._numpy
         return {
             "python": self._python,

@@ -15,12 +15,12 @@ _COLUMNS = 1024
 
 @torch.no_grad()
 def fingerprints(tensors: Sequence[Tensor]) -> list[int]:
-    """A number for each tensor that changes when an element changes or two are exchanged.
+    """Return a hash of each tensor, which changes when an element changes or two elements are swapped.
 
-    On the CPU that is the checksum of its bytes; a GPU adds them up, and is waited for once.
+    On the CPU the hash is a checksum of the bytes. On a GPU it is a weighted sum, and the host waits only once.
 
     Args:
-        tensors: strided, on one device.
+        tensors: Strided tensors, all on the same device.
     """
     flats = [_flat(tensor) for tensor in tensors]
     if flats and not flats[0].is_cpu:
@@ -29,11 +29,11 @@ def fingerprints(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def folded(flats: Sequence[Tensor]) -> list[int]:
-    """Sums along rows and columns of 1,024 integers (modulo 2⁶⁴), weighted by position.
+    """Hash each flat tensor as a table of 1,024 integer columns, by position-weighted row and column sums (mod 2⁶⁴).
 
-    Two launches for each large tensor, a few for all small ones together.
+    This takes two kernel launches for each large tensor, and a few for all small tensors together.
     """
-    # Never as 64-bit integers: two changed top bits would cancel modulo 2⁶⁴.
+    # Do not view the data as 64-bit integers, since two changed top bits would cancel modulo 2⁶⁴.
     whole = [flat.view({1: torch.uint8, 2: torch.int16}.get(flat.element_size(), torch.int32)) for flat in flats]
     rows = [len(numbers) // _COLUMNS for numbers in whole]
     rests = [numbers[_COLUMNS * count :].view(torch.uint8) for numbers, count in zip(whole, rows, strict=True)]
@@ -47,7 +47,7 @@ def folded(flats: Sequence[Tensor]) -> list[int]:
         ends.append(ends[-1] + sum(map(len, parts)))
     row = torch.cat(sums)
     places = torch.arange(1, 2 * len(row), 2, device=row.device) * 0x1E3779B97F4A7C15
-    weights = (places ^ (places >> 32)) * 0x3F58476D1CE4E5B9  # no two exchanges cancel, as with plain positions
+    weights = (places ^ (places >> 32)) * 0x3F58476D1CE4E5B9  # with plain positions, two swaps could cancel
     totals = torch.cat([row.new_zeros(1), (row * weights).cumsum(0)])
     return totals[torch.tensor(ends).to(row.device)].diff().tolist()
 

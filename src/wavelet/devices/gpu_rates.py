@@ -21,7 +21,7 @@ class GpuRates(NamedTuple):
     bandwidth: float
 
     def in_16_bits(self, dtype: torch.dtype) -> float:
-        """Tensor cores got bfloat16 together with TF32. A card without them computes it in float32."""
+        """Return the rate for a 16-bit dtype. A card without TF32 also lacks bfloat16, and emulates it in float32."""
         is_emulated = dtype == torch.bfloat16 and self.tf32 == self.float32
         return self.float32 if is_emulated else self.half
 

@@ -12,17 +12,18 @@ from torch import Tensor, nn
 from wavelet._utils._torch import foreach
 
 Gradients = list[Tensor | None]
-"""One gradient a parameter, in the order of ``model.parameters()``; None where there is none."""
+"""One gradient per parameter, in the order of ``model.parameters()``, with None for a parameter that has none."""
 
 
 def add_(total: Gradients, newer: Sequence[Tensor | None], owned: Sequence[bool] | None = None) -> None:
     """``total += newer``, in place where possible; a missing gradient counts as zero if the other is there.
 
     Args:
-        total: written; takes ``newer``'s own tensors where it has none, so ``newer`` must be given up unless ``owned``.
-        newer: read.
-        owned: which entries of ``total`` may be written; the others are replaced. Where it is given, entries of
-            ``newer`` are copied, not taken.
+        total: The running sums, which are updated. A missing entry takes over the tensor from ``newer``, so the caller
+            must not use ``newer`` afterwards, unless ``owned`` is given.
+        newer: The gradients to add, which this call does not modify.
+        owned: Whether each entry of ``total`` may be written in place; the others are replaced. If this is given,
+            entries of ``newer`` are copied instead of taken over.
     """
     written: list[Tensor] = []
     added: list[Tensor] = []
@@ -35,7 +36,7 @@ def add_(total: Gradients, newer: Sequence[Tensor | None], owned: Sequence[bool]
             written.append(old)
             added.append(new)
         else:
-            total[index] = new + old if old.is_sparse else old + new  # sparse + dense is not supported, the other is
+            total[index] = new + old if old.is_sparse else old + new  # torch adds dense + sparse, but not the reverse
     if written:
         foreach.add_(written, added)
 
@@ -51,7 +52,7 @@ def divide_(gradients: Gradients, divisor: float) -> None:
 
 def _divide_dense_(gradients: list[Tensor], divisor: float) -> None:
     if gradients[0].is_cpu and float(numpy.float32(divisor)) == divisor:
-        # There a Python number is made a tensor once a gradient, which takes three times as long as dividing.
+        # The CPU would convert a Python number to a tensor for each gradient, at three times the cost of dividing.
         foreach.div_(gradients, [torch.tensor(divisor, dtype=torch.float32, device="cpu")] * len(gradients))
     else:
         foreach.div_(gradients, divisor)
@@ -104,7 +105,7 @@ def midpoints(older: Gradients, newer: Gradients) -> Gradients:
 
 
 def _is_whole(gradients: Gradients) -> bool:
-    """Whether none is missing and none is sparse."""
+    """Whether there are gradients, and none of them is missing or sparse."""
     return bool(gradients) and all(g is not None and g.layout is torch.strided for g in gradients)
 
 
@@ -119,7 +120,7 @@ def all_finite(gradients: Gradients) -> bool:
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """Copy each source into its target; those of one dtype at once, for which torch has a quick way."""
+    """Copy each source into its target, with one fast foreach call for each dtype and device."""
     fitting: dict[tuple[torch.dtype, torch.device], tuple[list[Tensor], list[Tensor]]] = {}
     for target, source in zip(targets, sources, strict=True):
         written, read = fitting.setdefault((target.dtype, target.device), ([], []))
@@ -130,12 +131,12 @@ def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 
 def of_trained(parameters: Sequence[nn.Parameter], gradients: Gradients) -> Gradients:
-    """Without those that were kept from before a parameter was frozen."""
+    """Return the gradients with None for each frozen parameter, which may still have one from before it was frozen."""
     return [each if parameter.requires_grad else None for parameter, each in zip(parameters, gradients, strict=True)]
 
 
 def take_gradients(parameters: Sequence[nn.Parameter]) -> Gradients:
-    """The parameters' gradients, which they give up."""
+    """Return the parameters' gradients, and set each ``.grad`` to None."""
     gradients: Gradients = []
     for parameter in parameters:
         gradients.append(parameter.grad)
@@ -144,13 +145,13 @@ def take_gradients(parameters: Sequence[nn.Parameter]) -> Gradients:
 
 
 def give_gradients(parameters: Sequence[nn.Parameter], gradients: Gradients) -> None:
-    """What `take_gradients` took; nothing for none."""
+    """Assign gradients from `take_gradients` to the parameters' ``.grad``. An empty list changes nothing."""
     for parameter, gradient in zip(parameters, gradients, strict=False):
         parameter.grad = gradient
 
 
 def has_nonzero(gradient: Tensor) -> Tensor:
-    """Return the answer as a tensor, so that the host need not wait for a GPU."""
+    """Return whether any element is nonzero, as a tensor, so that the host need not wait for a GPU."""
     if gradient.is_cpu and gradient.numel() and not gradient.is_complex():
         return torch.stack(gradient.aminmax()).any()  # the CPU's any() is slow for floats
     return gradient.any()

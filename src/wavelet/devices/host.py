@@ -17,7 +17,7 @@ from wavelet._utils._torch.tensors import version_of
 
 
 class _Copies(threading.local):
-    """For the current batch: its fields that are yet to be copied, and each copy with the version that it is of."""
+    """The current batch's fields that are yet to be copied to the host, and the copies with their sources' versions."""
 
     waiting: Sequence[Tensor] = ()
     known: WeakIdKeyDictionary | None = None
@@ -45,7 +45,7 @@ def describes_samples(field: Tensor) -> bool:
 
 
 def on_host(tensor: Tensor) -> Tensor:
-    """Return a tensor's values on the CPU, which must not be written. This waits unless they are known."""
+    """Return a read-only CPU version of a tensor. This waits for the GPU unless a host copy is cached."""
     if tensor.is_cpu:
         return tensor
     if any(tensor is each for each in _copies.waiting):
@@ -61,19 +61,19 @@ def on_host(tensor: Tensor) -> Tensor:
 
 
 def known_values(tensor: Tensor) -> Tensor | None:
-    """Return a GPU tensor's values on the CPU if they are there already."""
+    """Return the cached host copy of a GPU tensor, or None if there is none or it is stale."""
     version, values = _copies.known.get(tensor, (-1, None)) if _copies.known else (-1, None)
     return values if version == version_of(tensor) else None
 
 
 def remember(tensor: Tensor, values: Tensor) -> None:
-    """Note the values that a GPU tensor has now."""
+    """Cache ``values`` as the host copy of a GPU tensor's current version."""
     if _copies.known is not None and describes_samples(tensor):
         _copies.known[tensor] = version_of(tensor), values
 
 
 def derived(tensor: Tensor, change: Callable[[Tensor], Tensor]) -> Tensor:
-    """Return ``change(tensor)``, and keep its values known on the host if those of ``tensor`` are."""
+    """Return ``change(tensor)``. If ``tensor`` has a host copy, apply ``change`` to it too and cache the result."""
     result = change(tensor)
     if tensor.is_cuda and result is not tensor:
         values = on_host(tensor) if any(tensor is each for each in _copies.waiting) else known_values(tensor)
@@ -100,7 +100,7 @@ def send(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 class Alarms:
-    """Conditions that were computed on a GPU, and what follows on the host if one turns out to be true."""
+    """Boolean scalars that were computed on a GPU, each with a callback that the host runs if it is true."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[Tensor, Callable[[], object]]] = []
@@ -113,12 +113,12 @@ class Alarms:
             react()
 
     def conditions(self, device: torch.device) -> Tensor:
-        """Return those that have not been read, as one vector."""
+        """Return the conditions that have not been read yet, as one vector."""
         found = [condition.to(device) for condition, _ in self._waiting]
         return torch.stack(found) if found else torch.zeros(0, dtype=torch.bool, device=device)
 
     def read(self) -> None:
-        """Wait once for all conditions, if there are any."""
+        """Read all pending conditions with one wait for the GPU, and run the callbacks of those that are true."""
         if self._waiting:
             values, waiting, self._waiting = self.conditions(self._waiting[0][0].device).tolist(), self._waiting, []
             for is_true, (_, react) in zip(values, waiting, strict=True):

@@ -1,6 +1,6 @@
 """The cache of compiled libraries, which all processes of one user share, also across machines.
 
-1. A file's name ends in the digest of its contents. A damaged file is never loaded, which could kill the process.
+1. A file's name ends in the digest of its contents. A damaged file could kill the process, so it is never loaded.
 2. Only what no other user can write is loaded, since it runs as this user's code.
 3. An intact file is never replaced. Over NFS that would kill the processes that have loaded it on other machines.
 4. All users may read root's cache, so that an image which root has built keeps its libraries under another user.
@@ -22,7 +22,7 @@ from pathlib import Path
 _NAME = "wavelet"
 _ROOT = 0
 _DIGEST_LENGTH = 16
-"""In hexadecimal digits. It guards against accidents only, and the permissions against other users."""
+"""The hexadecimal digits of a digest. It guards only against accidents; file permissions guard against other users."""
 
 
 def digest_of(contents: bytes) -> str:
@@ -41,9 +41,9 @@ def folders() -> list[Path]:
 
 
 def find(name: str) -> list[Path]:
-    """Return the libraries of this name that are safe to load. Each compiler may have left another.
+    """Return the cached libraries of this name that are safe to load. There may be one for each compiler.
 
-    A folder that has none but could take one ends the search, so that a usable home gets its own copy.
+    The search ends at a writable folder if nothing has been found yet, so that a usable home gets its own copy.
     """
     found: list[Path] = []
     for folder in folders():
@@ -68,7 +68,7 @@ def store(name: str, contents: bytes) -> Iterator[Path]:
 
 
 def _user() -> int:
-    """Windows has no such numbers, and gives 0 as the owner of every file."""
+    """Return the effective user id, or 0 on Windows, which reports 0 as the owner of every file."""
     return 0 if sys.platform == "win32" else os.geteuid()
 
 
@@ -92,7 +92,7 @@ def _is_intact(library: Path) -> bool:
 
 
 def _mode_of(folder: Path) -> int:
-    """No other user looks into the temporary folder, which has the user's id in its name."""
+    """Return a cache folder's permissions. Other users may read root's, except the temporary one, which is per user."""
     return 0o755 if _user() == _ROOT and folder.name == _NAME else 0o700
 
 
@@ -107,7 +107,7 @@ def _make_private(folder: Path) -> None:
 
 
 def _publish(contents: bytes, target: Path) -> None:
-    """Write under another name first, so that no process sees a part of the file."""
+    """Write a file atomically, so that no process sees only a part of it."""
     with tempfile.TemporaryDirectory(dir=target.parent, prefix="build-") as folder:
         draft = Path(folder, target.name)
         with draft.open("wb") as file:

@@ -15,7 +15,7 @@ _PACKED = torch.uint8, torch.int8, torch.int32, torch.float8_e4m3fn, torch.float
 
 
 def is_quantized_operator(func: Any, args: Any) -> bool:
-    """Whether a call that a function mode sees is such a layer."""
+    """Whether a call that a torch function mode sees is a product with a quantized weight."""
     if func is not F.linear:
         return is_custom_operator(func) and has_packed_weight(args)
     if len(args) < 2 or type(args[1]) in (Tensor, nn.Parameter):

@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 def local(tensor: Tensor) -> Tensor:
-    """This rank's part of a tensor that is spread over ranks, in the same memory; any other as it is."""
+    """Return this rank's shard of a DTensor, without copying it. Any other tensor is returned unchanged."""
     if not hasattr(type(tensor), "to_local"):
         return tensor
     with torch.no_grad():
@@ -18,8 +18,8 @@ def local(tensor: Tensor) -> Tensor:
 
 
 def spread(part: Tensor, like: Any) -> Tensor:
-    """The whole tensor of which this rank has ``part``, over the same ranks as ``like``; as it is if that is not."""
-    if hasattr(type(part), "to_local"):  # earlier releases saved the state of a tensor-parallel model as it was
+    """Wrap a local shard as a DTensor distributed like ``like``, or return it as is if ``like`` has no such shard."""
+    if hasattr(type(part), "to_local"):  # earlier releases saved the state of a tensor-parallel model as DTensors
         return part
     if not hasattr(type(like), "to_local") or part.shape != local(like).shape:
         return part

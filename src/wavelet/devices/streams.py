@@ -1,4 +1,4 @@
-"""Where the batches of one update launch their kernels. `wavelet.devices.cuda.TwoStreams` is the form for a GPU."""
+"""The interface that orders the kernels of overlapping batches. `wavelet.devices.cuda.TwoStreams` is its GPU form."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from torch import Tensor
 
 
 class Streams:
-    """On a CPU a kernel has ended when its call returns, so nothing is left to order.
+    """Orders the batches of one update. This base class does nothing, since CPU kernels are synchronous.
 
     Attributes:
-        share_memory: whether one wave can take the memory that the other has freed.
+        share_memory: Whether one wave can reuse the memory that the other has freed.
     """
 
     share_memory = True
 
     def update(self) -> AbstractContextManager[Any]:
-        """Surround all batches. Afterwards the caller may use whatever they have made."""
+        """Return a context for all batches of an update. After it, the caller may use their results."""
         return nullcontext()
 
     def forward(self, index: int) -> AbstractContextManager[Any]:
-        """Surround the forward of a batch, which follows the forward before it."""
+        """Return a context for the forward of batch ``index``, which is ordered after the previous forward."""
         return nullcontext()
 
     def backward(self, index: int, leaves: Iterable[Tensor]) -> AbstractContextManager[Any]:
-        """Surround its backward, which adds to the gradient of each leaf after the earlier backwards have."""
+        """Return a context for a batch's backward, which adds to each leaf's gradient after the earlier backwards."""
         return nullcontext()
 
     def keep_for_backward(self, tensors: Iterable[Tensor]) -> None:
-        """Keep the memory of what this forward has saved from any other wave, until its backward has run."""
+        """Keep other waves from reusing the memory of this forward's saved tensors until its backward has run."""
 
     def mark(self) -> object:
         """Return what `follow` needs to wait for all that this wave has launched so far."""

@@ -16,7 +16,7 @@ from wavelet._utils._torch.tensors import is_only_user_of_storage
 from wavelet.devices.allocator import pool_in_use
 
 _spare_gradients = WeakIdKeyDictionary()
-"""By their weights. They are all zero, and nothing else refers to their memory."""
+"""Recycled gradient buffers, keyed by their weights. They are all zero, and nothing else refers to their memory."""
 
 
 def unwritten_zeros_like(tensor: Tensor) -> Tensor:
@@ -24,11 +24,11 @@ def unwritten_zeros_like(tensor: Tensor) -> Tensor:
     pages = mmap.mmap(-1, tensor.nbytes, access=mmap.ACCESS_COPY)
     with suppress(AttributeError, OSError):  # the system may have no huge pages, of which one row would fill 2 MiB
         pages.madvise(mmap.MADV_NOHUGEPAGE)
-    return torch.frombuffer(pages, dtype=tensor.dtype).view(tensor.shape).data  # which is no view
+    return torch.frombuffer(pages, dtype=tensor.dtype).view(tensor.shape).data  # ``.data`` does not count as a view
 
 
 def resizable_zeros_like(tensor: Tensor) -> Tensor:
-    """Return such zeros for the user to keep. Torch can only resize memory that its own allocator has given."""
+    """Like `unwritten_zeros_like`, for tensors that the user keeps. Torch can only resize memory from its allocator."""
     zeros = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
     first = -zeros.data_ptr() % mmap.PAGESIZE  # other tensors may share the pages at both ends
     length = (zeros.nbytes - first) // mmap.PAGESIZE * mmap.PAGESIZE
@@ -39,7 +39,7 @@ def resizable_zeros_like(tensor: Tensor) -> Tensor:
     pages = ctypes.c_void_p(zeros.data_ptr() + first), ctypes.c_size_t(length)
     madvise(*pages, mmap.MADV_NOHUGEPAGE)
     madvise(*pages, mmap.MADV_DONTNEED)
-    if pool_in_use():  # which will use these addresses for activations
+    if pool_in_use():  # the pool will reuse these addresses for activations
         weakref.finalize(zeros.untyped_storage(), madvise, *pages, mmap.MADV_HUGEPAGE)
 
     as_bytes = zeros.view(-1).view(torch.uint8)
@@ -51,7 +51,7 @@ def resizable_zeros_like(tensor: Tensor) -> Tensor:
 
 
 def zero_gradient_for(weight: Tensor) -> Tensor:
-    """Return zeros like a weight, without clearing any if `recycle_gradient` has left some."""
+    """Return zeros shaped like a weight. A buffer from `recycle_gradient` is reused, and needs no clearing."""
     spare: Tensor | None = _spare_gradients.pop(weight, None)
     if spare is None or (spare.shape, spare.stride(), spare.dtype) != (weight.shape, weight.stride(), weight.dtype):
         return torch.zeros_like(weight)
@@ -59,7 +59,7 @@ def zero_gradient_for(weight: Tensor) -> Tensor:
 
 
 def recycle_gradient(weight: Tensor, rows: Tensor) -> None:
-    """Take a weight's gradient, which is zero outside of these rows, and keep zeros for its next one."""
+    """Set ``weight.grad`` to None, and keep a zeroed buffer for the next one. It must be zero outside ``rows``."""
     assert weight.grad is not None
     gradient = weight.grad.data
     weight.grad = None

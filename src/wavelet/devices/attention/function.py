@@ -1,6 +1,6 @@
-"""The autograd function around both implementations, and the calls of ``scaled_dot_product_attention`` that it takes.
+"""The autograd function for Wavelet's attention, and which ``scaled_dot_product_attention`` calls it supports.
 
-It saves its inputs, and only for long texts its output.
+The function saves its inputs for the backward. It saves its output only for long texts.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 
 
 class Settings(NamedTuple):
-    """The parts of a `Problem` that get no gradient, and what solves it."""
+    """The implementation to run, and the parts of a `Problem` that get no gradient."""
 
     implementation: NativeAttention | PortableAttention
     ranges: Ranges
@@ -33,7 +33,7 @@ class Settings(NamedTuple):
 
 
 class RangedAttention(SelfContainedFunction):
-    """Takes the tensors of a `Problem`, also in 16 bits, and its `Settings`. It always computes in float32.
+    """Attention over a range of keys for each query. It accepts 16-bit tensors, but always computes in float32.
 
     Packed tensors, and then the output too, have the shape (rows, heads, features).
     """
@@ -97,7 +97,7 @@ def _by_group(gradient: Tensor, shared: Tensor) -> Tensor:
 
 
 class Arguments(NamedTuple):
-    """Those of ``scaled_dot_product_attention``, with its names and defaults."""
+    """The arguments of ``scaled_dot_product_attention``, with the same names and defaults."""
 
     query: Tensor
     key: Tensor
@@ -112,9 +112,10 @@ class Arguments(NamedTuple):
     def if_supported(
         cls, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_packed: bool = False
     ) -> Arguments | None:
-        """Return them; None for a call that torch must compute, or reject in its own words.
+        """Return the parsed arguments, or None for a call that torch must compute or reject with its own error.
 
-        If the call ``is_packed``, its first three tensors only show the shapes. Ask `are_readable` about their rows.
+        With ``is_packed``, the query, key and value only provide shapes. The caller must then check the tensors that
+        hold their packed rows with `are_readable`.
         """
         if not kwargs.keys() <= {*cls._fields}:  # a later torch may have further options
             return None
@@ -131,7 +132,7 @@ class Arguments(NamedTuple):
 
     @property
     def dtype(self) -> torch.dtype:
-        """That of the output."""
+        """The dtype of the output."""
         return _dtype_after_autocast(self.query)
 
     def _has_usual_shapes(self) -> bool:
@@ -161,7 +162,7 @@ class Arguments(NamedTuple):
 
 
 def are_readable(tensors: Iterable[Tensor]) -> bool:
-    """Whether the kernel can read these tensors, and differentiate by them."""
+    """Whether the kernel can read these tensors and compute their derivatives."""
     return all(map(_is_supported_tensor, tensors))
 
 

@@ -24,11 +24,14 @@ _SIZES = ("num_samples", "num_heads", "heads_per_group", "num_queries", "num_key
 _OF_QUERIES = frozenset({"query", "output", "output_gradient", "query_gradient"})
 _OF_KEYS = frozenset({"key", "value", "key_gradient", "value_gradient"})
 _MAX_PART = 2**15
-"""The most numbers in the keys of one task. With the values and the gradients of both, they take 512 KiB of a cache."""
+"""The most key elements in one task. With the values and the gradients of both, they take 512 KiB of cache."""
 _MAX_KEYS_PER_PART = 512
-"""The same for small heads, whose weights take more room than their keys. Long texts then have tasks for 64 threads."""
+"""The most keys in one task. This limits small heads, whose attention weights take more room than their keys.
+
+Long texts then have enough tasks for 64 threads.
+"""
 _TRIAL_SHAPE = (2, 2, 41, 19)
-"""Samples, heads, tokens and features. The last two fill a block and a vector, and leave a remainder."""
+"""The self-test's samples, heads, tokens and features. The last two fill a block and a vector, with a remainder."""
 
 
 class _View(ctypes.Structure):
@@ -55,11 +58,11 @@ class NativeAttention:
     """The compiled kernel. It releases the GIL, and uses the calling thread's share of torch's threads.
 
     Args:
-        flags: for the compiler, after the usual ones.
-        max_keys_per_part: the most keys of one task.
+        flags: Extra compiler flags, which follow the usual ones.
+        max_keys_per_part: The maximum number of keys that a thread processes in one task.
 
     Raises:
-        BuildFailed: it cannot be had on this machine.
+        BuildFailed: The kernel cannot be built or loaded on this machine.
     """
 
     def __init__(self, flags: Sequence[str] = (), *, max_keys_per_part: int = _MAX_KEYS_PER_PART) -> None:
@@ -67,7 +70,7 @@ class NativeAttention:
         self._kernel = load_kernel(_SOURCE, "wavelet_attention", _Call, self._try, flags)
 
     def forward(self, problem: Problem) -> Output:
-        """Return the output. The backward needs it too, if no task sees all keys."""
+        """Compute attention. If the keys are split among tasks, keep the output and statistics for the backward."""
         output = problem.empty_for_heads(problem.query, problem.value.size(3))
         *for_each_query, num_keys = problem.scores_shape
         statistics = output.new_empty(*for_each_query, 2) if self._keys_per_part(problem) < num_keys else None
@@ -77,7 +80,7 @@ class NativeAttention:
     def backward(
         self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, of_mask: bool
     ) -> Gradients:
-        """Return the gradients, with that of an additive mask only if ``of_mask``."""
+        """Return the gradients of the query, key and value. With ``of_mask``, also the additive mask's."""
         output, statistics = kept or (None, None)
         inputs = problem.query, problem.key, problem.value
         query, key, value = (problem.empty_for_heads(tensor, tensor.size(3)) for tensor in inputs)
@@ -95,7 +98,7 @@ class NativeAttention:
         return Gradients(query, key, value, mask)
 
     def _try(self, kernel: LoadedKernel) -> Iterable[tuple[Tensor, Tensor]]:
-        """Return the output and the gradients of a causal call, each with those of the formula in float64."""
+        """Self-test a causal call: return its output and gradients, each paired with a float64 reference."""
         self._kernel = kernel
         _, _, num_tokens, size = _TRIAL_SHAPE
         tensors = torch.randn(4, *_TRIAL_SHAPE, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
@@ -151,7 +154,7 @@ class NativeAttention:
 
 @functools.cache
 def native_attention() -> NativeAttention | None:
-    """Return the kernel, which the first call loads. If it cannot be had, warn once and return None."""
+    """Return the kernel, which the first call loads. If it is unavailable, warn once and return None."""
     try:
         return NativeAttention()
     except BuildFailed as error:
@@ -170,7 +173,7 @@ def _rows_of(name: str, rows: PackedRows | None) -> Tensor | None:
 
 
 def _view_of(tensor: Tensor, rows: Tensor | None) -> _View:
-    """A dimension of size 1 is broadcast."""
+    """Describe a tensor's address and strides to the kernel. A dimension of size 1 is broadcast."""
     num_samples, num_heads, num_tokens, _ = tensor.shape
     of_sample, of_head, of_token, _ = tensor.stride()
     inner_strides = of_head if num_heads > 1 else 0, of_token if num_tokens > 1 else 0

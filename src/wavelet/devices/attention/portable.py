@@ -18,17 +18,17 @@ from wavelet._utils._torch.tensors import safe_softmax
 from wavelet.devices.attention.problem import Gradients, Output, Problem
 
 BLOCK = 128
-"""The queries of a block. With fewer, calling its twenty operators would take as long as computing them."""
+"""The number of queries in a block. With fewer, calling its twenty operators would take as long as computing them."""
 
 
 class _Block(NamedTuple):
     """Some queries of one sample, and the keys that they read.
 
     Args:
-        queries, keys: index the tensors of shape (samples, heads, tokens, features).
-        query, key, value: those parts of the problem, with the query scaled, and a key and a value for each head.
-        weights: the softmax, of shape (heads, queries, keys).
-        kept: likewise, 1 where dropout keeps a weight; None without dropout.
+        queries, keys: The block's indices into tensors of shape (samples, heads, tokens, features).
+        query, key, value: The block's slices of the inputs. The query is scaled, and each head has a key and a value.
+        weights: The attention weights after the softmax, of shape (heads, queries, keys).
+        kept: The dropout mask, which is 1 for each attention weight that is kept. It is None without dropout.
     """
 
     queries: tuple[int, slice, slice]
@@ -40,15 +40,15 @@ class _Block(NamedTuple):
     kept: Tensor | None
 
     def dropped(self, matrix: Tensor) -> Tensor:
-        """Return a matrix of the weights' shape with zeros where they are dropped."""
+        """Apply the dropout mask, without rescaling, to a tensor of the attention weights' shape."""
         return matrix if self.kept is None else matrix * self.kept
 
 
 class PortableAttention:
-    """Has the methods of `NativeAttention`."""
+    """Attention in plain torch operators, with the same interface as `NativeAttention`."""
 
     def forward(self, problem: Problem) -> Output:
-        """Return the output."""
+        """Compute attention block by block, and keep no extra tensors for the backward."""
         if problem.rows is not None:
             return Output(_packed(self.forward(_unpacked_problem(problem)).values, problem.rows.queries))
         output = problem.empty_for_heads(problem.query, problem.value.size(3)).zero_()
@@ -59,14 +59,14 @@ class PortableAttention:
     def backward(
         self, problem: Problem, kept: Sequence[Tensor], output_gradient: Tensor, *, of_mask: bool
     ) -> Gradients:
-        """Return the gradients, with that of an additive mask only if ``of_mask``."""
+        """Return the gradients of the query, key and value. With ``of_mask``, also the additive mask's."""
         if (rows := problem.rows) is not None:
             unpacked = _unpacked_problem(problem), kept, _unpacked(output_gradient, rows.queries)
             query, key, value, mask = self.backward(*unpacked, of_mask=of_mask)
             return Gradients(_packed(query, rows.queries), _packed(key, rows.keys), _packed(value, rows.keys), mask)
         samples_and_heads = problem.query.shape[:2]
         inputs = problem.query, problem.key, problem.value
-        # These are made from the gradient, since ``vmap`` may have given that a further, hidden dimension.
+        # Allocate from the output's gradient, to inherit the hidden batch dimension that ``vmap`` may have given it.
         query, key, value = (output_gradient.new_zeros(*samples_and_heads, *tensor.shape[2:]) for tensor in inputs)
         mask = output_gradient.new_zeros(problem.scores_shape) if of_mask else None
         for block in _blocks(problem):
@@ -90,7 +90,7 @@ def _unpacked_problem(problem: Problem) -> Problem:
 
 
 def _unpacked(packed: Tensor, rows: Tensor) -> Tensor:
-    """Tokens without a row get the last one, which no range lets count."""
+    """Convert packed rows to the padded layout. A token without a row gets the last row, but the ranges exclude it."""
     return packed[0][:, rows].transpose(0, 1)
 
 

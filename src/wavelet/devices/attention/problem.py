@@ -1,4 +1,4 @@
-"""What both implementations of attention take and return."""
+"""The inputs and outputs that the C++ and the plain torch implementations of attention share."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 _HIDDEN = -1e30
-"""An additive mask up to this hides a key whatever the scores are. A mere -10,000 does not, and counts as a bias."""
+"""An additive mask value at or below this hides a key whatever the scores are. A mere -10,000 counts as a bias."""
 _NUM_LEVELS = 2**32
-"""A weight's random number is below this."""
+"""The exclusive upper bound of the random number that dropout draws for each attention weight."""
 
 Tags = NDArray[numpy.uint32]
 
@@ -25,9 +25,9 @@ class Ranges(NamedTuple):
     the mask is still needed.
 
     Args:
-        bounds: of shape (samples, heads, queries, 2), where each of the first three may be 1. They hold a query's first
-            key and the one after its last, which are both 0 if it reads none.
-        is_exact: whether every key inside them is visible and has no bias, so that the mask is no longer needed.
+        bounds: Each query's first key and the one after its last, which are both 0 if it reads none. The shape is
+            (samples, heads, queries, 2), where each of the first three sizes may be 1.
+        is_exact: Whether every key inside the bounds is visible and has no bias, so that the mask is not needed.
     """
 
     bounds: NDArray[numpy.int32]
@@ -35,21 +35,21 @@ class Ranges(NamedTuple):
 
     @classmethod
     def without_mask(cls, num_queries: int, num_keys: int, *, is_causal: bool) -> Ranges:
-        """Return those of all keys, or of the keys up to each query's own position."""
+        """Return ranges that cover all keys or, if ``is_causal``, the keys up to each query's own position."""
         bounds = numpy.zeros((1, 1, num_queries, 2), numpy.int32)
         bounds[..., 1] = numpy.arange(1, num_queries + 1).clip(max=num_keys) if is_causal else num_keys
         return cls(bounds)
 
     @classmethod
     def of_mask(cls, mask: Tensor) -> Ranges:
-        """Read a boolean or additive mask of four dimensions, with a column for each key."""
+        """Return the ranges of a boolean or additive mask that has four dimensions and a column for each key."""
         distinct = tuple(slice(1) if stride == 0 else slice(None) for stride in mask.stride()[:-1])
         mask = mask.detach()[distinct]  # an expanded mask is read only once
         if mask.dtype == torch.bool:
             return cls._of_visible(mask.numpy())
         values = mask.float().numpy()
         hidden = values <= _HIDDEN
-        # A finite number hides a key only beside a larger one. In a row of nothing else, the softmax sees them all.
+        # A finite mask value hides a key only if its row has a larger value. Otherwise the softmax still sees the key.
         is_blind = hidden.all(-1)
         hidden[is_blind] = numpy.isneginf(values[is_blind])
         ranges = cls._of_visible(~hidden)
@@ -65,11 +65,11 @@ class Ranges(NamedTuple):
         return cls(numpy.stack([begins, ends], -1).astype(numpy.int32), not has_holes)
 
     def only_for(self, wanted: NDArray[numpy.bool_]) -> Ranges:
-        """Return them with no keys for the queries that are not ``wanted``, which has the shape (samples, queries)."""
+        """Return a copy with empty ranges for the queries outside ``wanted``, a mask of shape (samples, queries)."""
         return self._replace(bounds=self.bounds * wanted[:, None, :, None])
 
     def are_within(self, allowed: NDArray[numpy.bool_]) -> bool:
-        """Whether they hold only ``allowed`` keys, which has the shape (samples, keys)."""
+        """Whether the ranges cover only keys in ``allowed``, a mask of shape (samples, keys)."""
         num_others_before = numpy.pad((~allowed).cumsum(1), ((0, 0), (1, 0)))
         at_bounds = num_others_before[numpy.arange(len(allowed))[:, None, None, None], self.bounds]
         return bool((at_bounds[..., 0] == at_bounds[..., 1]).all())
@@ -80,7 +80,7 @@ class Ranges(NamedTuple):
 
 
 class Dropout(NamedTuple):
-    """The dropout of one call, with a rate below 1. Each weight's fate is a hash, so no mask is kept.
+    """Dropout of attention weights, at a rate below 1. A hash decides which are dropped, so no mask is stored.
 
     Every query and every key of every head has a random tag, and a weight's random number mixes the two tags that meet
     in it. ``attention.cpp`` computes the same numbers, so a run does not depend on whether there is a compiler.
@@ -91,16 +91,16 @@ class Dropout(NamedTuple):
 
     @property
     def drop_below(self) -> int:
-        """The random number from which a weight is kept."""
+        """The threshold for an attention weight's random number, below which the weight is dropped."""
         return int(self.rate * _NUM_LEVELS)
 
     @property
     def gain(self) -> float:
-        """The factor of the kept weights, with which the mean stays the same."""
+        """The factor by which the kept weights are scaled, so that their expected value stays the same."""
         return _NUM_LEVELS / (_NUM_LEVELS - self.drop_below)
 
     def tags(self, scores_shape: tuple[int, int, int, int]) -> tuple[Tags, Tags]:
-        """Return those of the queries and of the keys, each of shape (samples, heads, tokens), by SplitMix64."""
+        """Return the SplitMix64 tags of the queries and of the keys, each of shape (samples, heads, tokens)."""
         num_samples, num_heads, num_queries, num_keys = scores_shape
         count = num_samples * num_heads * (num_queries + num_keys)
         bits = numpy.arange(1, count + 1, dtype=numpy.uint64) * numpy.uint64(0x9E3779B97F4A7C15)
@@ -120,9 +120,9 @@ class Dropout(NamedTuple):
 
 
 class PackedRows(NamedTuple):
-    """For each query and each key, with the shape (samples, tokens), its row in a packed tensor; -1 if it has none.
+    """The row of each query and each key in a packed tensor, or -1 for none. Both have the shape (samples, tokens).
 
-    The ranges must give no keys to a query without a row, and to no query a key without one.
+    A query without a row must have an empty range, and no range may cover a key without a row.
     """
 
     queries: Tensor
@@ -130,17 +130,17 @@ class PackedRows(NamedTuple):
 
 
 class Problem(NamedTuple):
-    """One call of attention, in float32.
+    """The inputs of one attention call, in float32.
 
     Args:
-        query: of shape (samples, heads, queries, key size).
-        key, value: of shape (samples, groups, keys, key size or value size). A group serves neighbouring heads.
-        mask: None if the ranges say it all. Otherwise it is boolean or additive, and has four dimensions.
-        ranges: the keys that each query reads.
-        scale: of the scores.
-        dropout: of the weights.
-        rows: if the query, the key and the value are packed. They then look like one long sample, and so do the output
-            and the gradients.
+        query: A tensor of shape (samples, heads, queries, key size).
+        key, value: Tensors of shape (samples, groups, keys, key size or value size). Adjacent heads share a group.
+        mask: A boolean or additive mask with four dimensions, or None if the ranges describe the mask exactly.
+        ranges: The keys that each query reads.
+        scale: The factor by which the scores are multiplied before the softmax.
+        dropout: The dropout that is applied to the attention weights.
+        rows: Each token's row if the query, the key and the value are packed, or None. Packed tensors look like one
+            long sample, and so do the output and the gradients.
     """
 
     query: Tensor
@@ -154,7 +154,7 @@ class Problem(NamedTuple):
 
     @property
     def scores_shape(self) -> tuple[int, int, int, int]:
-        """(samples, heads, queries, keys)."""
+        """The shape of the attention scores: (samples, heads, queries, keys)."""
         num_samples, num_heads, num_queries, _ = self.query.shape
         if self.rows is not None:
             num_samples, num_queries = self.rows.queries.shape
@@ -175,14 +175,14 @@ class Problem(NamedTuple):
 
 
 class Output(NamedTuple):
-    """That of a problem, and what its backward needs beside the problem."""
+    """The result of attention, and the tensors that the backward needs in addition to the `Problem`."""
 
     values: Tensor
     kept: tuple[Tensor, ...] = ()
 
 
 class Gradients(NamedTuple):
-    """Those of a problem's tensors, still separate for each sample and each head of the queries."""
+    """The gradients of a `Problem`'s tensors, not yet summed over the samples or query heads that share a tensor."""
 
     query: Tensor
     key: Tensor

@@ -22,16 +22,16 @@ Needs = tuple[bool, bool]
 ConvolutionGradients = tuple[Tensor | None, Tensor | None]
 
 MIN_WINOGRAD_CHANNELS = 24
-"""Of both the input and the output. With 16, the transforms take as long as they save."""
+"""The fewest input and output channels for Winograd's algorithm. With 16, its transforms take as long as they save."""
 
 _MIN_WINOGRAD_SIDE = 3
 """Smaller images fill at most a quarter of a tile."""
 
 _MAX_THIN_CHANNELS = 128
-"""Of the narrower side of a weight as a matrix. With more, torch's matrix product is near the processor's limit."""
+"""The limit for `InBlocks` on a weight matrix's shorter side. Above it, torch's product runs near peak speed."""
 
 _MAX_THIN_WEIGHT = 160_000
-"""The elements of a weight that each thread can read again for each block of pixels, and hold a gradient of."""
+"""The limit for `InBlocks` on a weight's elements. Each thread rereads the weight per block, and holds a gradient."""
 
 _MIN_BUSY = 0.75
 """With a smaller share of the threads at work, torch's kernel is as fast."""
@@ -42,11 +42,11 @@ _MAX_UNFOLDED_GROWTH = 16
 """How many times as large as the weight the unfolded images may be. Torch's kernel copies the weight instead."""
 
 _NUM_SAMPLED_FILTERS = 8
-"""One would not do, since a pretrained layer may have dead channels."""
+"""The number of filters that `_is_designed` inspects. One is too few, as a pretrained layer may have dead channels."""
 
 
 class DirectSum:
-    """Torch's own kernel, which the other algorithms replace. No method makes a graph."""
+    """Torch's own convolution, and the base class of the other algorithms. No method records an autograd graph."""
 
     def __init__(self, kernels: ImageKernels, window: SquareWindow, groups: int = 1) -> None:
         self._kernels = kernels
@@ -58,11 +58,11 @@ class DirectSum:
         return InSlices(self._kernels, self._window, self._groups)
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        """Return what ``F.conv2d`` does."""
+        """Return the same result as ``F.conv2d``."""
         return torch.conv2d(images, weight, bias, self._window.stride, self._window.padding, groups=self._groups)
 
     def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
-        """Return those of the images and of the weight, or None for one that is not needed."""
+        """Return the gradients of the images and of the weight, with None for one that is not needed."""
         _, stride, padding = self._window
         of_images, of_weight, _ = torch.ops.aten.convolution_backward(
             *(gradient, images, weight, None, [stride] * 2, [padding] * 2),
@@ -78,12 +78,15 @@ class DirectSum:
     def gradients_behind(
         self, gradient: Tensor, images: Tensor, origin: Unnormalized, weight: Tensor, needs: Needs
     ) -> ConvolutionGradients | None:
-        """Return the same from the input of a BatchNorm before the convolution, or None if that must be computed."""
+        """Like `gradients`, but ``images`` is the input of the BatchNorm that precedes the convolution.
+
+        Return None if this algorithm needs the BatchNorm's output to be computed first.
+        """
         return None
 
 
 class InSlices(DirectSum):
-    """Torch unfolds images in float64, which takes a copy for each tap. So there it gets a few channels at a time."""
+    """Torch's convolution, on a few channels at a time in float64, where it copies the images for each filter tap."""
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         first, *others = self._slices(images, weight)
@@ -101,14 +104,16 @@ class InSlices(DirectSum):
         return of_images, of_weight
 
     def _slices(self, images: Tensor, weight: Tensor) -> list[tuple[Tensor, Tensor]]:
-        if images.dtype != torch.float64 or self._groups > 1:  # it takes the groups one by one anyway
+        if images.dtype != torch.float64 or self._groups > 1:  # torch processes the groups one by one anyway
             return [(images, weight)]
         num_taps = self._window.size**2
         return list(zip(images.chunk(num_taps, 1), weight.chunk(num_taps, 1), strict=True))
 
 
 class Winograd(DirectSum):
-    """For 3 × 3 filters at stride 1. Torch repeats a call with huge values, whose errors would spread over their tiles.
+    """Winograd's algorithm, for 3 × 3 filters at stride 1.
+
+    A call with huge values falls back to torch, since their rounding errors would spread over their tiles.
 
     For example, ``F.normalize`` sends a gradient of 1e12 to a black region, which a direct sum multiplies by zero.
     """
@@ -123,19 +128,19 @@ class Winograd(DirectSum):
     def gradients(self, gradient: Tensor, images: Tensor, weight: Tensor, needs: Needs) -> ConvolutionGradients:
         kernel, padding = self._kernels.winograd, self._window.padding
         needs_images, needs_weight = needs
-        # It is computed even if it is not needed, since only that call inspects the gradient.
+        # Compute the images' gradient even if it is not needed, since only that call checks for huge gradient values.
         of_images = None if self._has_refused_images else kernel.input_gradient(gradient, weight, padding)
         if of_images is None:
             return super().gradients(gradient, images, weight, needs)
         of_weight = kernel.weight_gradient(gradient, images, padding) if needs_weight else None
         if needs_weight and of_weight is None:
-            del of_images  # a budget has not measured it beside torch's
+            del of_images  # free it first, since a budget has not measured it together with torch's result
             return super().gradients(gradient, images, weight, needs)
         return of_images if needs_images else None, of_weight
 
 
 class FallingBack(Winograd):
-    """Runs both algorithms, and so takes as much memory as a call with any values."""
+    """Runs Winograd's algorithm and then torch's, so that a memory measurement covers calls that fall back."""
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         super().convolve(images, weight, bias)
@@ -148,7 +153,7 @@ class FallingBack(Winograd):
 
 
 class Depthwise(DirectSum):
-    """For one filter per channel."""
+    """Depthwise convolution, which has one filter per channel."""
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         return self._kernels.depthwise.convolve(images, weight, bias, self._window)
@@ -163,7 +168,7 @@ class Depthwise(DirectSum):
 
 
 class InBlocks(DirectSum):
-    """For small weights, with which a matrix product or torch's kernel mostly waits for memory."""
+    """Convolves blocks of pixels. It suits small weights, for which a product or torch's kernel is memory-bound."""
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         return self._kernels.blocks.convolve(images, weight, bias, self._window)
@@ -180,7 +185,7 @@ class InBlocks(DirectSum):
 
 
 class Pointwise(DirectSum):
-    """For 1 × 1 filters without padding, as a matrix product with a row for each pixel."""
+    """Computes a 1 × 1 convolution without padding as a matrix product, with a row for each pixel."""
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
         windows = self._unfold(images)
@@ -209,7 +214,7 @@ class Pointwise(DirectSum):
 
 
 class Unfolded(Pointwise):
-    """For 3 × 3 filters, as the same product with a row for each window."""
+    """Computes a 3 × 3 convolution as a matrix product, with a row for each window (im2col)."""
 
     def _unfold(self, images: Tensor) -> Tensor:
         return self._kernels.windows.unfold(images, self._window)
@@ -219,7 +224,7 @@ class Unfolded(Pointwise):
 
 
 def algorithm_for(images: Tensor, weight: Tensor, window: SquareWindow, groups: int) -> type[DirectSum]:
-    """Choose for a valid call that is not empty."""
+    """Choose the algorithm for a convolution, whose arguments must be valid and not empty."""
     if groups > 1:
         is_depthwise = groups == images.size(1) == len(weight)
         return Depthwise if is_depthwise and NativeDepthwise.takes(groups, window) else DirectSum
@@ -239,7 +244,10 @@ def algorithm_for(images: Tensor, weight: Tensor, window: SquareWindow, groups: 
 def bounded_algorithm_for(
     images: Tensor, weight: Tensor, window: SquareWindow, groups: int, *, is_measuring: bool
 ) -> type[DirectSum]:
-    """Choose so that a call which ``is_measuring`` bounds the memory of those with other samples and other values."""
+    """Choose the algorithm under a memory budget.
+
+    The memory of a call with ``is_measuring`` is an upper bound for calls with other samples and other values.
+    """
     if is_measuring and groups == 1 and _has_filters_for_winograd(weight, window):
         return FallingBack
     algorithm = algorithm_for(images, weight, window, groups)
@@ -249,7 +257,7 @@ def bounded_algorithm_for(
 
 
 def _suits_blocks(weight: Tensor, window: SquareWindow) -> bool:
-    if processor.has_matrix_unit():  # which torch's products reach, and our loops do not
+    if processor.has_matrix_unit():  # torch's products use the matrix unit, and our loops do not
         return False
     out_channels, size = weight.size(0), weight.numel()
     is_thin = min(out_channels, size // out_channels) <= _MAX_THIN_CHANNELS
@@ -257,7 +265,10 @@ def _suits_blocks(weight: Tensor, window: SquareWindow) -> bool:
 
 
 def _gains_from_folding(images: Tensor, window: SquareWindow) -> bool:
-    """Torch's kernel is slow only for the input's gradient at a stride. Each of our threads needs whole images."""
+    """Whether `InBlocks` is faster than torch for a window other than 1 × 1 at stride 1.
+
+    Torch's kernel is slow only for the input's gradient at a stride. Each of our threads needs whole images.
+    """
     count, channels, *_ = images.shape
     threads = torch.get_num_threads()
     if window.stride == 1 or channels < WIDEST_VECTOR:
@@ -266,7 +277,7 @@ def _gains_from_folding(images: Tensor, window: SquareWindow) -> bool:
 
 
 def _has_filters_for_winograd(weight: Tensor, window: SquareWindow) -> bool:
-    if processor.has_matrix_unit():  # a quarter of the multiplications would not make up for it
+    if processor.has_matrix_unit():  # torch is then faster, even with four times the multiplications
         return False
     if window.size != 3 or window.stride != 1 or window.padding > winograd.MAX_PADDING:
         return False
@@ -281,9 +292,10 @@ def _suits_winograd(images: Tensor, weight: Tensor, window: SquareWindow) -> boo
 
 
 def _is_designed(weight: Tensor) -> bool:
-    """Whether some filters each repeat a value, as those do that are masked or that count pixels, and no learned one.
+    """Whether a weight looks handcrafted and not learned: each sampled filter has a zero or a repeated value.
 
-    Their users rely on exact zeros and whole numbers, which Winograd's algorithm would turn into noise.
+    Examples are masked filters and those that count pixels. Their users rely on exact zeros and whole numbers, which
+    Winograd's algorithm would turn into noise.
     """
     filters = weight.detach().diagonal()[..., :_NUM_SAMPLED_FILTERS].flatten(0, 1).t().tolist()
     return all(0 in taps or len(set(taps)) < len(taps) for taps in filters)
@@ -294,7 +306,7 @@ def _as_matrix(images: Tensor) -> Tensor:
 
 
 def _as_images(matrix: Tensor, like: Tensor) -> Tensor:
-    """It is detached so that it does not count as a view, to which autograd would allow no write."""
+    """Reshape rows of pixels into images. They are detached, since autograd would forbid in-place writes to a view."""
     count, _, height, width = like.shape
     return matrix.view(count, height, width, -1).permute(0, 3, 1, 2).detach()
 

@@ -1,4 +1,4 @@
-"""Calling ``blocks.cpp`` and ``depthwise.cpp``, which take the same arguments."""
+"""Bindings for the convolution kernels ``blocks.cpp`` and ``depthwise.cpp``, which take the same arguments."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from wavelet.devices.convolutional.windows import WIDEST_VECTOR, WINDOW_FIELDS, 
 _CONVOLVE, _DIFFERENTIATE = range(2)
 _DEPTHWISE_SIZES = 3, 5, 7
 _TRIAL_CHANNELS = 19
-"""They fill the widest vector, and leave a remainder."""
+"""The channels in the self-test. They fill the widest SIMD vector, and leave a remainder."""
 
 
 class NativeConvolution(ImageLibrary):
     """Computes a convolution and its gradients."""
 
     trial_filters: ClassVar[tuple[int, int]]
-    """How many the trial has, and the channels of each."""
+    """The number of filters in the self-test, and the channels of each filter."""
     structure = call_structure(
         ("input", "weight", "bias", "output", "of_input", "of_weight", "statistics"),
         (*WINDOW_FIELDS, "out_channels"),
@@ -37,7 +37,7 @@ class NativeConvolution(ImageLibrary):
     )
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None, window: SquareWindow) -> Tensor:
-        """Return what ``F.conv2d`` does."""
+        """Return the same result as ``F.conv2d``."""
         sizes = window.fields(images.shape)
         out_channels = weight.size(0)
         output = empty_images(sizes["images"], out_channels, sizes["out_height"], sizes["out_width"])
@@ -54,7 +54,7 @@ class NativeConvolution(ImageLibrary):
         needs: tuple[bool, bool],
         origin: Unnormalized | None = None,
     ) -> tuple[Tensor | None, Tensor | None]:
-        """Return those that it ``needs`` of the images and of the weight, given that of the output.
+        """Return the gradients of the images and of the weight, with None where ``needs`` is false.
 
         With an ``origin``, the images are the input of a BatchNorm before the convolution.
         """
@@ -82,7 +82,7 @@ class NativeConvolution(ImageLibrary):
 class NativeBlocks(NativeConvolution):
     """Convolves without groups, and with a padding of at most half the window's size.
 
-    Only 1 × 1 filters at stride 1 may have an ``origin``.
+    `gradients` accepts an ``origin`` only for 1 × 1 filters at stride 1.
     """
 
     name = "blocks"
@@ -97,5 +97,5 @@ class NativeDepthwise(NativeConvolution):
 
     @staticmethod
     def takes(channels: int, window: SquareWindow) -> bool:
-        """Whether the kernel can compute such a call."""
+        """Whether the kernel supports this number of channels and this window."""
         return channels >= WIDEST_VECTOR and window.size in _DEPTHWISE_SIZES and window.is_native

@@ -16,11 +16,11 @@ from wavelet.devices.building import LoadedKernel, load_kernel
 _FOLDER = Path(__file__).parent
 _CPU = torch.device("cpu")
 _NO_TENSORS = int, float, type(None)
-"""Asking for these is quicker than asking whether a field is a tensor."""
+"""The types of the fields that are not tensors. ``isinstance`` is faster for these than for ``Tensor``."""
 
 
 def call_structure(pointers: Sequence[str], integers: Sequence[str], doubles: Sequence[str] = ()) -> type[Any]:
-    """Return the type of a source's ``Call``, given the fields that follow those which all have."""
+    """Return the ctypes mirror of a source's ``Call`` struct, given the fields that follow the four common ones."""
     fields = [
         ("num_threads", ctypes.c_int64),
         ("run_on_threads", ctypes.c_void_p),
@@ -34,12 +34,14 @@ def call_structure(pointers: Sequence[str], integers: Sequence[str], doubles: Se
 
 
 class ImageLibrary(ABC):
-    """A compiled source. It releases the GIL, uses the calling thread's share of torch's threads, and makes no graph.
+    """The base class for the bindings of one C++ source.
 
-    Its methods take float32 tensors in main memory, in any layout, and trust that their shapes fit and are not empty.
+    A call releases the GIL, uses the calling thread's share of torch's threads, and records no autograd graph.
+
+    The methods take float32 CPU tensors in any layout, and assume that their shapes match and are not empty.
 
     Raises:
-        BuildFailed: it cannot be had on this machine.
+        BuildFailed: The library cannot be built or loaded on this machine.
     """
 
     name: ClassVar[str]
@@ -50,14 +52,14 @@ class ImageLibrary(ABC):
 
     @abstractmethod
     def _trial(self) -> Iterable[tuple[Any, Tensor]]:
-        """Return the results of a small call, each with torch's."""
+        """Self-test the kernel: return the results of a small call, each paired with torch's."""
 
     def _try(self, kernel: LoadedKernel) -> Iterable[tuple[Tensor, Tensor]]:
         self._kernel = kernel
         return self._trial()
 
     def _run(self, operation: int, **fields: Any) -> Any:
-        """Make a call, and return its structure. Fields that are left out are zero."""
+        """Run an operation of the kernel, and return its ``Call`` struct. Fields that are left out are zero."""
         values = {name: value if isinstance(value, _NO_TENSORS) else value.data_ptr() for name, value in fields.items()}
         call = self.structure(torch.get_num_threads(), self._kernel.run_on_threads, None, operation, **values)
         if num_floats := self._kernel.workspace_size(ctypes.byref(call)):
@@ -73,7 +75,7 @@ def channels_last(images: Tensor) -> Tensor:
 
 
 def empty_images(*shape: int) -> Tensor:
-    """Return new images in that layout."""
+    """Return uninitialized float32 images in the channels-last layout."""
     return torch.empty(shape, dtype=torch.float32, device=_CPU, memory_format=torch.channels_last)
 
 
@@ -83,5 +85,5 @@ def without_gaps(vector: Tensor | None) -> Tensor | None:
 
 
 def trial_values(*shape: int) -> Tensor:
-    """Return random values for a trial, without advancing torch's generator."""
+    """Return random values for a self-test, without advancing torch's generator."""
     return torch.randn(shape, dtype=torch.float32, generator=torch.Generator().manual_seed(0))

@@ -13,7 +13,7 @@ from wavelet.devices.convolutional.winograd import NativeWinograd
 
 
 class ImageKernels:
-    """Raises `BuildFailed` if any of them cannot be had on this machine."""
+    """All kernels for convolutional networks. The constructor raises `BuildFailed` if any is unavailable."""
 
     def __init__(self) -> None:
         self.blocks = NativeBlocks()
@@ -25,7 +25,7 @@ class ImageKernels:
 
 @functools.cache
 def image_kernels() -> ImageKernels | None:
-    """Return the kernels, which the first call loads. If they cannot be had, warn once and return None."""
+    """Return the kernels, which the first call loads. If they are unavailable, warn once and return None."""
     try:
         return ImageKernels()
     except BuildFailed as error:

@@ -1,4 +1,4 @@
-"""Calling ``normalization.cpp``."""
+"""Bindings for ``normalization.cpp``, which fuses BatchNorm or GroupNorm with the activation that follows it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ UNBOUNDED = -math.inf, math.inf
 
 
 class NormSettings(NamedTuple):
-    """``groups`` is None for BatchNorm, which ``is_fixed`` in evaluation mode."""
+    """A norm layer's options. For BatchNorm, ``groups`` is None, and ``is_fixed`` selects the running statistics."""
 
     groups: int | None
     epsilon: float
@@ -42,7 +42,7 @@ class NormSettings(NamedTuple):
 
 
 class Normalization(NamedTuple):
-    """One call, with the ``statistics`` from which its result follows in one pass."""
+    """The operands of one norm call, and the ``statistics`` from which one pass computes its output."""
 
     settings: NormSettings
     images: Tensor
@@ -51,12 +51,12 @@ class Normalization(NamedTuple):
     statistics: Tensor
 
     def mean_and_variance(self) -> tuple[Tensor, Tensor]:
-        """Return those of a BatchNorm. The variance is the biased one."""
+        """Return a BatchNorm's mean and biased variance for each channel."""
         of_batch = self.statistics[0]
         return of_batch[0], of_batch[1]
 
     def update_running(self, mean: Tensor, variance: Tensor, momentum: float) -> None:
-        """Move a BatchNorm's running statistics. As in torch, that does not count as a new version of them."""
+        """Update a BatchNorm's running statistics. As in torch, their version counters do not change."""
         count = self.images.numel() // self.images.size(1)
         new_mean, new_variance = self.mean_and_variance()
         mean.data.lerp_(new_mean, momentum)
@@ -64,7 +64,7 @@ class Normalization(NamedTuple):
 
 
 class Unnormalized(NamedTuple):
-    """What turns the input of a BatchNorm into that of the convolution behind it: its statistics, and a ReLU."""
+    """The statistics and ReLU bounds that recompute a convolution's input from the preceding BatchNorm's input."""
 
     statistics: Tensor
     lowest: float
@@ -72,7 +72,7 @@ class Unnormalized(NamedTuple):
 
 
 class NativeNormalization(ImageLibrary):
-    """Computes BatchNorm and GroupNorm, and the ReLU or SiLU behind them."""
+    """Computes BatchNorm and GroupNorm, and the ReLU or SiLU that follows them."""
 
     name = "normalization"
     structure = call_structure(
@@ -101,21 +101,21 @@ class NativeNormalization(ImageLibrary):
         return norm
 
     def normalize(self, norm: Normalization, bounds: Bounds = UNBOUNDED, *, has_silu: bool = False) -> Tensor:
-        """Return the result, either clamped to the bounds or after a SiLU."""
+        """Return the normalized images, either clamped to the bounds or passed through a SiLU."""
         output = empty_images(*norm.images.shape)
         lowest, highest = bounds
         self._pass_over(_NORMALIZE, norm, norm.images, output=output, lowest=lowest, highest=highest, has_silu=has_silu)
         return output
 
     def silu(self, norm: Normalization, values: Tensor, *, in_place: bool) -> Tensor:
-        """Apply a SiLU to channels-last values of the result's shape."""
+        """Apply a SiLU to channels-last values that have the shape of ``norm.images``."""
         assert values.is_contiguous(memory_format=torch.channels_last), "the kernel would write to other elements"
         output = values if in_place else empty_images(*values.shape)
         self._pass_over(_APPLY_SILU, norm, values, output=output)
         return output
 
     def clamp(self, norm: Normalization, values: Tensor, bounds: Bounds, *, in_place: bool) -> tuple[Tensor, Tensor]:
-        """Clamp channels-last values of the result's shape. Also return the bits that say which have passed."""
+        """Clamp channels-last values shaped like ``norm.images``. Also return a bit mask of those left unclamped."""
         assert values.is_contiguous(memory_format=torch.channels_last), "the kernel would write to other elements"
         output = values if in_place else empty_images(*values.shape)
         segments, rows, channels = _sizes_of(norm)
@@ -132,7 +132,10 @@ class NativeNormalization(ImageLibrary):
         *,
         has_silu: bool = False,
     ) -> list[Tensor | None]:
-        """Return those that it ``needs`` of the images, the weight, the bias, and a residual before the ReLU."""
+        """Return the gradients of the images, the weight, the bias, and a residual that is added before the ReLU.
+
+        A gradient is None where ``needs`` is false. ``passed`` is the bit mask from `clamp`.
+        """
         needs_images, needs_weight, needs_bias, needs_residual = needs
         shape = norm.images.shape
         results = {
@@ -171,6 +174,6 @@ class NativeNormalization(ImageLibrary):
 
 
 def _sizes_of(norm: Normalization) -> tuple[int, int, int]:
-    """Return the segments, the rows of each, and the channels."""
+    """Return the number of segments (sets of statistics), of pixels in each segment, and of channels."""
     segments, _, channels = norm.statistics.shape
     return segments, norm.images.numel() // (segments * channels), channels

@@ -1,4 +1,4 @@
-"""Calling ``windows.cpp``."""
+"""Bindings for the C++ kernels that slide a window over images: max pooling and unfolding."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from wavelet.devices.convolutional.library import (
 _POOL, _DIFFERENTIATE_POOL, _UNFOLD, _FOLD = range(4)
 
 _MAX_SIZE = 15
-"""A byte must hold the number of a tap."""
+"""The longest side of a window, so that a position inside the window fits into one byte."""
 
 WIDEST_VECTOR = 16
 WINDOW_FIELDS = "images", "height", "width", "channels", "out_height", "out_width", "size", "stride", "padding"
@@ -46,7 +46,7 @@ class SquareWindow(NamedTuple):
 
     @property
     def is_native(self) -> bool:
-        """Whether `NativeWindows` takes it."""
+        """Whether `NativeWindows` supports this window."""
         return 0 < self.size <= _MAX_SIZE and self.stride in (1, 2) and 0 <= 2 * self.padding <= self.size
 
 
@@ -57,7 +57,7 @@ class NativeWindows(ImageLibrary):
     structure = call_structure(("input", "output", "winners", "of_input"), WINDOW_FIELDS)
 
     def pool(self, images: Tensor, window: SquareWindow) -> tuple[Tensor, Tensor]:
-        """Return what ``F.max_pool2d`` does, and where each maximum is in its window."""
+        """Return the result of ``F.max_pool2d``, and the position of each maximum in its window."""
         count, channels = images.shape[:2]
         sides = window.output_sides(images.shape)
         output = empty_images(count, channels, *sides)
@@ -67,7 +67,7 @@ class NativeWindows(ImageLibrary):
         return output, winners
 
     def pool_gradient(self, gradient: Tensor, winners: Tensor, shape: Sequence[int], window: SquareWindow) -> Tensor:
-        """Return that of the pooled images, which had this shape."""
+        """Return the gradient of the input of `pool`, given that input's ``shape`` and the maxima's positions."""
         of_input = empty_images(*shape)
         operands = {"output": channels_last(gradient), "winners": winners.contiguous()}
         self._slide(_DIFFERENTIATE_POOL, shape, window, **operands, of_input=of_input)

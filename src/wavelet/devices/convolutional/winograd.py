@@ -1,4 +1,4 @@
-"""Calling ``winograd.cpp``."""
+"""Bindings for ``winograd.cpp``, which computes 3 × 3 convolutions by Winograd's algorithm."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _CONVOLVE, _CONVOLVE_FLIPPED, _WEIGHT_GRADIENT = range(3)
 _TILE_SIDE = 4
 
 MAX_PADDING = 2
-"""The input's gradient has what the forward leaves of it."""
+"""The largest supported padding. The input's gradient is a convolution padded by this minus the forward's padding."""
 
 MAX_SMALL_FILTERS = 128 * 256
-"""The points of a weight with more filters are better computed again than read from memory."""
+"""With more filters than this, recomputing a weight's Winograd transform is faster than reading it from memory."""
 
 _TILES_PER_TASK, _CHANNELS_PER_TASK = 24, 32
-"""What a thread takes at a time, with a small weight and with a large one."""
+"""The size of a thread's task: in tiles for a small weight, and in channels for a large one."""
 
 
 def num_tiles(images: Tensor) -> int:
@@ -38,7 +38,7 @@ def num_tiles(images: Tensor) -> int:
 
 
 def num_tasks(images: Tensor, weight: Tensor) -> int:
-    """Return how many threads it can keep busy."""
+    """Return how many threads this convolution can keep busy."""
     if _is_large(*weight.shape[:2]):
         return math.ceil(min(weight.shape[:2]) / _CHANNELS_PER_TASK)
     return math.ceil(num_tiles(images) / _TILES_PER_TASK)
@@ -47,8 +47,8 @@ def num_tasks(images: Tensor, weight: Tensor) -> int:
 class NativeWinograd(ImageLibrary):
     """Convolves with 3 × 3 filters at stride 1.
 
-    Each method returns None if its result is not finite. The first two also do if nearby pixels differ so much in size
-    that the smaller would be lost. The third relies on them for that.
+    Each method returns None if its result is not finite. `convolve` and `input_gradient` also return None if nearby
+    pixels differ so much in magnitude that the smaller would be lost. `weight_gradient` relies on them for that check.
     """
 
     name = "winograd"
@@ -58,15 +58,15 @@ class NativeWinograd(ImageLibrary):
     )
 
     def convolve(self, images: Tensor, weight: Tensor, bias: Tensor | None, padding: int) -> Tensor | None:
-        """Return what ``F.conv2d`` does."""
+        """Return the same result as ``F.conv2d``."""
         return self._convolve(_CONVOLVE, images, weight, bias, padding)
 
     def input_gradient(self, gradient: Tensor, weight: Tensor, padding: int) -> Tensor | None:
-        """Return it, given that of the output."""
+        """Return the gradient of the images, given the ``gradient`` of the output."""
         return self._convolve(_CONVOLVE_FLIPPED, gradient, weight, None, MAX_PADDING - padding)
 
     def weight_gradient(self, gradient: Tensor, images: Tensor, padding: int) -> Tensor | None:
-        """Return it, given that of the output."""
+        """Return the gradient of the weight, given the ``gradient`` of the output."""
         channels = gradient.size(1), images.size(1)
         num_shares = 1 if _is_large(*channels) else torch.get_num_threads()
         shares = images.new_empty(num_shares, *channels, 3, 3)

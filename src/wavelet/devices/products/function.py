@@ -1,4 +1,4 @@
-"""The autograd function around the product with a weight."""
+"""The autograd function that computes a linear layer with Wavelet's matrix product kernel."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from wavelet._utils._torch.tensors import is_plain_memory, version_of
 from wavelet.devices.products.native import NativeProduct, native_product
 
 MIN_SUMMED_TOKENS = 192
-"""For a weight's gradient. With fewer, the time goes into reading and writing that, and torch is as fast."""
+"""The fewest tokens for which the kernel computes a weight's gradient. Below, it is memory-bound and torch as fast."""
 
 
 class FastProduct(SelfContainedFunction):
     """Multiplies a matrix of tokens with a parameter, or with its transpose, and adds a bias.
 
-    Its node has the edges of ``addmm``'s. Whoever computes the parameters' gradients apart from autograd sets the
-    node's ``skips_parameters``, which holds for one backward.
+    Its autograd node has the same edges as ``addmm``'s. Code that computes the parameters' gradients outside autograd
+    sets the node's ``skips_parameters``, which holds for one backward.
     """
 
     @staticmethod
@@ -56,13 +56,13 @@ class FastProduct(SelfContainedFunction):
 
 
 def sum_over_tokens(left: Tensor, right: Tensor) -> Tensor:
-    """Return the product that is a weight's gradient."""
+    """Return ``left @ right`` for a weight's gradient, where the inner dimension runs over the tokens."""
     kernel = _kernel_for(left, right)
     return left @ right if kernel is None or len(right) < MIN_SUMMED_TOKENS else kernel.multiply(left, right)
 
 
 def add_sum_over_tokens(total: Tensor, left: Tensor, right: Tensor) -> None:
-    """Add that product to an earlier gradient in place."""
+    """Add ``left @ right`` to the weight gradient ``total`` in place."""
     kernel = _kernel_for(total, left, right)
     if kernel is None or len(right) < MIN_SUMMED_TOKENS or not total.is_contiguous():
         total.addmm_(left, right)
@@ -84,6 +84,6 @@ def _input_gradient(ctx: Any, gradient: Tensor) -> Tensor:
 
 
 def _kernel_for(*matrices: Tensor) -> NativeProduct | None:
-    """Only torch's own operators can be differentiated again, or mapped over a batch of gradients."""
+    """Return the kernel, or None if torch must multiply, as for second derivatives or batched gradients."""
     are_readable = all(is_plain_memory(matrix) and matrix.dtype == torch.float32 for matrix in matrices)
     return native_product() if are_readable and not torch.is_grad_enabled() else None

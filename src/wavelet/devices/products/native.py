@@ -17,7 +17,7 @@ from wavelet.devices.building import BuildFailed, LoadedKernel, load_kernel
 
 _SOURCE = Path(__file__).with_name("products.cpp")
 _TRIAL_SIZE = 71
-"""Of square matrices. It fills a tile in each direction, and leaves a remainder."""
+"""The side of the square matrices in the self-test. It fills a tile in each direction, and leaves a remainder."""
 
 
 class _Call(ctypes.Structure):
@@ -33,7 +33,7 @@ class NativeProduct:
     """The compiled kernel. It releases the GIL, and uses the calling thread's share of torch's threads.
 
     Raises:
-        BuildFailed: it cannot be had on this machine.
+        BuildFailed: The kernel cannot be built or loaded on this machine.
     """
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class NativeProduct:
         increment_version(total)
 
     def _try(self, kernel: LoadedKernel) -> Iterable[tuple[Tensor, Tensor]]:
-        """Return a product in each of the two layouts, with torch's in float64."""
+        """Self-test the kernel: return a product in each of the two layouts, paired with torch's in float64."""
         self._kernel = kernel
         generator = torch.Generator().manual_seed(0)
         left, right = torch.randn(2, _TRIAL_SIZE, _TRIAL_SIZE, dtype=torch.float32, generator=generator)
@@ -73,14 +73,14 @@ class NativeProduct:
             *(rows, right.size(1), depth, is_left_transposed, is_right_transposed),
             *(num_threads, self._kernel.run_on_threads),
         )
-        # Torch allocates it, so that budgets count it.
+        # Torch allocates the workspace, so that budgets count it.
         workspace = left.new_empty(num_threads, self._kernel.workspace_size(ctypes.byref(call)))
         call.workspace = workspace.data_ptr()
         self._kernel.run(ctypes.byref(call))
 
 
 def _without_gaps(matrix: Tensor) -> tuple[Tensor, bool]:
-    """Return a matrix or its copy, and whether that lies in memory column by column."""
+    """Return the matrix, copied if it has gaps in memory, and whether the result is column-major."""
     if not matrix.is_contiguous() and matrix.stride() == (1, len(matrix)):
         return matrix, True
     return matrix.contiguous(), False
@@ -88,7 +88,7 @@ def _without_gaps(matrix: Tensor) -> tuple[Tensor, bool]:
 
 @functools.cache
 def native_product() -> NativeProduct | None:
-    """Return the kernel, which the first call loads. If it cannot be had, warn once and return None."""
+    """Return the kernel, which the first call loads. If it is unavailable, warn once and return None."""
     try:
         return NativeProduct()
     except BuildFailed as error:

@@ -39,7 +39,7 @@ class WidenedProduct(SelfContainedFunction):
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor | None) -> tuple[Tensor | None, ...]:
-        """The gradients have 16 bits, as torch's do. Autograd casts that of the bias to its dtype."""
+        """Return 16-bit gradients, as torch does. Autograd casts the bias's gradient to the bias's dtype."""
         if gradient is None:  # zeros would let weight decay reach a layer that gets no gradient from torch
             return None, None, None, None
         needs_bias, needs_inputs, needs_weight, _ = ctx.needs_input_grad
@@ -65,7 +65,7 @@ def can_be_widened(name: str, args: Sequence[Any]) -> bool:
 
 
 def run_widened(func: Any, args: Sequence[Tensor], kwargs: dict[str, Any]) -> Tensor:
-    """Compute such an operator below autograd, as a dispatch mode does."""
+    """Run an operator that `can_be_widened` in float32. This works below autograd, as in a dispatch mode."""
     factors = {name: value for name, value in kwargs.items() if name != "out"}
     result: Tensor = func.overloadpacket(*(arg.float() for arg in args), **factors)
     out: Tensor | None = kwargs.get("out")
