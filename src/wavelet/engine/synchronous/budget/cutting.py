@@ -20,19 +20,19 @@ from wavelet.waves.microbatches.verdict import Evidence
 from wavelet.waves.skipping.fast_path import FastPath
 
 _ROOM_FOR_OVERLAP = 1.7
-"""The room, in microbatches, at which two waves hardly wait for each other."""
+"""The activation memory, as a multiple of one microbatch's peak, at which two waves hardly wait for each other."""
 _TOO_MANY = 3
-"""How many times as many microbatches the room for a second wave may cost, before their overhead outweighs it."""
+"""The most by which making room for a second wave may multiply the microbatches, before their overhead outweighs it."""
 _MIN_ROWS_UNCHECKED = 2
-"""A loss that no check has run on one sample is not measured on one, since many raise there."""
+"""The fewest samples in a measurement if no check has run the loss on one sample, since many losses raise on one."""
 
 
 class Cut(NamedTuple):
-    """The samples of each microbatch.
+    """The sample indices of each microbatch, in two orders.
 
     Args:
-        longest_first: in the order in which they are measured.
-        in_order: in the order in which they run; None if no microbatch had to be cut.
+        longest_first: The microbatches in the order in which they are measured.
+        in_order: The microbatches in the order in which they run, or None if none had to be cut.
     """
 
     longest_first: list[list[int]]
@@ -55,7 +55,7 @@ def fitting_for(
     waves: int,
     fast: FastPath | None,
 ) -> tuple[Fitting, list[list[int]]]:
-    """Return the fitting for a batch, and the samples of its microbatches, the longest first."""
+    """Return the `Fitting` for a batch, and the sample indices of each microbatch, with the longest samples first."""
     rows = rows_or_one(context)
     model = context.model
     sides = split.sides
@@ -69,7 +69,7 @@ def fitting_for(
     if split.verdict is not None:
         min_rows = split.verdict.evidence.min_rows
         threads = max(1, threads // waves)
-    elif model.is_compiled():  # every other size would compile it again
+    elif model.is_compiled():  # any other batch size would trigger a recompilation
         min_rows = rows.size
     else:
         min_rows = _MIN_ROWS_UNCHECKED
@@ -92,13 +92,13 @@ def cut_to_fit(
     *,
     wants_fewest: bool,
 ) -> Cut:
-    """Cut ``groups`` until each fits, with room for a second wave if that ``overlaps`` and is worth it.
+    """Cut each group of samples until it fits. With ``overlaps``, leave room for a second wave if that pays.
 
-    A caller that ``wants_fewest`` gets the whole batch cut anew, into as few microbatches as fit.
+    With ``wants_fewest``, the whole batch is regrouped into as few microbatches as fit.
     """
     rows = rows_or_one(context)
     lengths = sample_lengths(rows, evidence.sides)
-    smallest = groups[0][: fitting.min_rows]  # with the longest sample
+    smallest = groups[0][: fitting.min_rows]  # the smallest microbatch that holds the longest sample
     recomputed = fitting.fewest_recomputed([smallest])
     if wants_fewest:
         fewest = fitting.cut(_longest_first(list(range(rows.size)), lengths.sum(1).tolist()), recomputed, fitting.room)
@@ -112,7 +112,7 @@ def cut_to_fit(
         parts = within(fitting.room)
     else:
         parts = within(fitting.room / _ROOM_FOR_OVERLAP)
-        # Where most of the memory does not shrink with the microbatch, room for a second wave costs too many of them.
+        # If most of the memory does not shrink with the microbatch, a second wave would need too many microbatches.
         are_tiny = max(map(len, parts)) < 2 * fitting.min_rows
         if are_tiny and len(parts) > _TOO_MANY * len(groups):
             for_one_wave = within(fitting.room)

@@ -1,4 +1,4 @@
-"""Describing the memory of a planned batch: as a profile, and as the error if it does not fit."""
+"""Builds the memory `Profile` of a planned batch, and the `BudgetError` for a batch that does not fit."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def profile_of(
     waves: int,
     given: Plan | None,
 ) -> Profile:
-    """Describe a microbatch that holds at every block as much as any of this batch, and has their mean speed.
+    """Return a profile with the maximum memory of the batch's microbatches at each block, and their mean time.
 
     Args:
-        split, fitting, recomputed: the microbatches, their measurements, and the number of recomputed blocks.
-        resting, held: the memory besides activations, and the bytes of the batch itself.
-        device, waves: the name of the device, and the number of waves that the timing is listed under.
-        given: the user's own plan, if there is one.
+        split, fitting, recomputed: The microbatches, their measurements, and the number of recomputed blocks.
+        resting, held: The memory besides activations, and the bytes of the batch itself.
+        device, waves: The name of the device, and the number of waves that the timing is listed under.
+        given: The plan that the user has passed, or None.
     """
     footprint = fitting.footprint(recomputed)
     shapes = [shapes_in(microbatch.batch) for microbatch in split.microbatches]
@@ -64,7 +64,7 @@ def profile_of(
 
 
 def too_small(profile: Profile, resting: Resting, split: Split, recomputed: int) -> BudgetError:
-    """Return the error that names the smallest budget."""
+    """Return the error for a batch that does not fit, which names the smallest budget that would suffice."""
     needed = one_wave_bytes(profile)
     recomputation = f"This is with {recomputed} blocks recomputed" if recomputed else "No block can be recomputed"
     if resting.update >= profile.peak:

@@ -1,10 +1,10 @@
-"""Making the microbatches of one batch fit: smaller ones first, and recomputation where that is not enough.
+"""Fits a batch's microbatches into memory by making them smaller and, if that is not enough, by recomputing blocks.
 
-1. A microbatch fits if a `Footprint` bounds it within the limit. A bound from a much smaller measurement is loose, so
-   one above the limit is a reason to measure more, and not yet to cut.
-2. A measurement takes memory too. So measurements start with the fewest samples, and grow only to sizes that the
-   earlier ones bound within the room, or barely above it.
-3. They end as soon as the microbatch is known to fit, or clearly will not.
+1. A microbatch fits if the upper bound on its memory, from a `Footprint`, is within the limit. A bound from a much
+   smaller measurement is loose, so a bound above the limit is a reason to measure more, and not yet to cut.
+2. A measurement takes memory too. So measurements start with the fewest samples, and grow only to sizes whose bound is
+   within the room (the bytes available for activations), or barely above it.
+3. Measuring ends as soon as the microbatch is known to fit, or clearly will not.
 
 For example, ids of shape (32, 100) must fit into 100 MB. One sample takes 20 MB, which bounds five by 100 MB, so
 (4, 100) is measured next. If that takes 72 MB, memory is nearly proportional to the samples, and all 32 cannot fit.
@@ -34,21 +34,21 @@ from wavelet.waves.skipping.fast_path import FastPath
 _PROPORTIONAL = 0.8
 """If more than this share of a measurement grows with the samples, a larger one would hardly tighten the bound."""
 _BOUND_EXCESS = 1.1
-"""A bound is always somewhat too high, so what it puts this little above the room is still measured."""
+"""A microbatch whose bound exceeds the room by at most this factor is still measured, since bounds overestimate."""
 
 
 @dataclass
 class Fitting:
-    """Measures as little as it must, starting with the fewest samples and growing while the next size must fit.
+    """Finds which microbatches of one batch fit into memory, with as few and as small measurements as possible.
 
     Args:
-        meter: makes the measurements.
-        footprint: returns what is known for a number of recomputed blocks.
-        blocks: those that may be recomputed, in the order of preference.
-        select: makes a microbatch of some samples.
-        min_rows: the fewest that it may have.
-        room: the bytes for activations.
-        direct, threads, fast: for the meter.
+        meter: The meter that makes the measurements.
+        footprint: A function that returns the measurements so far for a given number of recomputed blocks.
+        blocks: The modules that may be recomputed, in order of preference.
+        select: A function that builds a microbatch from sample indices.
+        min_rows: The fewest samples that a microbatch may have.
+        room: The bytes available for activations.
+        direct, threads, fast: The settings of the real run, which are passed to `Meter.measure`.
     """
 
     meter: Meter
@@ -78,7 +78,7 @@ class Fitting:
         return cut_evenly(samples, self.min_rows, limit, bound=bound, tightened=tightened)
 
     def peak(self, samples: list[int], recomputed: int, limit: float) -> float:
-        """Return a bound for a microbatch, improved by measurements while it is above ``limit``."""
+        """Return an upper bound on a microbatch's bytes, tightened by measurements while it is above ``limit``."""
         footprint = self.footprint(recomputed)
         shapes = shapes_in(self.select(samples))
         search = Search(self.min_rows, len(samples))
@@ -101,17 +101,17 @@ class Fitting:
         return footprint.peak(shapes)
 
     def settle(self, samples: list[int], recomputed: int) -> None:
-        """Make sure that a microbatch has a bound, and a close one if it does not fit, since the error names it."""
+        """Make sure that a microbatch has a memory bound. If it does not fit, tighten the bound for the error."""
         peak = self.peak(samples, recomputed, self.room)
         if peak == math.inf:
             self.measure(self.select(samples), recomputed, exactly=True)
         elif peak > GROWTH * self.room:
-            # The bound comes from far smaller measurements. More room allows larger ones, and no bound is within 0.
+            # The bound comes from far smaller measurements. More room allows larger ones, and limit=0 forces them.
             roomier = replace(self, room=peak / GROWTH)
             roomier.peak(samples, recomputed, limit=0)
 
     def bounds(self, split: Split, recomputed: int) -> list[BlockBytes]:
-        """Return the bound of each microbatch. All must have been measured or settled."""
+        """Return the memory bound of each microbatch. Each must have been through `measure` or `settle`."""
         footprint = self.footprint(recomputed)
         bounds = []
         for microbatch in split.microbatches:
@@ -124,7 +124,7 @@ class Fitting:
         """Measure a microbatch, unless a similar one is known or its activations alone are too large.
 
         Returns:
-            Its bound afterwards.
+            The upper bound on the microbatch's bytes after the measurement.
         """
         footprint = self.footprint(recomputed)
         shapes = shapes_in(batch)
@@ -132,7 +132,8 @@ class Fitting:
             return footprint.peak(shapes)
         blocks = self.blocks[:recomputed]
         may_exceed_room = footprint.peak(shapes) > _BOUND_EXCESS * self.room
-        can_recompute_more = recomputed < len(self.blocks)  # the last resort is measured anyway, for the error's sake
+        # With all blocks recomputed, measure anyway, since the error message needs the figure.
+        can_recompute_more = recomputed < len(self.blocks)
         if may_exceed_room and can_recompute_more and self.meter.activation_bytes(batch, blocks) > self.room:
             footprint.measured.append((shapes, None))
         else:
@@ -140,7 +141,7 @@ class Fitting:
         return footprint.peak(shapes)
 
     def measure_anew(self, batch: Any, recomputed: int) -> None:
-        """Measure a microbatch, whatever is known of it."""
+        """Measure a microbatch, even if a similar one has been measured."""
         footprint, blocks = self.footprint(recomputed), self.blocks[:recomputed]
         self.meter.measure(footprint, batch, blocks, direct=self.direct, threads=self.threads, fast=self.fast)
 

@@ -28,13 +28,13 @@ from wavelet.waves.turns import Turns
 
 @dataclass
 class GatedBatch:
-    """The plan of one attempt.
+    """The memory plan for one attempt at a batch.
 
     Args:
-        split, fitting: its microbatches, and what is known of their memory.
-        recomputed: the number of blocks that are.
-        chains, interlocks: for each microbatch, its memory at each block and what its gates wait for.
-        passages: of the forwards so far, the latest first.
+        split, fitting: The batch's microbatches, and the measurements of their memory.
+        recomputed: The number of recomputed blocks.
+        chains, interlocks: Each microbatch's memory at each block, and what its gates wait for.
+        passages: The progress through the gates of each forward so far, the latest first.
     """
 
     split: Split
@@ -57,12 +57,12 @@ class Gating:
         self._measure_path: Callable[[], None] | None = None
 
     def start_log(self) -> list[Event]:
-        """Return a list into which the waves write what they do."""
+        """Start logging the waves' events, and return the list to which they are appended."""
         self._log = []
         return self._log
 
     def end_log(self) -> None:
-        """Stop writing, and convert the moments in that list to seconds."""
+        """Stop logging, and convert the events' timestamps to seconds."""
         if self._log is not None:
             self._log[:] = timed(self._log, self._device)
             self._log = None
@@ -83,7 +83,7 @@ class Gating:
         try:
             with fitting.meter.recomputing(fitting.blocks[: batch.recomputed]), edges.forward(passage):
                 yield passage
-        except NewPath:  # which no loss function can catch, unlike a refusal
+        except NewPath:  # unlike `Refused`, it passes through a loss function's exception handlers
             self._measure_path = partial(self._measure, batch, index, random_state, edges)
             raise Refused(Code.NEW_PATH, "the forward takes a path that was not measured", Feature.PLAN) from None
         finally:
@@ -92,9 +92,9 @@ class Gating:
     def _next_passage(self, batch: GatedBatch, index: int, turns: Turns) -> Passage:
         if index:
             self._num_passages += 1
-        else:  # up to the next multiple, so that a log shows the first microbatch of each batch as the tick
+        else:  # round up to a multiple of the waves, so that a log shows each batch's first microbatch as the tick
             self._num_passages += self._waves - self._num_passages % self._waves
-            batch.passages.clear()  # those of an audit, which may have ended with an error
+            batch.passages.clear()  # an audit, which may have ended with an error, has left these
         ahead = batch.passages[: self._waves - 1]
         interlock, chain = batch.interlocks[index], batch.chains[index]
         passage = Passage(self._num_passages, 0, interlock, ahead, turns, self._device, self._log, chain)
@@ -102,7 +102,7 @@ class Gating:
         return passage
 
     def _edges(self, batch: GatedBatch, index: int) -> BlockEdges:
-        """Hook the blocks at which this forward or a later one waits; for a log, all of them."""
+        """Hook the blocks at which this forward or a later one waits. While logging, hook all blocks."""
         footprint = batch.fitting.footprint(batch.recomputed)
         interlock, *later = batch.interlocks[index : index + self._waves]
         needed: dict[str, Any] = {}
@@ -122,7 +122,8 @@ class Gating:
             batch.fitting.measure_anew(batch.split.microbatches[index].batch, batch.recomputed)
         finally:
             current.restore()
-        if len(footprint.paths) == num_paths:  # the path cannot be repeated, and must not stop every attempt
+        # The measurement took another path, so allow this one, or it would stop every attempt.
+        if len(footprint.paths) == num_paths:
             last = footprint.paths[-1]
             names = {*last, *edges.calls}
             footprint.paths.append({name: max(last.get(name, 0), edges.calls.get(name, 0)) for name in names})

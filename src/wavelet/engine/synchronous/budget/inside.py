@@ -1,4 +1,4 @@
-"""Planning a whole batch that does not fit: microbatches inside modules, and recomputation beside them.
+"""Plans a batch that must stay whole but does not fit: some modules run as microbatches, and others are recomputed.
 
 1. The outermost modules that treat their samples independently are tried first. While the batch does not fit with
    them, they are refused, so that the modules inside them are tried.
@@ -40,24 +40,26 @@ from wavelet.waves.skipping.fast_path import FastPath
 
 _OUTPUTS_DO_NOT_FIT = Refusal(Code.OVER_BUDGET, "its outputs do not fit")
 _ROOM_FOR_CHECK = 3
-"""The room that a module needs, in activations of one sample: two samples, and the temporaries of their backward."""
+"""The memory that checking a module needs, in multiples of one sample's activations: two samples and temporaries."""
 _MAX_HELD = 0.6
-"""Blocks are recomputed until what is held beside the microbatches takes at most this part of the room. With less
-room the microbatches would be so small that they cost more time than recomputing does."""
+"""The largest share of the activation memory that may be held outside the microbatches before blocks are recomputed.
+
+With less room the microbatches would be so small that they cost more time than recomputing does.
+"""
 _LARGE_OUTPUTS = 1 / 8
-"""The part of the room from which a module's outputs may be what keeps the loss from fitting."""
+"""A module's outputs above this share of the activation memory may be what keeps the loss from fitting."""
 _UNTIMED = BlockSeconds(forward=(1.0,), backward=(2.0,), update=0.0)
-"""Stands in for seconds that are not measured. A backward takes about twice as long as its forward."""
+"""A placeholder for timings that are not measured. A backward takes about twice as long as its forward."""
 
 
 class WholeBatchPlan(NamedTuple):
     """How a whole batch runs within a budget.
 
     Args:
-        inside: the attempt with microbatches inside modules; None if there are none.
-        recomputed: the blocks that are recomputed whole.
-        peak: its bytes. Microbatches take whatever room is left.
-        fast: the fast path with which those were measured.
+        inside: The feature that runs modules as microbatches, or None if no module runs that way.
+        recomputed: The blocks that are recomputed for the whole batch.
+        peak: The peak bytes of activations. With microbatches this is all of the room, since they fill what is left.
+        fast: The fast path with which the batch was measured, or None.
     """
 
     inside: InsideModules | None
@@ -66,7 +68,7 @@ class WholeBatchPlan(NamedTuple):
     fast: FastPath | None
 
     def as_fitting(self, fitting: Fitting, batch: Any) -> Fitting:
-        """Describe it as one block."""
+        """Return a copy of ``fitting`` in which the model is a single block with this plan's peak."""
         shapes = shapes_in(batch)
         footprint = Footprint((None,), [(shapes, single_block(self.peak))], timed=(elements(shapes), _UNTIMED))
         return replace(fitting, footprint=lambda _: footprint, blocks=self.recomputed, fast=self.fast)
@@ -76,7 +78,7 @@ class InsidePlanner:
     """Finds the `WholeBatchPlan` of each batch.
 
     Attributes:
-        executor: runs the second passes.
+        executor: The executor that recomputes the modules' microbatches in the backward.
     """
 
     def __init__(self, model: Model, device: Device, meter: Meter, timeout: float) -> None:
@@ -84,17 +86,18 @@ class InsidePlanner:
         self._device = device
         self._meter = meter
         self._timeout = timeout
-        self._histories: dict[str, ModuleHistory] = {}  # by the kind of batch, as the next
-        self._needed: dict[str, int] = {}  # the fewest elements of a batch that has not fitted as it is written
+        self._histories: dict[str, ModuleHistory] = {}  # by the kind of batch
+        # For each kind, the elements of the smallest batch that has needed microbatches inside modules.
+        self._needed: dict[str, int] = {}
         self._footprints: dict[str, Footprint] = {}
         self.executor = Executor(model.device, timeout)
 
     def choose(
         self, kind: str, rows: Rows, request: SplitRequest, retry: Retry, fitting: Fitting, samples: list[int]
     ) -> WholeBatchPlan | None:
-        """Return how a whole batch runs with microbatches inside modules, or over FSDP; None for any other way.
+        """Return a plan if the batch runs with microbatches inside modules or under FSDP, and otherwise None.
 
-        ``samples`` are all of them, the longest first.
+        ``samples`` holds the indices of all samples, the longest first.
         """
         room = int(max(0, fitting.room))
         if not self._may_split_modules(retry):
@@ -112,11 +115,11 @@ class InsidePlanner:
             names_other_feature = blames_fast_path(error) or refused_feature(error) is Feature.DROPPED_CACHES
             if names_other_feature or not may_be_due_to_splitting(error):
                 raise
-            return None  # the loss rejects the imitated outputs
+            return None  # the loss rejects the placeholder outputs of the measurement
         return plan if plan.inside else None
 
     def obstacle(self, kind: str) -> str:
-        """Say, in a sentence that may be empty, why the outermost module that was tried did not run as microbatches."""
+        """Return a sentence on why the outermost module that was tried cannot run as microbatches, or an empty one."""
         history = self._histories.get(kind)
         if history is None or not history.refused:
             return ""
@@ -124,12 +127,12 @@ class InsidePlanner:
         return f" {repr(name) if name else 'The model'} cannot run as microbatches because {refusal.text}."
 
     def begin_batch(self) -> None:
-        """Forget the refusals that a batch has caused which then did not run."""
+        """Forget the modules that were refused for a batch that then did not run."""
         for history in self._histories.values():
             history.revert()
 
     def end_batch(self) -> None:
-        """Keep those of the batch that has run."""
+        """Keep the modules' refusals, since a batch has run with them."""
         for history in self._histories.values():
             history.confirm()
 
@@ -142,7 +145,7 @@ class InsidePlanner:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore it."""
+        """Restore the result of `state_dict`."""
         self._histories = {kind: ModuleHistory.from_state(stored) for kind, stored in state["modules"].items()}
         self._footprints = {key: Footprint.from_state(stored) for key, stored in state["footprints"].items()}
         self._needed = dict(state["needed"])
@@ -158,7 +161,10 @@ class InsidePlanner:
         return not (model.needs_own_backward() or self_tests.obstacle(self_tests.MICROBATCHES))
 
     def _is_needed(self, kind: str, batch: Any) -> bool:
-        """Whether a batch is over half as large as one that has needed this, and so is not worth measuring whole."""
+        """Whether a batch is over half as large as one that has needed microbatches inside modules.
+
+        Such a batch is not worth measuring without them.
+        """
         return kind in self._needed and 2 * elements_of(batch) > self._needed[kind]
 
     def _plan(self, kind: str, rows: Rows, request: SplitRequest, fitting: Fitting, room: int) -> WholeBatchPlan:
@@ -204,14 +210,14 @@ class InsidePlanner:
 
 
 def _refuse_what_does_not_fit(history: ModuleHistory, bound: BlockBytes, num_samples: int, room: int) -> bool:
-    """Refuse the modules that keep a batch from fitting, so that those inside them are tried. Returns whether any."""
+    """Refuse the modules that keep a batch from fitting, so that their children are tried. Return whether any was."""
     used = history.used()
     if peak_of(bound) <= room:
         left = room - bound.saved[0]
         too_large = [name for name, sample in used.items() if _ROOM_FOR_CHECK * sample.activations > left]
         history.refuse(dict.fromkeys(too_large, TWO_DO_NOT_FIT))
         return bool(too_large)
-    # The outputs of a block's parts take more than its own. Only something like the model's logits can be left out.
+    # A block's children have larger outputs than the block. Only something like the model's logits can be avoided.
     is_outermost = len(used) == 1 and not history.refused
     large = [name for name, sample in used.items() if num_samples * sample.outputs > _LARGE_OUTPUTS * room]
     if is_outermost and large:
@@ -226,7 +232,7 @@ def _leaves_room(bound: BlockBytes, room: int) -> bool:
 
 
 def _fewest_recomputed(whole: WholeBatch, blocks: list[nn.Module], *, is_inside: bool) -> list[nn.Module]:
-    """Return as few of the first blocks as leave enough room, but at least one; all if that does not suffice."""
+    """Return the shortest nonempty prefix of ``blocks`` whose recomputation leaves enough room, or else all blocks."""
 
     def leaves_room(count: int) -> bool:
         return _leaves_room(whole.bound(blocks[:count], is_inside=is_inside), whole.room)
@@ -235,6 +241,6 @@ def _fewest_recomputed(whole: WholeBatch, blocks: list[nn.Module], *, is_inside:
 
 
 def _apart_from(blocks: Sequence[nn.Module], modules: Sequence[nn.Module]) -> list[nn.Module]:
-    """Return the blocks that neither lie in one of those modules nor hold one."""
+    """Return the blocks that neither lie inside one of ``modules`` nor contain one."""
     within = {id(descendant) for module in modules for descendant in module.modules()}
     return [block for block in blocks if within.isdisjoint(map(id, block.modules()))]

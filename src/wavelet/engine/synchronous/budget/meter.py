@@ -55,13 +55,13 @@ from wavelet.waves.turns import Turns
 
 _Result = TypeVar("_Result")
 _RETIMED = 3
-"""How many times as large as the timed one a microbatch must be to be timed too. Small ones mostly time overhead."""
+"""A microbatch is timed if it exceeds the last timed one by this factor. Small ones mostly time overhead."""
 _IN_MODULE = "module"
-"""Marks the moments at which a module would run its microbatches."""
+"""The name of the heap marks at which a module would run its microbatches."""
 
 
 class _Step(NamedTuple):
-    """A forward and a backward, as the real ones will run."""
+    """The settings of a measured forward and backward, which match those of the real run."""
 
     batch: Any
     recomputed: Sequence[nn.Module]
@@ -70,16 +70,16 @@ class _Step(NamedTuple):
 
 
 class Meter(CheckClock):
-    """Fills a `Footprint`. The gradient buffer is not counted, since it is resting memory.
+    """Measures the memory and time of microbatches. Gradients are not counted, since they are resting memory.
 
     Args:
-        model, device, options: the engine's.
-        blocks: the names of the modules that start the blocks, if the user has given them.
+        model, device, options: The engine's model, device and options.
+        blocks: The names of the modules that start the blocks, or None to find them automatically.
 
     Attributes:
-        keeps_caches: whether recomputed blocks keep what they add to key-value caches, since something reads it.
-        communicates: whether a measured forward or backward has called a collective.
-        last_fast_path: of the last measurement, if it has had one.
+        keeps_caches: Whether recomputed blocks keep what they add to key-value caches, since something reads it.
+        communicates: Whether a measured forward or backward has called a collective.
+        last_fast_path: The fast path of the last measurement, or None.
     """
 
     def __init__(self, model: Model, device: Device, options: Options, blocks: tuple[str, ...] | None) -> None:
@@ -87,7 +87,7 @@ class Meter(CheckClock):
         self._device = device
         self._options = options
         self._blocks = blocks
-        self._last_error: int | None = None  # its id, since the error itself would hold activations
+        self._last_error: int | None = None  # only the id, since the error would keep activations alive
         self.keeps_caches = False
         self.communicates = False
         self.last_fast_path: FastPath | None = None
@@ -97,7 +97,7 @@ class Meter(CheckClock):
         return id(error) == self._last_error
 
     def keep_caches(self, keeps_caches: bool) -> None:
-        """Say whether caches are kept, from now on."""
+        """Set whether recomputed blocks keep their entries in key-value caches from now on."""
         self.keeps_caches = keeps_caches
 
     def recomputing(self, blocks: Sequence[nn.Module]) -> AbstractContextManager[None]:
@@ -105,18 +105,18 @@ class Meter(CheckClock):
         return recomputing(blocks, keeps_caches=self.keeps_caches)
 
     def set_up(self, rows: Rows) -> bool:
-        """Let the model do its one-time setup, if it has one, and return whether it had."""
+        """Let the model do the one-time setup of its first forward, and return whether it had any."""
         with self.timing(Phase.MEASURING):
             return set_up(self._model, self._device, self._options, rows)
 
     def activation_bytes(self, batch: Any, recomputed: Sequence[nn.Module]) -> int:
-        """Count what a forward would keep for its backward, without keeping it."""
+        """Return the bytes that a forward would save for its backward, without saving them."""
         dropped = DroppedActivations(self._model.module)
         with self._rehearsal() as (_, observer), eager(), dropped, self.recomputing(recomputed):
             try:
                 self._run_loss(move(batch, None, copy=True), observer)
             except (RuntimeError, TypeError) as error:
-                # A loss that takes gradients itself raises when it needs them, and then counts up to there.
+                # A loss that calls autograd itself raises when it needs a dropped activation. Count up to there.
                 if is_own_fault(error):
                     raise
         return dropped.bytes
@@ -131,23 +131,27 @@ class Meter(CheckClock):
         threads: int,
         fast: FastPath | None,
     ) -> None:
-        """Add a measurement; ``direct``, ``threads`` and ``fast`` are as in the real forward and backward."""
+        """Measure a microbatch, and add the result to ``footprint``.
+
+        The keywords match the real run: ``direct`` says whether weight gradients go directly into ``.grad``,
+        ``threads`` is the number of intra-op threads, and ``fast`` is the fast path.
+        """
         step = _Step(batch, recomputed, direct, fast)
         _padded_if_possible(step, partial(self._measure_blocks, footprint, threads=threads))
 
     def measure_whole(
         self, batch: Any, recomputed: Sequence[nn.Module], fast: FastPath | None, inside: InsideModules | None
     ) -> BlockBytes | None:
-        """Measure a batch as `WholeBatch.bound` describes; None if it must be measured again.
+        """Return a whole batch's memory in the form of `WholeBatch.bound`, or None if it must be measured again.
 
-        That is so if a module was refused meanwhile, or if a check has run, whose memory counts.
+        A measurement is invalid if a module was refused during it, or if it includes the memory of a check.
         """
         direct = fast is not None and not self._model.communicates
         return _padded_if_possible(_Step(batch, recomputed, direct, fast), partial(self._measure_whole, inside=inside))
 
     def _measure_whole(self, step: _Step, inside: InsideModules | None) -> BlockBytes | None:
         batch = move(step.batch, None, copy=True)
-        fast = step.fast and replace(step.fast)  # with a ledger of its own
+        fast = step.fast and replace(step.fast)  # a copy has a ledger of its own
         heap = record_heap(self._model.device)
         imitation = inside and replace(inside, stand_in=partial(heap.mark, _IN_MODULE), is_lenient=False)
         with self._rehearsal(has_gradients=True) as (stack, observer), _ending_at_refused_module(), heap:
@@ -175,7 +179,7 @@ class Meter(CheckClock):
         """Find the blocks if they are not known, and measure the bytes and, if need be, the seconds of each."""
         module = self._model.module
         shapes = shapes_in(step.batch)
-        is_one_block = bool(step.recomputed) or self._model.is_compiled()  # its modules' calls cannot be followed
+        is_one_block = bool(step.recomputed) or self._model.is_compiled()  # hooks cannot follow the module calls then
         if not footprint.blocks:
             footprint.divide((None,) if is_one_block else self._find_blocks(footprint, step))
         num_blocks = len(footprint.blocks)
@@ -221,7 +225,7 @@ class Meter(CheckClock):
         return edges.calls if counts_calls else {}
 
     def _run_loss(self, batch: Any, observer: OperatorObserver) -> torch.Tensor:
-        """Call the loss function. What it writes to parameters is copied first, as it is in a real attempt."""
+        """Call the loss function. As in a real attempt, a parameter is backed up before the loss writes to it."""
         has_fast_path = current_mode() is not None
         with nullcontext() if self._model.is_compiled() else observer.forward(has_mode=has_fast_path):
             return run_loss(self._model, self._options, batch)[0]
@@ -241,7 +245,7 @@ class Meter(CheckClock):
 
     @contextmanager
     def _rehearsal(self, *, has_gradients: bool = False) -> Iterator[tuple[ExitStack, OperatorObserver]]:
-        """Surround a measurement, and give it a stack for what else it must undo, and the observer of its forward."""
+        """Undo the side effects of a measurement. Yield a stack for further cleanup, and the forward's observer."""
         self.last_fast_path = None
         if self._last_error is not None:  # a forward that has raised may have left its activations in a reference cycle
             self._last_error = None
@@ -254,7 +258,7 @@ class Meter(CheckClock):
             raise
 
     def _isolate(self, stack: ExitStack, *, has_gradients: bool) -> OperatorObserver:
-        """Keep a measurement from the modules' state, from the other ranks and from the gradients."""
+        """Isolate a measurement from the modules' state, the other ranks and the gradients."""
         model = self._model
         is_compiled = model.is_compiled()
         isolation = rehearsal(
@@ -264,9 +268,9 @@ class Meter(CheckClock):
         state.add_all(loss_state.modules)
         observer = OperatorObserver(state, loss_state)
         stack.callback(observer.undo)
-        if not is_compiled:  # a mode would make it run uncompiled
+        if not is_compiled:  # a dispatch mode would make the model run uncompiled
             stack.enter_context(asserting_on_host(model.device))
-        if has_other_ranks() and not is_compiled:  # they may not be measuring
+        if has_other_ranks() and not is_compiled:  # the other ranks may not be measuring
             stack.callback(self._note_collectives, stack.enter_context(LocalCollectives()))
         if model.is_sharded:
             stack.callback(abandon_forward, model.module)
@@ -275,7 +279,7 @@ class Meter(CheckClock):
         for parameter in model.parameters:
             stack.callback(setattr, parameter, "grad", parameter.grad)
             parameter.grad = torch.zeros_like(parameter) if has_gradients and parameter.requires_grad else None
-            for hooks in gradient_hook_tables(parameter):  # one may step an optimizer
+            for hooks in gradient_hook_tables(parameter):  # a hook may step an optimizer
                 stack.callback(hooks.update, dict(hooks))
                 hooks.clear()
         return observer
@@ -290,7 +294,7 @@ def _bytes_in(batch: Any) -> int:
 
 @contextmanager
 def _ending_at_refused_module() -> Iterator[None]:
-    """Swallow the refusal with which an imitation asks to be planned again."""
+    """Suppress the `Refused` with which `InsideModules` asks for a new plan during a measurement."""
     try:
         yield
     except Refused as error:
@@ -299,9 +303,9 @@ def _ending_at_refused_module() -> Iterator[None]:
 
 
 def _padded_if_possible(step: _Step, measure: Callable[[_Step], _Result]) -> _Result:
-    """Without padding, attention skips its mask and takes less memory.
+    """Measure a step with some padding in its batch, or without if the model rejects that.
 
-    A measurement must bound padded batches too, so it gets some padding unless the model rejects that.
+    Without padding, attention skips its mask and takes less memory, so the result would not bound padded batches.
     """
     padded = with_padding(step.batch)
     try:

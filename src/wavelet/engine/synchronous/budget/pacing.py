@@ -38,7 +38,7 @@ from wavelet.waves.schedules import Schedule
 
 _ONE_WAVE = Refusal(Code.OVER_BUDGET, "the budget has room for one wave", Feature.SECOND_WAVE)
 _LEAST_FOR_OVERLAP = 1.25
-"""The room, in microbatches, below which two waves wait so much for each other that one is faster."""
+"""The activation memory, as a multiple of one microbatch's peak, below which two waves are slower than one."""
 
 _best_interlock = lru_cache(best_interlock)
 _least_budget = lru_cache(least_budget)
@@ -54,7 +54,7 @@ class Fit(NamedTuple):
 
 
 class Pacing:
-    """Turns a `Fit` into a `BatchChoice`, and tells the record of it."""
+    """Turns a `Fit` into a `BatchChoice` with a schedule and gates, and reports it to the `PlanRecord`."""
 
     def __init__(
         self, model: Model, chooser: Chooser, gating: Gating, room: Room, record: PlanRecord, waves: int
@@ -72,7 +72,7 @@ class Pacing:
     ) -> BatchChoice:
         """Choose the schedule of microbatches that fit, and the gates at which their forwards wait."""
         bounds = fit.fitting.bounds(fit.split, fit.recomputed)
-        # With two waves each pair of microbatches has its own gates, so that small ones need not wait as the largest.
+        # With two waves each pair of microbatches has its own gates, so that small ones wait less than the largest.
         has_gates_by_pair = self._waves == 2 and not self._has_given_plan
         typical_peak = median(map(peak_of, bounds)) if has_gates_by_pair else profile.peak
         is_tight = not self._has_given_plan and memory.room < _LEAST_FOR_OVERLAP * typical_peak
@@ -95,7 +95,7 @@ class Pacing:
             features += (fit.whole.inside,)
         if fit.recomputed:
             features += (RecomputedBlocks(),)
-        # An audit's plain loop frees each gradient at once, so the room for all of them is its own too.
+        # An audit's plain loop frees each gradient at once, so it may also use the memory reserved for gradients.
         for_gradients = 0 if self._model.is_sharded else memory.resting.gradients
         room = int(min(memory.room, self._room.allowed(profile, memory))) + for_gradients
         has_lost_wave = not split.is_whole and (fit.recomputed or is_tight)
@@ -103,7 +103,7 @@ class Pacing:
         return BatchChoice(split, schedule, verdict, features, watch, room=room, is_bounded=True, refusals=refusals)
 
     def _schedule(self, fit: Fit, verdict: Verdict | None, retry: Retry, *, is_tight: bool) -> tuple[Split, Schedule]:
-        """Return the chooser's schedule, or one wave with the reason added to that of the split."""
+        """Return the split and its schedule. If only one wave may run, the split gets a note that says why."""
         split = fit.split
         refusal = retry.refusals.get(Feature.SECOND_WAVE)
         if not (fit.recomputed or is_tight or refusal):
@@ -125,7 +125,7 @@ class Pacing:
         chain = chain_of(profile, self._waves)
         if schedule.waves > 1:
             interlock = _best_interlock(chain, self._waves, int(max(profile.peak, self._room.capped(allowed))))
-        else:  # at every gate a forward waits until those before it are done
+        else:  # at every gate a forward waits until all earlier microbatches are done
             all_done = (profile.num_blocks + 1,) * (self._waves - 1)
             interlock = Interlock((all_done,) * profile.num_blocks)
         most_held = _least_budget(chain, interlock)

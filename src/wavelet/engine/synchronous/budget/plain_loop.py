@@ -34,14 +34,16 @@ from wavelet.waves.refusal import Code, Refusal
 
 FITS = Refusal(Code.SLOWER_ON_GPU, "the whole batch fits in the budget")
 AMPLE = 2
-"""No way through a batch takes more than so many times the plain loop's memory, whatever the data are. The costliest
-holds each activation in two layouts."""
+"""No optimization makes a batch take more than this multiple of the plain loop's memory, whatever the data are.
+
+The costliest holds each activation in two layouts.
+"""
 _WORKSPACE = 8 * 2**20
-"""For each thread's buffers in the kernels, which do not shrink with the batch."""
+"""The bytes allowed for each thread's buffers in the kernels, which do not shrink with the batch."""
 
 
 class PlainBatch(NamedTuple):
-    """A batch that fits whole, what is known of its memory, and the bytes that suffice for any way through it."""
+    """A batch that fits whole, its measurements, and the bytes that suffice for it with any optimization."""
 
     split: Split
     fitting: Fitting
@@ -49,18 +51,19 @@ class PlainBatch(NamedTuple):
 
 
 class PlainLoopMemory:
-    """Measures batches as they are written, and as little of them as it can."""
+    """Finds out whether batches fit in the plain loop, by measuring as few of their samples as possible."""
 
     def __init__(self, meter: Meter, waves: int) -> None:
         self._meter = meter
         self._waves = waves
-        self._too_large: dict[str, float] = {}  # for each kind of batch, the elements from which none is tried
+        # For each kind of batch, the number of elements from which a batch is assumed not to fit.
+        self._too_large: dict[str, float] = {}
 
     def within(self, context: BatchContext, footprint: Callable[[int], Footprint], room: float) -> PlainBatch | None:
-        """Return None unless the whole batch is known to fit into a ``room`` that is given in bytes."""
+        """Return a `PlainBatch` if the whole batch is known to fit into ``room`` bytes, which must be finite."""
         if not 0 < room < math.inf or context.elements >= self._too_large.get(context.kind, math.inf):
             return None
-        if not isinstance(context.rows, Rows) or context.model.is_compiled():  # only all of it could be measured
+        if not isinstance(context.rows, Rows) or context.model.is_compiled():  # no subset could be measured
             return None
         whole = Split.whole(context.batch, FITS)
         fitting, (samples,) = fitting_for(context, whole, self._meter, footprint, room, self._waves, None)
@@ -76,15 +79,15 @@ class PlainLoopMemory:
         return PlainBatch(whole, fitting, AMPLE * int(peak) + _WORKSPACE * torch.get_num_threads())
 
     def state_dict(self) -> dict[str, float]:
-        """Return plain values."""
+        """Return the number of elements from which each kind of batch is too large."""
         return dict(self._too_large)
 
     def load_state_dict(self, state: dict[str, float]) -> None:
-        """Restore them."""
+        """Restore the result of `state_dict`."""
         self._too_large = dict(state)
 
     def _saved_bytes(self, fitting: Fitting, samples: list[int]) -> float:
-        """Estimate the activations of all samples from a forward of a few, which keeps none; 0 if the loss refuses."""
+        """Estimate the bytes of all samples' activations from a few, or return 0 if the loss raises on so few."""
         few = samples[: fitting.min_rows]
         try:
             return self._meter.activation_bytes(fitting.select(few), ()) * len(samples) / max(1, len(few))
@@ -95,11 +98,11 @@ class PlainLoopMemory:
 
 
 class AmpleBatches:
-    """Makes the choice that no budget has a part in.
+    """Plans the batches that have so much memory to spare that they run as they would without a budget.
 
     Attributes:
-        chooser: shares the verdicts on splitting with the chooser of tight batches, but has its own on skipping. Its
-            forwards skip in more ways, so a check of one says nothing of the other.
+        chooser: The chooser for these batches. It shares the verdicts on splitting with the chooser of tight batches.
+            Its verdicts on skipping are separate, since its forwards skip in more ways.
     """
 
     def __init__(self, chooser: Chooser, gating: Gating, record: PlanRecord, waves: int) -> None:
@@ -111,7 +114,7 @@ class AmpleBatches:
     def choose(
         self, context: BatchContext, retry: Retry, plain: PlainBatch, memory: BatchMemory, limit: CheckLimit
     ) -> BatchChoice:
-        """Plan a batch whose checks stay within ``limit``. Its forwards wait nowhere, but must take a measured path."""
+        """Plan a batch whose checks stay within ``limit``. Its forwards never wait, but must take a measured path."""
         choice = self.chooser.choose(context, retry, limit)
         count = len(choice.split.microbatches)
         profile = self._record.profile_of(plain.split, plain.fitting, 0, memory)

@@ -67,12 +67,12 @@ class BudgetPlanner:
     """Makes the `BatchChoice` for each batch under a budget.
 
     Attributes:
-        room: what the budget leaves for activations.
-        record: has the plan of the batch that has taken the most memory so far.
-        meter: measures microbatches.
-        gating: holds each forward to the plan.
-        inside: plans microbatches inside modules.
-        ample: chooses for the batches that have ample room.
+        room: The memory that the budget leaves for activations.
+        record: The keeper of the plan of the batch that has taken the most memory so far.
+        meter: The meter that measures microbatches.
+        gating: The gates that make each forward wait for memory as planned.
+        inside: The planner of microbatches inside modules.
+        ample: The planner of the batches that have ample room.
     """
 
     def __init__(
@@ -115,11 +115,11 @@ class BudgetPlanner:
             self._given_plan.check_exchange(exchange.resting_bytes())
 
     def choose(self, context: BatchContext, retry: Retry, *, given: BatchChoice | None = None) -> BatchChoice:
-        """Plan a batch; ``given`` has microbatches and a fast path that must stay as they are.
+        """Plan a batch. If a choice is ``given``, keep its microbatches and its fast path.
 
         Raises:
-            Refused: the batch must be planned again without a feature.
-            BudgetError: nothing fits; the message gives the smallest budget that would.
+            Refused: The batch must be planned again without a feature.
+            BudgetError: No plan fits. The message gives the smallest budget that would suffice.
         """
         resting = self._count_resting(accumulates=context.accumulates, fused=context.fuses_update)
         self.record.measure_baseline(resting)
@@ -136,7 +136,7 @@ class BudgetPlanner:
         else:
             split, verdict = self._split(context, request, retry, memory.room)
             chosen = FastChoice()
-            if self._given_plan is None:  # which was measured as the model is written
+            if self._given_plan is None:  # a given plan was measured without the fast path
                 split, chosen = self._chooser.fast_path(context, split, verdict, retry)
         fast = chosen.path
         if fast is not None and given is None and self._has_no_room_for_filters(fast, memory.room):
@@ -145,7 +145,7 @@ class BudgetPlanner:
 
         fit = self._fit(context, split, request, retry, memory.room, fast)
         profile = self.record.profile_of(fit.split, fit.fitting, fit.recomputed, memory)
-        # A recomputation, or microbatches inside modules, would repeat the side effects of layers without a word.
+        # Recomputation, or microbatches inside modules, would silently repeat the side effects of layers.
         runs_once = profile.peak <= memory.allowed and fit.whole is None and not fit.recomputed
         if plain is not None and fast is not None and not runs_once:
             return self._without(fast, context, retry)
@@ -167,7 +167,7 @@ class BudgetPlanner:
         raise BudgetError(f"{error}{self.inside.obstacle(context.kind)}") from retry.cause
 
     def saving(self) -> AbstractContextManager[None]:
-        """Surround the forward of a check, in which all blocks are then recomputed."""
+        """Return a context that saves memory in the forward of a check by recomputing all blocks."""
         return self.meter.recomputing(recomputable(self._model.module))
 
     def keep_caches(self) -> bool:
@@ -198,7 +198,7 @@ class BudgetPlanner:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore it, unless the budget is another."""
+        """Restore the result of `state_dict`. If the budget has changed, restore only the verdicts on skipping."""
         self.ample.chooser.fast_paths.verdicts.load_state_dict(state.get("skipping", {}))
         if not self.room.resume(state):
             return
@@ -223,7 +223,7 @@ class BudgetPlanner:
         if room < math.inf:
             min_count = 1 if fits_whole else max(2, self.room.min_count)
             for_checks = int(max(0, room))
-        else:  # a ratio is relative to one wave's part of an update
+        else:  # a budget given as a ratio is relative to one wave's part of an update
             min_count = math.ceil(self._waves / self._options.settings.accumulate)
             for_checks = self.room.last_bytes
         request = self._chooser.split_request(context, CheckLimit(for_checks, self.saving))
@@ -286,7 +286,7 @@ class BudgetPlanner:
     ) -> tuple[Split, list[list[int]]]:
         """Return microbatches that are small enough, and their samples. Raises `Refused` if they may not run."""
         assert split.verdict is not None
-        wants_fewest = request.is_on_gpu and self.room.min_count == 1  # its kernels should stay large
+        wants_fewest = request.is_on_gpu and self.room.min_count == 1  # a GPU's kernels should stay large
         cut = cut_to_fit(context, split.verdict.evidence, fitting, groups, request.overlaps, wants_fewest=wants_fewest)
         if cut.in_order is None:
             return split, cut.longest_first
@@ -296,14 +296,14 @@ class BudgetPlanner:
         return split, cut.longest_first
 
     def _key(self, context: BatchContext, *, is_split: bool, fast: FastPath | None) -> str:
-        """Return what a measurement is valid for, apart from its shapes and its recomputation."""
+        """Return the key for a batch's measurements: all that they depend on, except shapes and recomputation."""
         key = f"{context.kind}/{is_split}"
         if self.meter.keeps_caches:
             key += "/caches"
         return key if fast is None else f"{key}/{fast.key()}"
 
     def _footprint(self, key: str, recomputed: int) -> Footprint:
-        if self._given_plan is not None and not self._footprints:  # it was measured for the first batch's kind
+        if self._given_plan is not None and not self._footprints:  # the plan is for the first batch's kind
             profile = self._given_plan.profile
             measured = [(shapes, profile.bytes) for shapes in profile.shapes]
             timed = elements(profile.shapes[0]), profile.timing(self._waves).seconds
@@ -312,6 +312,6 @@ class BudgetPlanner:
 
 
 def _left_out(fast: FastPath | None, fit: Fit) -> dict[Feature, Refusal]:
-    """Return the refusals of the parts that microbatches inside modules have cost a fast path."""
+    """Return a refusal for each part of the fast path that was dropped for microbatches inside modules."""
     kept = () if fit.fitting.fast is None else fit.fitting.fast.parts
     return {part: _BESIDE_SPLIT_MODULES.of(part) for part in (fast.parts if fast else ()) if part not in kept}

@@ -54,7 +54,7 @@ def _only_groups_blocks(child: nn.Module, parent: nn.Module) -> bool:
 
 @contextmanager
 def recomputing(blocks: Sequence[nn.Module], *, keeps_caches: bool = False) -> Iterator[None]:
-    """Surround a forward in which these blocks keep only their inputs and, if asked for, what they add to caches."""
+    """Checkpoint these blocks during a forward. With ``keeps_caches``, their key-value cache entries are kept."""
     with ExitStack() as stack:
         for block in blocks:
             forward = wraps(block.forward)(partial(_checkpointed, block, block.forward, keeps_caches))
@@ -67,9 +67,9 @@ def _is_transformers_layer(module: nn.Module) -> bool:
 
 
 def _checkpointed(block: nn.Module, forward: Any, keeps_caches: bool, /, *args: Any, **kwargs: Any) -> Any:
-    """Stand in for a block's forward. Each run of it finds the block and the caches as they were at this call."""
+    """Run a block's forward under a checkpoint. Its recomputation sees the block and the caches as they are now."""
     is_checkpointed = getattr(block, "gradient_checkpointing", False) and block.training
-    # The user's own checkpoint would call the block again in the backward, when this stand-in is gone.
+    # The user's own checkpoint would call the block again in the backward, when this wrapper has been removed.
     if (is_checkpointed and _is_transformers_layer(block)) or is_in_checkpoint():
         return delegate(forward, *args, **kwargs)
     with without_modes():  # the fast path would look at each tensor that the snapshot touches

@@ -21,16 +21,16 @@ from wavelet.waves.memory.profile import Profile, model_print
 from wavelet.waves.microbatches.split import Split
 
 _ALLOWANCE = 128 * 2**20
-"""For kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""
+"""The bytes reserved for kernels that are yet to be loaded, and for the buffers of BLAS and of the profiler."""
 _HOLES = 8
-"""The heap is taken to have holes of one part in so many of what is allocated."""
+"""Heap fragmentation is estimated as the allocated bytes divided by this number."""
 
 
 class PlanRecord:
-    """Hears how each batch is planned.
+    """Maintains the public `Plan` from the plans of the individual batches.
 
     Attributes:
-        plan: the given one until a batch exceeds it, and otherwise that of the largest batch.
+        plan: The user's plan until a batch exceeds it, and otherwise the plan of the largest batch so far.
     """
 
     def __init__(self, model: Model, room: Room, waves: int, accumulate: int, given_plan: Plan | None) -> None:
@@ -43,7 +43,7 @@ class PlanRecord:
         self.plan = given_plan
 
     def measure_baseline(self, resting: Resting) -> None:
-        """Before the first batch, measure the resident memory beside the model's tensors, on a CPU."""
+        """Measure the process's resident memory apart from the model's tensors. This runs once, and only on a CPU."""
         if self._baseline is not None:
             return
         self._baseline = 0
@@ -70,7 +70,7 @@ class PlanRecord:
     def note(
         self, profile: Profile, interlock: Interlock, memory: BatchMemory, most_held: int, count: int, *, is_timed: bool
     ) -> None:
-        """Keep what a batch of ``count`` microbatches may hold."""
+        """Record that a batch of ``count`` microbatches may hold ``most_held`` bytes, and update `plan` if need be."""
         self._room.note_batch(most_held, count)
         one_wave = one_wave_bytes(profile)
         beside_activations = one_wave - profile.peak

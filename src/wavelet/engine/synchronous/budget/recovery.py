@@ -1,4 +1,4 @@
-"""What a batch under a budget gives up after an error, beside what any batch does.
+"""Recovery from the errors that occur only under a budget, in addition to those that `Recovery` handles.
 
 | The error | What is given up |
 |---|---|
@@ -23,11 +23,11 @@ from wavelet.waves.refusal import Code, Feature, Refused, blames_fast_path, refu
 
 logger = logging.getLogger("wavelet")
 _MAX_FAILED_ALLOCATIONS = 5
-"""Each halves the memory for activations. If a thirty-second of it cannot be had, something else is wrong."""
+"""The retry limit. Each retry halves the activation memory, and if 1/32 of it fails, something else is wrong."""
 
 
 class BudgetRecovery(Recovery):
-    """It takes the budget's planner before the arguments of any `Recovery`."""
+    """Decides how to retry a failed batch under a budget. The arguments after ``planner`` are those of `Recovery`."""
 
     _is_bounded = True
 
@@ -38,7 +38,7 @@ class BudgetRecovery(Recovery):
         self._has_new_path = False
 
     def clean_up(self) -> None:
-        """Then measure what the failed attempt has found new."""
+        """Clean up after a failed attempt, and measure any new path that its forward took through the model."""
         super().clean_up()
         if self._has_new_path:
             self._has_new_path = False
@@ -84,7 +84,7 @@ class BudgetRecovery(Recovery):
         return super()._after_attempt(error, attempt) or self._after_failed_allocation(error)
 
     def _plan_again(self, error: Refused, attempt: Attempt) -> bool:
-        """Raise if the ranks would then call their collectives unequally often."""
+        """Return whether to plan the batch again. Raise if a repeat would put the ranks' collectives out of step."""
         if error.refusal.code is Code.NEW_PATH:
             self._has_new_path = True
             return True
@@ -97,13 +97,16 @@ class BudgetRecovery(Recovery):
         return error.refusal.feature is Feature.PLAN or self._planner.keep_caches()
 
     def _after_failed_allocation(self, error: Exception) -> bool:
-        """Whether ``error`` is one, and later plans take less. DDP and FSDP cannot start over on one rank."""
+        """If ``error`` is a failed allocation, shrink later plans, and return whether the batch can be repeated.
+
+        Under DDP and FSDP it cannot, since one rank cannot start over alone.
+        """
         if self._model.communicates or not is_allocation_failure(error):
             return False
         self._num_failed_allocations += 1
         if self._num_failed_allocations > _MAX_FAILED_ALLOCATIONS:
             return False
-        # The text alone, since a log record would keep the error's frames.
+        # Log only the text, since a log record would keep the error's frames alive.
         logger.warning(
             "An allocation failed within the budget, so the batch is repeated in less memory: %s", str(error)
         )

@@ -16,15 +16,15 @@ from wavelet.exchange import Exchange
 _BUFFER_COPIES = 4
 """The buffers themselves, and their copies to undo a failed batch, for a measurement and for a recomputation."""
 _LBFGS_VECTORS = 4
-"""Beside its history: the direction, the last gradient, and the pair that is about to replace the oldest."""
+"""The vectors of L-BFGS besides its history: the direction, the last gradient, and the history's next pair."""
 
 
 class Resting(NamedTuple):
-    """Bytes. The first six are as in `wavelet.Profile`.
+    """The bytes that are held besides activations. The first six fields match the ``*_bytes`` of `wavelet.Profile`.
 
     Args:
-        total: all that stays between and during batches.
-        update: the temporaries of an optimizer step, which take the place of the activations.
+        total: All bytes that stay allocated between and during batches.
+        update: The temporaries of an optimizer step, which take the place of the activations.
     """
 
     parameters: int
@@ -48,7 +48,7 @@ class Resting(NamedTuple):
         accumulates: bool,
         fused: bool,
     ) -> Resting:
-        """Count them. While a batch ``accumulates``, the earlier gradients are kept apart from its own."""
+        """Count the resting memory. With ``accumulates``, gradients count twice, as the earlier ones are set aside."""
         parameters = sum(map(bytes_of, model.parameters))
         gradients = _gradient_bytes(model, accumulates=accumulates)
         buffers = sum(bytes_of(buffer) for buffer in model.buffers.values() if buffer is not None)
@@ -121,6 +121,6 @@ def _num_moments(optimizer: Optimizer, group: dict[str, Any]) -> int:
         return 1 if group["momentum"] else 0
     if "Adafactor" in type(optimizer).__name__:  # its second moment is factored, and so is small
         return 1 if group.get("beta1") else 0
-    # Any other optimizer is taken for Adam, with two moments.
+    # Any other optimizer is assumed to keep two moments, as Adam does.
     has_third_moment = group.get("amsgrad") or group.get("centered")
     return 3 if has_third_moment else 2

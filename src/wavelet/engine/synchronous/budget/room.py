@@ -23,17 +23,17 @@ from wavelet.waves.memory.profile import Profile
 logger = logging.getLogger("wavelet")
 
 _SAVED_BUDGET_EXCESS = 1.1
-"""How much more than an automatic budget the saved one may be. Free memory varies a little between runs."""
+"""The factor by which a saved budget may exceed an automatic one. Free memory varies a little between runs."""
 
 
 class BatchMemory(NamedTuple):
     """The bytes that one batch has to plan with.
 
     Args:
-        resting: what is held beside activations.
-        batch: for the batch itself.
-        allowed: for activations; infinite under a ratio, which follows from the microbatches.
-        room: the same, but less after an allocation has failed.
+        resting: The memory that is held besides activations.
+        batch: The bytes of the batch's own tensors, including their copies in microbatches.
+        allowed: The bytes for activations. It is infinite if the budget is a ratio, which depends on the microbatches.
+        room: The bytes for activations to plan with. It equals ``allowed`` until an allocation has failed.
     """
 
     resting: Resting
@@ -43,11 +43,11 @@ class BatchMemory(NamedTuple):
 
 
 class Room:
-    """The budget or the given plan of an engine, less what failed allocations have taken from it.
+    """The memory for activations under an engine's budget or given plan. It shrinks when an allocation fails.
 
     Attributes:
-        last_bytes: what the last batch was allowed to hold.
-        min_count: the fewest microbatches, which is 1 until an allocation has failed.
+        last_bytes: The bytes of activations that the last batch was allowed to hold.
+        min_count: The minimum number of microbatches, which is 1 until an allocation has failed.
     """
 
     def __init__(self, model: Model, budget: Budget | None, given_plan: Plan | None) -> None:
@@ -60,7 +60,7 @@ class Room:
         self.min_count = 1
 
     def for_batch(self, context: BatchContext, resting: Resting) -> BatchMemory:
-        """Return the bytes that it has to plan with."""
+        """Return the memory that is available to a batch."""
         # The batch is held twice: as it was given, and as microbatches.
         on_device = (tensor for tensor in tensors_in(context.batch) if tensor.device == self._model.device)
         batch_bytes = 2 * sum(map(bytes_of, on_device))
@@ -74,18 +74,18 @@ class Room:
         return BatchMemory(resting, batch_bytes, allowed, room=self.capped(allowed))
 
     def allowed(self, profile: Profile, memory: BatchMemory) -> float:
-        """Return the bytes for activations. Those of a ratio are known only once the microbatches are."""
+        """Return the bytes for activations. A budget that is a ratio is resolved with the microbatches' profile."""
         if self._budget is None:
             return memory.allowed
         one_wave = one_wave_bytes(profile)
         return self._budget.step_bytes(one_wave=one_wave, resting=memory.resting.total) - (one_wave - profile.peak)
 
     def capped(self, allowed: float) -> float:
-        """Return these bytes, or fewer after an allocation has failed."""
+        """Return ``allowed``, lowered to the cap that failed allocations have set."""
         return min(self._cap, allowed)
 
     def note_batch(self, most_held: int, count: int) -> None:
-        """Keep what a batch of ``count`` microbatches may hold."""
+        """Record that the last batch has ``count`` microbatches, and may hold ``most_held`` bytes."""
         self.last_bytes = most_held
         self._last_count = count
 
@@ -96,7 +96,7 @@ class Room:
             self.min_count = 2 * self._last_count
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the budget, and the limits that failed allocations have set."""
         return {
             "bytes": self._budget and self._budget.bytes,
             "cap": self._cap,
@@ -105,7 +105,10 @@ class Room:
         }
 
     def resume(self, state: dict[str, Any]) -> bool:
-        """Restore them, or return False if the budget is another. An automatic one is the saved one while that fits."""
+        """Restore the result of `state_dict`, or return False if it was saved under a different budget.
+
+        An automatic budget adopts the saved number of bytes if that still fits.
+        """
         budget, saved_bytes = self._budget, state["bytes"]
         may_grow_to = _SAVED_BUDGET_EXCESS * (budget.bytes or 0) if budget and budget.is_auto else 0
         if budget and saved_bytes and saved_bytes <= may_grow_to:

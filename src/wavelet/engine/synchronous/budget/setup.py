@@ -1,7 +1,8 @@
 """Letting a forward do what it does only at its first call, such as registering hooks or building a table.
 
-A check undoes every change, so it would find this one each time and keep the batch whole, which may not fit. A change
-counts as setup only if a second forward changes nothing more, and if other samples cause the very same change.
+A check undoes every change to the model, so each check would see the setup again and keep the batch whole, which may
+not fit. A change counts as setup only if a second forward changes nothing more, and if other samples cause the very
+same change.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ _SIMPLE = (bool, int, float, str, type(None))
 
 
 def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
-    """Run one forward for good if it changes the model once, and in the same way for any samples. Returns whether."""
+    """If the model's first forward does one-time setup, run a forward and keep its changes. Return whether it does."""
     module = model.module
     others = list(model.others.values())
-    # Both numbers are even, since a loss may need pairs. They differ, so that a stored batch size is no setup.
+    # Both sample counts are even, since a loss may need pairs. They differ, so that storing the batch size does not
+    # count as setup.
     first_two = list(range(rows.size))[:2]
     last_four = list(range(1, rows.size))[::-1][:4]
 
@@ -42,7 +44,7 @@ def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
             run_loss(model, options, move(rows.select(samples), None, copy=True))
 
     def setup_by(samples: list[int], then: list[int]) -> dict[Slot, Any] | None:
-        """Return what a forward puts into the model; None if it changes nothing, or if the next one does too."""
+        """Return what a forward stores in the model, or None if it changes nothing or the next one changes more."""
         with rehearsal(module, device, options.loss, others) as saved:
             before = _contents(model)
             forward(samples)
@@ -59,7 +61,7 @@ def set_up(model: Model, device: Device, options: Options, rows: Rows) -> bool:
     except Exception as error:
         if is_own_fault(error):
             raise
-        return False  # the check has met the same error, and says so
+        return False  # the check has met the same error, and reports it
 
     random_state = RandomState(device)
     outside = ModuleChanges(module, others, covers_model=False)

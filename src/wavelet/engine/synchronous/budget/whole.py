@@ -25,28 +25,28 @@ from wavelet.waves.memory.sizing import Search
 from wavelet.waves.skipping.fast_path import FastPath
 
 _FIRST_SIZE = 2
-"""The samples of the first measurement. Fewer would not run as microbatches inside the model."""
+"""The number of samples in the first measurement. Fewer would not run as microbatches inside the model."""
 _SECOND_SIZE = 4
-"""Those of the second. One measurement gives no line that would show a full step to fit."""
+"""The number of samples in the second measurement. It stays small, since one measurement cannot be extrapolated."""
 _FAR_ABOVE = 2
-"""A bound above so many times the room is too large to be measured without an estimate from fewer samples."""
+"""If a batch's bound exceeds the room by this factor, its memory is first estimated from fewer samples."""
 _EXCESS = 1.1
-"""An estimate that is only this little above the room is still measured."""
+"""A batch whose estimate exceeds the room by at most this factor is still measured."""
 _NEGLIGIBLE = 0.25
 """The part of the room up to which a loose bound is good enough."""
 
 
 @dataclass
 class WholeBatch:
-    """Bounds the memory of one batch in each of the ways that are tried.
+    """Bounds the memory of one whole batch, for each choice of recomputed blocks and of modules run as microbatches.
 
     Args:
-        meter: makes the measurements.
-        footprints, key: all that are known, and how the keys of this batch's start.
-        history: says which modules run as microbatches.
-        rows, fast: the batch, and its fast path.
-        make_inside: makes an attempt with microbatches inside modules, given the room for those.
-        room: the bytes for activations.
+        meter: The meter that makes the measurements.
+        footprints, key: All measurements so far, and the prefix of this batch's keys among them.
+        history: The record of which modules run as microbatches.
+        rows, fast: The batch, and its fast path.
+        make_inside: A function that builds an `InsideModules`, given the bytes available for its microbatches.
+        room: The bytes available for activations.
     """
 
     meter: Meter
@@ -59,7 +59,7 @@ class WholeBatch:
     room: int
 
     def bound(self, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
-        """Return the peak, and as ``saved`` the most that is held while a module runs its microbatches.
+        """Return the batch's memory as one block, whose ``saved`` is the most held while a module runs microbatches.
 
         A peak above the room may be an estimate.
         """
@@ -107,7 +107,7 @@ class WholeBatch:
         return int(search.extrapolated(total))
 
     def _measure(self, batch: Any, recomputed: Sequence[nn.Module], *, is_inside: bool) -> BlockBytes:
-        """Measure a batch, and repeat that until no check has run in it, whose memory would count."""
+        """Measure a batch. Repeat any measurement during which a check ran or a module was refused."""
         while True:
             inside = self.make_inside(self.room) if is_inside else None
             block_bytes = self.meter.measure_whole(batch, recomputed, self.fast, inside)
