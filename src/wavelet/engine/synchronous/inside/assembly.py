@@ -1,4 +1,4 @@
-"""Putting the results of a call's microbatches together, so that they look like that of the whole call.
+"""Assembles the results of a module's microbatches into the result that one call on the whole batch would give.
 
 A result is handled as the list of its leaves, and an output is known by its index in that list.
 
@@ -39,11 +39,11 @@ from wavelet.waves.refusal import Code, Mismatch
 
 
 class Placement(NamedTuple):
-    """Where the microbatches lie in an output with rows.
+    """Where the microbatches lie in an output that has a row for each sample.
 
     Args:
-        axis: the dimension of the output that is trimmed along with the padding; 0 if there is none.
-        side: the number of the padded side whose width that dimension has.
+        axis: The dimension of the output that is trimmed along with the padding, or 0 if there is none.
+        side: The index in `ModuleCall.sides` of the padded inputs whose width that dimension has.
     """
 
     axis: int = 0
@@ -58,7 +58,7 @@ class Placement(NamedTuple):
 
 
 def learn_placements(call: ModuleCall, whole: ModuleResult, parts: Sequence[ModuleResult]) -> dict[int, Placement]:
-    """Return the placement of each output with rows, by its index among the leaves. Raises `Mismatch` without one."""
+    """Return the placement of each per-sample output, by its leaf index. Raise `Mismatch` if an output has none."""
     leaves_of_parts = [leaves_of(part.result) for part in parts]
     if any(len(leaves) != len(leaves_of(whole.result)) for leaves in leaves_of_parts):
         raise Mismatch(Code.OUTPUT, "its result has another structure for fewer samples")
@@ -94,9 +94,9 @@ class Assembly:
     """Puts the results of microbatches together. Its methods raise `Mismatch` if they do not fit.
 
     Attributes:
-        leaves: of the whole call's result.
-        made: the indexes among them of the tensors that the module has made, and whether each has a gradient.
-        aliased: the indexes of those that the module has made in the memory of another output or of an argument.
+        leaves: The leaves of the whole call's result.
+        made: Whether each tensor that the module has created requires a gradient, by its leaf index.
+        aliased: The leaf indexes of the created tensors that share memory with another output or with an argument.
     """
 
     def __init__(self, call: ModuleCall, placements: Mapping[int, Placement]) -> None:
@@ -107,13 +107,14 @@ class Assembly:
         self.aliased: list[int] = []
         self._has_started = False
         self._structure: Any = None  # the first microbatch's result without its tensors
-        self._paths: list[str] = []  # of those tensors
+        self._paths: list[str] = []  # the paths of that result's tensors
         self._returned_argument: int | None = None  # the position of a dict that the module fills and returns
-        self._caches: list[tuple[int, Any]] = []  # the index of each among the arguments' leaves, and its written copy
+        # Each cache's index among the arguments' leaves, and the copy that the module wrote to.
+        self._caches: list[tuple[int, Any]] = []
 
     def add(self, run: ModuleResult) -> None:
-        """Take in a microbatch's result."""
-        # For the id of each tensor that the microbatch got, this has the whole call's tensor.
+        """Copy a microbatch's result into the whole result."""
+        # Map the id of each of the microbatch's input tensors to the whole call's tensor.
         originals = {id(tensor): self._call.tensors[name] for name, tensor in run.given.items()}
         leaves = leaves_of(run.result)
         paths = list(fields_of(run.result))
@@ -158,7 +159,7 @@ class Assembly:
             self._returned_argument = next(positions, None)
 
     def _drop_caches(self, run: ModuleResult, leaves: list[Any]) -> None:
-        """Drop the entries of the caches that the first microbatch has got or returned. They are only of its rows."""
+        """Drop the entries of the first microbatch's key-value caches, since they cover only its own samples."""
         for index, leaf in enumerate(leaves_of(self._call.arguments)):
             if is_cache(leaf):
                 self._caches.append((index, _argument_leaves(run, self._call)[index]))
@@ -174,7 +175,7 @@ class Assembly:
         self.leaves = [originals.get(id(leaf), leaf) for leaf in leaves]
         for index, part in made.items():
             self.made[index] = part.requires_grad
-            if num_users[storage_id(part)] > 1:  # the whole output gets memory of its own, which a write would show
+            if num_users[storage_id(part)] > 1:  # the assembled output is no alias, so a write would act differently
                 self.aliased.append(index)
             self.leaves[index] = self._new_output(part, self._placements.get(index))
 
@@ -194,12 +195,13 @@ class Assembly:
         shape = [len(microbatch.rows), *whole.shape[1:]]
         if axis:
             shape[axis] = microbatch.widths[placement.side]
-        # The assignment below would broadcast or cast in silence.
+        # The assignment below would silently broadcast or cast.
         if not isinstance(part, Tensor) or list(part.shape) != shape or part.dtype != whole.dtype:
             raise Mismatch(Code.OUTPUT, "its result has other shapes than in the check")
         is_trimmed = axis and shape[axis] < whole.size(axis)
         if is_trimmed and math.prod(shape):
-            # What was trimmed repeats a real token, as what is skipped does, since zeros would hide ``x ** 2``.
+            # Fill the trimmed positions with a real token, as skipping does. With zeros, a loss that reads them through
+            # ``x ** 2`` would have no gradient there, and go unnoticed.
             real_position = -1 if self._call.sides[placement.side].left else 0
             whole[microbatch.rows] = part.narrow(axis, real_position, 1)
         whole[index] = part

@@ -1,4 +1,4 @@
-"""One call of a module: its arguments as samples, from which microbatches are selected and run.
+"""Splits the arguments of one module call into microbatches, and runs the module on them.
 
 1. The first dimension of the first tensor counts the samples. Every tensor of that length has a row for each sample,
    and all microbatches share the others.
@@ -37,17 +37,17 @@ from wavelet.waves.refusal import Code, Refused
 _CONSTANTS = (bool, int, float, str, NoneType, enum.Enum, slice, torch.dtype, torch.device, nn.Module)
 """Arguments of these types hold no samples, so all microbatches can share them."""
 _PAIR = 2
-"""Lists up to this length are not taken for samples. Pairs, such as rotary embeddings, are common arguments."""
+"""Lists up to this length are assumed not to hold samples. Pairs, such as rotary embeddings, are common arguments."""
 NOTHING = torch.empty(0, device="cpu")
 
 
 def rebuilt(value: Any, change: Callable[[Any], Any]) -> Any:
-    """Return new containers with ``change`` applied to everything else in them. A key-value cache is no container."""
+    """Rebuild nested containers with ``change`` applied to each leaf. A key-value cache counts as a leaf."""
     if type(value) in (list, tuple):
         return type(value)(rebuilt(item, change) for item in value)
     if type(value) is dict:
         return {key: rebuilt(item, change) for key, item in value.items()}
-    # `map_tensors` knows the other containers. It may open only this one, and hands it back if it is none.
+    # `map_tensors` handles the other container types. It opens only ``value``, or passes it on if it is a leaf.
     return map_tensors(
         value,
         lambda item: change(item) if item is value else rebuilt(item, change),
@@ -56,7 +56,7 @@ def rebuilt(value: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def leaves_of(value: Any) -> list[Any]:
-    """Return all that `rebuilt` would change, in its order."""
+    """Return the leaves of nested containers, in the order in which `rebuilt` visits them."""
     leaves: list[Any] = []
 
     def keep(leaf: Any) -> Any:
@@ -68,7 +68,7 @@ def leaves_of(value: Any) -> list[Any]:
 
 
 class ModuleMicrobatch(NamedTuple):
-    """A microbatch of a call: its rows, and its width on each padded side."""
+    """A microbatch of a module call: its sample indices, and its trimmed width for each of `ModuleCall.sides`."""
 
     rows: list[int]
     widths: tuple[int, ...]
@@ -78,9 +78,9 @@ class ModuleResult(NamedTuple):
     """What a module has returned for a microbatch.
 
     Args:
-        piece: the microbatch.
-        given, arguments: its tensors by their names in the call, and the containers in which the module got them.
-        result: as it was returned.
+        piece: The microbatch.
+        given, arguments: The input tensors by their names in the call, and the ``(args, kwargs)`` that the module got.
+        result: The module's return value.
     """
 
     piece: ModuleMicrobatch
@@ -89,7 +89,7 @@ class ModuleResult(NamedTuple):
     result: Any
 
     def made(self) -> dict[int, Tensor]:
-        """Return the tensors in the result that are no arguments, by their indexes among its leaves."""
+        """Return the result's tensors by their leaf indexes, except those that the module got as arguments."""
         argument_ids = set(map(id, self.given.values()))
         leaves = enumerate(leaves_of(self.result))
         return {index: leaf for index, leaf in leaves if isinstance(leaf, Tensor) and id(leaf) not in argument_ids}
@@ -97,16 +97,16 @@ class ModuleResult(NamedTuple):
 
 @dataclass
 class ModuleCall:
-    """The arguments of a module.
+    """One call of a module, with its arguments divided into samples.
 
     Args:
-        module, forward: the module, and its own forward.
-        arguments: the positional and the named ones, in containers that nothing else holds.
-        tensors: those in them by their paths, each once.
-        size: the number of samples.
-        with_rows: the names of the tensors that have a row for each sample. The others are the same for all.
-        sides: the padding that is trimmed.
-        lengths: of each sample on each side, or its real tokens if only skipping knows them; with two dimensions.
+        module, forward: The module, and its original forward method.
+        arguments: The ``(args, kwargs)`` of the call, in containers that nothing else refers to.
+        tensors: The distinct tensors in the arguments, by their paths.
+        size: The number of samples.
+        with_rows: The names of the tensors that have a row for each sample. All microbatches share the other tensors.
+        sides: The groups of padded tensors whose padding is trimmed.
+        lengths: The length of each sample, of shape (samples, sides). Without sides, it is one column of ones.
     """
 
     module: nn.Module
@@ -120,7 +120,7 @@ class ModuleCall:
 
     @classmethod
     def of(cls, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> ModuleCall:
-        """Take the first tensor's first dimension for the samples. Raises `Refused` if they cannot be told."""
+        """Describe a call whose first tensor has a row per sample. Raise `Refused` if an argument cannot be split."""
         # The containers are copied, since the caller may change its own before the backward repeats the call.
         arguments = with_copies(rebuilt((args, kwargs), lambda leaf: leaf))
         tensors = _distinct_tensors(arguments)
@@ -140,7 +140,7 @@ class ModuleCall:
         return {name: self.tensors[name].detach() for name in self.with_rows}
 
     def kind(self) -> str:
-        """Return a checksum of what may steer the forward. A check is valid for all calls that have the same."""
+        """Return a checksum of what may steer the forward. One check covers all calls with the same checksum."""
         tensors = [(name, tensor.dim(), tensor.dtype, tensor.requires_grad) for name, tensor in self.tensors.items()]
         flags = [leaf for leaf in leaves_of(self.arguments) if isinstance(leaf, (bool, str, NoneType))]
         modes = torch.is_grad_enabled(), self.module.training
@@ -148,7 +148,7 @@ class ModuleCall:
         return f"{zlib.crc32(description.encode()):08x}"
 
     def trimming(self, sides: Sequence[Side]) -> ModuleCall:
-        """Return the call with this padding trimmed from its microbatches."""
+        """Return the call with the padding of ``sides`` trimmed from its microbatches."""
         if not sides:
             return self
         lengths = torch.stack([side.lengths(self.fields) for side in sides], 1)
@@ -183,12 +183,12 @@ class ModuleCall:
         return min(1.0, num_kept / num_tokens) if num_tokens else 1.0
 
     def columns(self, microbatch: ModuleMicrobatch, side: int) -> slice:
-        """Return what a microbatch keeps of a side."""
+        """Return the columns that a microbatch keeps of the padded tensors in ``self.sides[side]``."""
         width = microbatch.widths[side]
         return slice(-width, None) if self.sides[side].left else slice(width)
 
     def index(self, microbatch: ModuleMicrobatch, name: str) -> tuple[Any, ...]:
-        """Return where a microbatch lies in a tensor with rows."""
+        """Return the index that selects a microbatch from the per-sample tensor ``name``."""
         columns = [self.columns(microbatch, number) for number, side in enumerate(self.sides) if name in side.fills]
         return microbatch.rows, *columns
 
@@ -211,7 +211,7 @@ class ModuleCall:
         }
 
     def run(self, microbatch: ModuleMicrobatch, given: Mapping[str, Tensor]) -> ModuleResult:
-        """Call the module with ``given`` in the place of those tensors. Raises `Refused` if it changes them."""
+        """Call the module with the ``given`` tensors substituted. Raise `Refused` if it changes its arguments."""
         given = {**self.tensors, **given}
         arguments = with_copies(self._arguments_with(given))
         leaves_before = list(map(leaves_of, listed(arguments)))
@@ -226,13 +226,13 @@ class ModuleCall:
         return ModuleResult(microbatch, given, arguments, result)
 
     def _arguments_with(self, given: Mapping[str, Tensor]) -> Any:
-        """Return new containers, in which each tensor of ``given`` replaces all occurrences of the one of its name."""
+        """Return a copy of the arguments in which each ``given`` tensor replaces the tensor of that name everywhere."""
         replacements = {id(self.tensors[name]): tensor for name, tensor in given.items()}
         return rebuilt(self.arguments, lambda leaf: replacements.get(id(leaf), leaf))
 
 
 def leaf_like(tensor: Tensor) -> Tensor:
-    """Return the same values, with which a backward ends."""
+    """Return a tensor's values as an autograd leaf with the same ``requires_grad``."""
     return tensor.detach().requires_grad_() if tensor.requires_grad else tensor
 
 

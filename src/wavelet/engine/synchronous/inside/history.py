@@ -15,7 +15,7 @@ from wavelet.waves.refusal import Feature, Refusal, refusal_from_state, refusal_
 from wavelet.waves.stored import NAMES, Key, StoredRecord, arguments_of
 
 _WIDER = 2
-"""How many times as large as in any checked call the samples must be to be checked again."""
+"""A call is checked again if its samples are over this many times as large as in any checked call."""
 
 
 @dataclass
@@ -23,12 +23,12 @@ class CallVerdict(StoredRecord):
     """What is known about one kind of call of one module.
 
     Args:
-        checks: the timing of its check.
-        cost: as the first check has measured it, so that later ones do not change the microbatches.
-        checked_operators: the kinds of autograd node that the checks have seen.
-        width: the most elements per sample in a checked call; 0 before the first.
-        finding: of the last check. It is not stored, since repeating the check decides nothing anew.
-        run_operators: the kinds of node that its microbatches have had, with those that skipping adds. Not stored.
+        checks: The schedule that says when the next check is due.
+        cost: The cost that the first check measured. It is kept, so that later checks do not change the microbatches.
+        checked_operators: The kinds of autograd node that the checks have seen.
+        width: The most elements per sample in a checked call, or 0 before the first check.
+        finding: The result of the last check. It is not saved, since repeating the check gives the same decision.
+        run_operators: The kinds of autograd node in the real microbatches, including skipping's. They are not saved.
     """
 
     checks: CheckSchedule = field(default_factory=CheckSchedule)
@@ -39,7 +39,7 @@ class CallVerdict(StoredRecord):
     run_operators: set[str] | None = None
 
     def is_due(self, width: int) -> bool:
-        """Whether a call with so many elements per sample needs a check."""
+        """Whether a call with ``width`` elements per sample needs a check."""
         return self.checks.is_due or 0 < _WIDER * self.width < width
 
     def note_finding(self, finding: Finding) -> None:
@@ -48,7 +48,7 @@ class CallVerdict(StoredRecord):
         self.finding = replace(finding, cost=self.cost)
 
     def note_pass(self, width: int) -> None:
-        """Count the last finding as a pass, since its call was a real one."""
+        """Count the last check as passed. This is for real calls, and not for those of a memory measurement."""
         assert self.finding is not None
         self.checks.postpone()
         self.checks.note_pass(self.checks.num_batches)
@@ -56,7 +56,7 @@ class CallVerdict(StoredRecord):
         self.width = max(self.width, width)
 
     def note_operators(self, operators: set[str]) -> bool:
-        """Keep the kinds of node in a call's microbatches, and return whether an earlier call has lacked any."""
+        """Record the kinds of autograd node in a call, and return whether any is new. In the first call, none is."""
         earlier = operators if self.run_operators is None else self.run_operators
         self.run_operators = earlier | operators
         return not operators <= earlier
@@ -67,10 +67,10 @@ class ModuleHistory:
     """Which modules run as microbatches, and how.
 
     Args:
-        refused: why a module does not, by its name.
-        untrimmed: the modules whose outputs the loss reads at the padding.
-        samples: the memory of one sample, for the modules that have passed a check.
-        footprints, verdicts: for each module and kind of call.
+        refused: The reason why a module cannot run as microbatches, by the module's name.
+        untrimmed: The names of the modules whose outputs the loss reads at the padding.
+        samples: The memory of one sample in each module that has passed a check.
+        footprints, verdicts: The memory measurements and the results of checks, for each module and kind of call.
     """
 
     refused: dict[str, Refusal] = field(default_factory=dict)
@@ -87,7 +87,7 @@ class ModuleHistory:
         return {name: sample for name, sample in self.samples.items() if name not in self.refused}
 
     def refuse(self, refusals: Mapping[str, Refusal]) -> None:
-        """Run these modules as they are written, so that those inside them are tried."""
+        """Stop running these modules as microbatches, so that their children are tried instead."""
         for name, refusal in refusals.items():
             self.refused[name] = refusal.of(Feature.INSIDE)
 
@@ -100,11 +100,11 @@ class ModuleHistory:
         self.refused = dict(self._confirmed)
 
     def checksum(self) -> int:
-        """Return what changes when other modules run as microbatches."""
+        """Return a hash of the refused modules' names, which identifies the modules that run as microbatches."""
         return zlib.crc32(repr(sorted(self.refused)).encode())
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the history as plain values, without the refusals that are not confirmed."""
         return {
             "refused": {name: refusal_to_state(refusal) for name, refusal in self._confirmed.items()},
             "untrimmed": list(self.untrimmed),

@@ -51,11 +51,11 @@ from wavelet.waves.skipping.fast_path import FastPath
 EARLIER_GRAPH = Refusal(Code.EARLIER_GRAPH, "it uses a tensor with a gradient that is none of its arguments")
 TWO_DO_NOT_FIT = Refusal(Code.OVER_BUDGET, "two of its samples do not fit")
 _QUANTILES = (0.6, 0.0, 1.0, 0.3)
-"""The checked samples by their length. They are in no order, which a module that sorts them would depend on."""
+"""The length quantiles of the checked samples. They are unsorted, to expose a module that sorts its samples."""
 _WORTHWHILE = 2
-"""How many times the size of its outputs a module's activations must have, since the outputs stay in memory."""
+"""The smallest ratio of a module's activations to its outputs at which splitting pays. The outputs stay in memory."""
 _BYTES_PER_SAVED_BYTE = 1.5
-"""What a sample takes in the check: its activations, and the temporaries of its backward."""
+"""A sample's memory in the check as a multiple of its activations, which allows for the backward's temporaries."""
 _CAPTURING_MODULE = "transformers.utils.output_capturing"
 _CAPTURING_FLAG = "_output_capturing_hooks_installed"
 
@@ -72,13 +72,13 @@ class Finding:
     """How one kind of call runs as microbatches.
 
     Args:
-        with_rows: as in `ModuleCall`.
-        trims: whether its padding may be trimmed.
-        placements: of the outputs that have rows.
-        cost: of a forward, in which a token or else a sample counts as an element.
-        tolerance: for comparing its outputs.
-        operators: the kinds of autograd node that the check has seen.
-        sample: the memory of the longest sample.
+        with_rows: The names of the argument tensors that have a row for each sample.
+        trims: Whether the call's padding may be trimmed.
+        placements: The placement of each per-sample output, by its leaf index.
+        cost: The cost of a forward. An element is a token if padding is trimmed, and otherwise a sample.
+        tolerance: The relative tolerance for comparing the module's outputs.
+        operators: The kinds of autograd node that the check has seen.
+        sample: The memory of the longest sample.
     """
 
     with_rows: Sequence[str]
@@ -91,7 +91,7 @@ class Finding:
 
 
 def obstacle(module: nn.Module) -> Refusal | None:
-    """Return why a module cannot run as microbatches, whatever its arguments are, if it cannot."""
+    """Return a reason why a module cannot run as microbatches with any arguments, or None."""
     if any(isinstance(layer, BatchNorm) and layer.training for layer in module.modules()):
         return Refusal(Code.BATCH_STATISTICS, "BatchNorm uses the statistics of the whole batch")
     if any(_hooks_below(module, returns_captured=False)):
@@ -125,14 +125,14 @@ def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, 
     """Compare a few samples with their microbatches, first with the padding of ``sides`` trimmed.
 
     Args:
-        call: whose own ``sides`` are empty.
-        sides: its padding.
-        device: the model's.
-        room: the bytes that the check may take.
-        fast: the batch's fast path, if it skips tokens.
+        call: The untrimmed call to check.
+        sides: The groups of padded arguments that may be trimmed.
+        device: The model's device.
+        room: The bytes that the check may take.
+        fast: The batch's fast path if it skips tokens, or None.
 
     Raises:
-        Refused: the module cannot run as microbatches, or would save no memory.
+        Refused: The module cannot run as microbatches, or doing so would save no memory.
     """
     refusal = Refusal(Code.UNKNOWN_SAMPLES, "it takes no tensor with a row for each sample")
     for with_rows, trimmed in _ways_to_split(call, sides):
@@ -148,7 +148,7 @@ def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, 
         except Mismatch as error:
             refusal = error.refusal
         except Refused as error:
-            if error.refusal.code is Code.EARLIER_GRAPH:  # said of the module, and not of the loss
+            if error.refusal.code is Code.EARLIER_GRAPH:  # reword the reason for a module instead of the loss
                 raise Refused(*EARLIER_GRAPH) from None
             raise
         except Exception as error:
@@ -160,7 +160,7 @@ def check(call: ModuleCall, sides: Sequence[Side], device: Device, room: float, 
 
 def _ways_to_split(call: ModuleCall, sides: Sequence[Side]) -> list[tuple[list[str], list[Side]]]:
     """Return which arguments may have a row for each sample, and which sides may be trimmed; the best way first."""
-    # A vector of positions may happen to be as long as the samples are many.
+    # A vector of positions may happen to have as many entries as there are samples.
     without_vectors = [name for name in call.with_rows if call.tensors[name].dim() > 1]
     ways: list[tuple[list[str], list[Side]]] = []
     for with_rows in (list(call.with_rows), without_vectors):
@@ -185,7 +185,7 @@ def _checked_samples(call: ModuleCall, sides: Sequence[Side], sample: SampleByte
 def _compare(probe: Probe, whole: ModuleCall, cut: ModuleCall, sample: SampleBytes) -> Finding:
     """Raise `Mismatch` unless the microbatches of ``cut`` give the outputs and the gradient of ``whole``."""
     rows = list(range(whole.size))
-    # One sample and the others in reverse, which leaves no pairs or halves as they were.
+    # Run one sample alone and the others in reverse, which breaks up any pairs or halves that the module relies on.
     microbatches = [cut.piece([1]), cut.piece([row for row in reversed(rows) if row != 1])]
     placements, cost, operators = _outline(whole, cut, microbatches)
     if not placements:
@@ -206,7 +206,7 @@ def _require_same_results(
     microbatches: Sequence[ModuleMicrobatch],
     placements: Mapping[int, Placement],
 ) -> None:
-    """Raise `Mismatch` if rule 2 is broken."""
+    """Raise `Mismatch` if the microbatches' outputs or gradient differ from the whole call's by more than rounding."""
     all_rows = whole.piece(list(range(whole.size)))
 
     def run_whole() -> tuple[list[Tensor], Projection]:
@@ -254,7 +254,7 @@ def _compare_with_more_padding(probe: Probe, cut: ModuleCall, placements: Mappin
 def _outline(
     whole: ModuleCall, cut: ModuleCall, microbatches: Sequence[ModuleMicrobatch]
 ) -> tuple[dict[int, Placement], Cost, set[str]]:
-    """Return the placements of the outputs, the cost and the kinds of node. No activations are kept for that."""
+    """Return the outputs' placements, the cost and the kinds of autograd node, without keeping activations."""
     sandbox = Sandbox(whole.module)
     with DroppedActivations(whole.module):
         with sandbox:
@@ -296,7 +296,7 @@ def _run(
 
 
 def _random_combination(outputs: Sequence[Tensor]) -> Tensor:
-    """Return a stand-in for the loss, which is the same function of the outputs each time."""
+    """Return a surrogate loss: a random linear combination of the outputs, with the same coefficients each time."""
     terms = []
     for seed, output in enumerate(outputs):
         if output.requires_grad:
@@ -316,8 +316,8 @@ def _at_real_tokens(output: Tensor, placement: Placement | None, call: ModuleCal
 def _is_padding_unread(whole: ModuleCall, cut: ModuleCall, finding: Finding, fast: FastPath | None) -> bool:
     """Whether the loss is known not to read what trimming would take from the outputs.
 
-    That is so where skipping changes all of it, since an audit puts outliers there. It does not change a returned
-    mask, or features that the module has set to zero, on which the loss may rely.
+    This is known if skipping changes the outputs at every padded token, since an audit puts outliers there. Skipping
+    does not change a returned mask, or features that the module has set to zero, on which the loss may rely.
     """
     trimmed = {index: placement for index, placement in finding.placements.items() if placement.axis}
     if not trimmed:

@@ -58,7 +58,7 @@ from wavelet.waves.schedules import Schedule
 from wavelet.waves.skipping.fast_path import FastPath
 
 _IMITATED_ROWS = 2
-"""A measurement runs so many samples and repeats their outputs. With one, all rows would be equal."""
+"""The samples that a memory measurement runs, and whose outputs it repeats. With one, all rows would be equal."""
 
 
 class _FirstPass(NamedTuple):
@@ -74,21 +74,23 @@ class InsideModules(AttemptFeature):
     """One attempt at a batch with microbatches inside the model. A copy made by ``dataclasses.replace`` starts anew.
 
     Args:
-        model, device, executor, timeout: the engine's.
-        history: of the modules, which the attempt adds to.
-        request: how calls should be split.
-        room: the bytes for the activations of a module.
-        is_lenient: whether the attempt must run to its end after a failure, since other ranks wait for it.
-        keeps_caches: whether the loss is known to read key-value caches, which microbatches drop.
-        stand_in: called where microbatches would run, if this only measures the rest. Outputs then repeat a few rows.
+        model, device, executor, timeout: The engine's model and device, the executor of the second passes, and the
+            timeout in seconds.
+        history: The record of which modules run as microbatches. The attempt adds to it.
+        request: The settings for splitting each call.
+        room: The bytes available for the activations of a module.
+        is_lenient: Whether the attempt must run to its end after a failure, since other ranks wait for it.
+        keeps_caches: Whether the loss is known to read key-value caches, which microbatches drop.
+        stand_in: A callback that runs in place of the microbatches when only the memory outside them is measured. The
+            outputs then repeat a few rows. It is None in a real attempt.
 
     Attributes:
-        failure: why the batch must be planned again, if it must.
-        fault_report: of a fault in Wavelet's own code, after which a lenient attempt had to go on.
-        ran: for each call, the module's name and the order of its second pass.
-        is_trimmed: whether any of them has trimmed padding.
-        kept_shares: for each call, the share of its tokens that trimming has left.
-        num_checks, seconds: how many checks have run, and how long they and the measurements took.
+        failure: The reason why the batch must be planned again, or None.
+        fault_report: The report of a fault in Wavelet's own code, after which a lenient attempt had to go on.
+        ran: The module's name and the schedule of the second pass, for each call that ran as microbatches.
+        is_trimmed: Whether any call has trimmed padding.
+        kept_shares: The share of each call's tokens that trimming has left.
+        num_checks, seconds: The number of checks that have run, and the time that checks and measurements took.
     """
 
     name = Feature.INSIDE
@@ -116,7 +118,8 @@ class InsideModules(AttemptFeature):
         self.num_checks = 0
         self.seconds = 0.0
         self._fast: FastPath | None = None
-        self._aliased: list[tuple[str, Tensor, int]] = []  # outputs that share memory in the plain loop, and versions
+        # The module name, tensor and version of each output that shares memory in the plain loop.
+        self._aliased: list[tuple[str, Tensor, int]] = []
         self._loss_context: tuple[int, Any] | None = None  # the loss's thread and saved-tensor hooks, while it runs
         self._is_in_call = False
 
@@ -139,7 +142,7 @@ class InsideModules(AttemptFeature):
             self.verify()
 
     def verify(self) -> None:
-        """Raise `Refused` if anything has failed, also if the loss function has caught that."""
+        """Raise `Refused` if a module has failed, even if the loss function has caught the first exception."""
         if self.failure:
             raise Refused(*self.failure)
 
@@ -156,7 +159,7 @@ class InsideModules(AttemptFeature):
         return []
 
     def may_have_caused(self, error: Exception) -> bool:
-        """What the user's code raises in a microbatch has become a refusal."""
+        """Accept only refusals and Wavelet's faults, since the user's errors in a microbatch have become refusals."""
         return isinstance(error, Refused) or is_own_fault(error)
 
     def conclude(self, schedule: Schedule, elements: int) -> Schedule:
@@ -184,8 +187,8 @@ class InsideModules(AttemptFeature):
         self._aliased.clear()
 
     def _offer(self, name: str, module: nn.Module, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Stand in for a module's forward, and run it as microbatches if that is possible."""
-        # Code under other hooks, such as a checkpointed block, may be run again without these offers.
+        """Replace a module's forward: run it as microbatches if that is possible, and otherwise unchanged."""
+        # Code under other saved-tensor hooks, such as a checkpointed block, may be run again without this wrapper.
         is_in_loss = self._loss_context == (threading.get_ident(), saved_tensor_hooks()) and not is_out_of_reach()
         if not is_in_loss or self._is_in_call or name in self.history.refused or self.failure:
             return delegate(forward, *args, **kwargs)
@@ -203,7 +206,7 @@ class InsideModules(AttemptFeature):
         return delegate(forward, *args, **kwargs)
 
     def _is_due_to_module(self, error: Exception) -> bool:
-        """Whether running the module as it is written may avoid an error."""
+        """Whether running the module on the whole batch may avoid an error."""
         if isinstance(error, Refused):
             return error.refusal.feature in (Feature.SPLIT, Feature.TRIM)
         if self.is_lenient and is_own_fault(error) and not raises_faults():
@@ -239,7 +242,7 @@ class InsideModules(AttemptFeature):
         return assembly
 
     def _checked(self, name: str, call: ModuleCall, *, again: bool = False) -> tuple[str, ModuleCall, Finding]:
-        """Return the key of a call, the call as it may be split, and what its check has found, which may run now."""
+        """Check a call if that is due. Return its key, the call prepared for splitting, and the check's finding."""
         may_trim = self.request.trim and name not in self.history.untrimmed
         sides = find_sides(call.fields, self.request.padding_ids) if may_trim else []
         key = f"{name}/{call.kind()}/{[(*side.fills, side.left) for side in sides]}/{self._fast is not None}"
@@ -300,7 +303,7 @@ class InsideModules(AttemptFeature):
         return _FirstPass(passes, assembly, schedules.recomputation(len(microbatches), torch.get_num_threads(), waves))
 
     def _imitate(self, forwards: Forwards) -> _FirstPass:
-        """Make outputs of the right shapes from the shortest samples, for a measurement of all the rest."""
+        """Make placeholder outputs from the shortest samples, to measure the memory outside the module."""
         call = forwards.call
         passes = Passes(forwards)
         shortest = call.piece(call.lengths.sum(1).argsort(stable=True)[:_IMITATED_ROWS].tolist())
@@ -332,7 +335,8 @@ class InsideModules(AttemptFeature):
         """Run the backward of the call with this ``number``, given the gradients of the outputs at ``indexes``."""
         by_index = {index: gradient for index, gradient in zip(indexes, gradients, strict=True) if gradient is not None}
         try:
-            if self._loss_context is not None or torch.is_grad_enabled():  # that would add to .grad already
+            # The second pass would add to .grad too early.
+            if self._loss_context is not None or torch.is_grad_enabled():
                 raise Refused(Code.OWN_BACKWARD, "the loss takes gradients through it")
             if self.stand_in is None and not self.failure:
                 _, schedule = self.ran[number]
@@ -350,7 +354,7 @@ class InsideModules(AttemptFeature):
         return zeros
 
     def _refuse_all(self) -> None:
-        """Microbatches draw other dropout masks than the whole call that the loss may replay."""
+        """Refuse all modules when the loss replays its dropout masks, since microbatches draw different ones."""
         names = [name for name, _ in self.model.module.named_modules() if name not in self.history.refused]
         if names:
             refusal = Refusal(Code.RANDOM_NUMBERS, REPLAYS)
@@ -363,7 +367,7 @@ class InsideModules(AttemptFeature):
             self.history.untrimmed.append(name)
         else:
             self.history.refuse({name: refusal})
-        # A measurement is of whatever runs, unless that module has already run as microbatches in it.
+        # A measurement can go on without splitting this module, unless it has already split an earlier call of it.
         if self.stand_in is not None and name not in dict(self.ran):
             return
         text = f"in {name or 'the model'!r}, {refusal.text}"
@@ -373,7 +377,7 @@ class InsideModules(AttemptFeature):
 
 
 def _may_be_worth_splitting(module: nn.Module) -> bool:
-    """A single layer keeps no more than its input and its output, and a container is never called."""
+    """Whether a module has children and a forward. A single layer keeps only its input and output anyway."""
     has_forward = type(module).forward is not nn.Module.forward
     return has_forward and next(module.children(), None) is not None
 

@@ -52,9 +52,9 @@ from wavelet.waves.snapshot import Snapshot
 from wavelet.waves.turns import Turns
 
 _TOLERANCE_FACTOR = 10
-"""A recomputed output may differ by so many times the check's tolerance, so that rounding does not fail a batch."""
+"""A recomputed output may differ by this multiple of the check's tolerance, so that rounding does not fail a batch."""
 _MAX_DIFFERENCE = 0.02
-"""The largest relative difference in any precision. It must be less than that under other dropout masks."""
+"""The cap on a recomputed output's relative error in any precision. Different dropout masks must exceed it."""
 
 
 @dataclass
@@ -62,10 +62,10 @@ class Forwards:
     """Runs microbatches of one call, each time under the grad mode and autocast with which the loss made that call.
 
     Args:
-        call, finding: the call, and what its check has found.
-        device: the model's.
-        fast: the batch's fast path, if it skips tokens.
-        real: for the arguments that are activations of tokens, which tokens are no padding.
+        call, finding: The module call, and the result of its independence check.
+        device: The model's device.
+        fast: The batch's fast path if it skips tokens, or None.
+        real: A mask of the real tokens for each argument that holds per-token activations.
     """
 
     call: ModuleCall
@@ -80,14 +80,14 @@ class Forwards:
         self.has_gradients = torch.is_grad_enabled()
 
     def shared(self) -> dict[str, Tensor]:
-        """Return the arguments without rows, as leaves of the graph."""
+        """Return the tensor arguments that all microbatches share, as autograd leaves."""
         call = self.call
         return {name: leaf_like(tensor) for name, tensor in call.tensors.items() if name not in call.with_rows}
 
     def run(
         self, microbatch: ModuleMicrobatch, shared: Mapping[str, Tensor], *, measuring: bool = False
     ) -> ModuleResult:
-        """Run a forward. One that is ``measuring`` computes all of its tokens."""
+        """Run a microbatch's forward. With ``measuring``, no token is skipped."""
         given = self.call.select(microbatch)
         skipping: AbstractContextManager[None] = nullcontext()
         if self.fast is not None:
@@ -106,7 +106,7 @@ def _with_computed_result(run: ModuleResult) -> ModuleResult:
     result = rebuilt(run.result, computed)
     if type(result) is not dict:
         return run._replace(result=result)
-    run.result.update(result)  # it may be an argument, which is known by its identity
+    run.result.update(result)  # in place, since the dict may be an argument, which is recognized by its identity
     return run
 
 
@@ -114,9 +114,9 @@ class _FirstRun(NamedTuple):
     """What the first pass has seen of a microbatch, and the second must find again.
 
     Args:
-        microbatch, random: the microbatch, and the random state before its forward.
-        summaries: of its outputs that have a gradient, by their indexes among the leaves of the result.
-        trained: the ids of the weights that its graph reaches.
+        microbatch, random: The microbatch, and the random state before its forward.
+        summaries: A small projection of each output that requires a gradient, by its leaf index.
+        trained: The ids of the weights that the microbatch's graph reaches.
     """
 
     microbatch: ModuleMicrobatch
@@ -126,11 +126,11 @@ class _FirstRun(NamedTuple):
 
 
 class Passes:
-    """One call as microbatches. Its methods raise `Refused` if the batch must be repeated in another way.
+    """Runs both passes of one module call. Its methods raise `Refused` if the batch must be repeated in another way.
 
     Attributes:
-        trained: the leaves of its graphs that are no arguments, by their ids.
-        operators: the kinds of their nodes.
+        trained: The weights that the microbatches' graphs reach, by their ids. These are all leaves but the arguments.
+        operators: The kinds of autograd node in the microbatches' graphs.
     """
 
     def __init__(self, forwards: Forwards) -> None:
@@ -169,10 +169,10 @@ class Passes:
     def second(
         self, gradients: Mapping[int, Tensor], executor: Executor, schedule: Schedule
     ) -> tuple[Any, Refusal | None]:
-        """Add the gradients of the weights to ``.grad``, given those of the outputs.
+        """Recompute each microbatch and run its backward, given the outputs' gradients. This adds to ``.grad``.
 
         Returns:
-            The gradients of the call's tensors, and why there was one wave in spite of ``schedule``, if so.
+            The gradients of the call's tensors, and the reason why ``schedule`` fell back to one wave, or None.
         """
         if self._versions != list(map(version_of, self._call.tensors.values())):
             raise Refused(Code.WRITES_IN_PLACE, "the loss changes its arguments after the call")
@@ -193,7 +193,7 @@ class Passes:
         return [input_gradients.get(name) for name in self._call.tensors], obstacle
 
     def zeros(self) -> list[Tensor | None]:
-        """Take the memory of `second`'s results, and leave zeros there."""
+        """Allocate zeros for all gradients that `second` would create, and return those of the call's tensors."""
         for weight in self.trained.values():
             if weight.grad is None:
                 weight.grad = torch.zeros_like(weight)
@@ -215,8 +215,8 @@ class _Recomputation:
     """The work that the executor runs in the backward of one call.
 
     Attributes:
-        shared: the arguments without rows, in whose ``.grad`` the microbatches add up.
-        row_gradients: those of the arguments with rows, which the microbatches fill.
+        shared: The tensor arguments that all microbatches share, and in whose ``.grad`` they accumulate.
+        row_gradients: The gradients of the per-sample arguments, of which each microbatch fills its rows.
     """
 
     direct = True
@@ -288,14 +288,14 @@ class _GradientCollector(Watcher):
     """Copies the gradients of a microbatch's inputs into those of the whole call.
 
     Args:
-        inputs: for each, the whole gradient, the microbatch's index in that, and the microbatch's tensor.
+        inputs: A tuple for each input: the whole gradient, the microbatch's index into it, and the microbatch's tensor.
     """
 
     def __init__(self, inputs: list[tuple[Tensor, Any, Tensor]]) -> None:
         self._inputs = inputs
 
     def backward_done(self) -> None:
-        while self._inputs:  # each is let go as soon as it is copied
+        while self._inputs:  # pop, so that each gradient is freed as soon as it is copied
             whole, index, tensor = self._inputs.pop()
             if tensor.grad is not None:
                 whole[index] = tensor.grad
@@ -332,16 +332,16 @@ def _is_close(summary: Tensor, expected: Tensor, tolerance: float) -> bool:
 
 
 def _refuse_to_unpack(_: None) -> NoReturn:
-    """A backward reaches a graph of the first pass only through a tensor that has left the module on the side."""
+    """Refuse a backward through the first pass, which only a tensor that the module has stored somewhere can cause."""
     raise Refused(Code.HIDDEN_CODE, "the loss uses an activation that no module has returned")
 
 
 class Recomputed(torch.autograd.Function):
-    """Stands in the graph of the loss for all microbatches of a call."""
+    """The autograd node that represents all microbatches of a module call in the graph of the loss."""
 
     @staticmethod
     def forward(ctx: Any, backward: Callable[..., Any], outputs: list[Tensor], *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Return the ``outputs``, which are known. The ``inputs`` are the call's tensors, and then its weights."""
+        """Return the first pass's ``outputs``. The ``inputs`` are the call's tensors, followed by its weights."""
         ctx.set_materialize_grads(False)
         ctx.waiting = [backward]  # the backward takes it out, so that the graph does not keep the call's tensors alive
         ctx.num_inputs = len(inputs)
@@ -349,7 +349,7 @@ class Recomputed(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
-        """The weights get nothing here, since the microbatches have added to their gradients."""
+        """Run the second pass. It adds to the weights' ``.grad`` itself, so their gradients here are None."""
         input_gradients = ctx.waiting.pop()(gradients)
         weight_gradients = [None] * (ctx.num_inputs - len(input_gradients))
         return None, None, *input_gradients, *weight_gradients

@@ -1,4 +1,4 @@
-"""Choosing the microbatches of a call: as the cost model wants them, and then small enough to fit."""
+"""Chooses the microbatches of a module call: the cost model groups the samples, and the groups are cut to fit."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from wavelet.waves.turns import Turns
 
 @dataclass
 class Sizes:
-    """Measures as few microbatches of a call as it must, and none that may not fit.
+    """Sizes the microbatches of a module call. It measures as few as possible, and none that may not fit.
 
     Args:
-        forwards: of the call.
-        footprint: what is known of such calls.
-        room: the bytes for the activations of all waves.
-        timeout: as the engine's.
+        forwards: The runner of the call's forwards.
+        footprint: The memory measurements so far for this kind of call.
+        room: The bytes available for the activations of all waves.
+        timeout: The engine's timeout in seconds.
     """
 
     forwards: Forwards
@@ -81,7 +81,10 @@ class Sizes:
         return sorted(groups, key=lambda group: -lengths[group[0]].sum())
 
     def _tightened(self, samples: list[int], limit: float) -> float:
-        """Return a bound, after measuring ever more of the first samples until all fit or nothing new is known to."""
+        """Return a bound on a microbatch's bytes, after measuring ever longer prefixes of its samples.
+
+        Measuring stops when all samples fit into ``limit``, or when no unmeasured prefix is known to fit.
+        """
         search = Search(max(1, num_fitting(samples, limit, self._peak)), len(samples))
         for size in search.sizes():
             if self._peak(samples) <= limit or not self._measure(samples[:size]):
@@ -103,7 +106,7 @@ class Sizes:
         if self.footprint.knows(shapes, exactly=exactly):
             return False
         with rehearsal(call.module, device, watches=False), ExitStack() as cleanup:
-            for parameter in call.module.parameters():  # their gradients count as resting memory, so they exist before
+            for parameter in call.module.parameters():  # allocate the gradients first, as they are resting memory
                 parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
             with record_heap(device.device) as heap:
                 num_nodes = self._run(microbatch, cleanup)
@@ -113,7 +116,7 @@ class Sizes:
         return True
 
     def _run(self, microbatch: ModuleMicrobatch, cleanup: ExitStack) -> int:
-        """Run a forward and a backward, and return the number of nodes."""
+        """Run a forward and a backward, and return the number of autograd nodes."""
         run = self.forwards.run(microbatch, self.forwards.shared(), measuring=True)
         outputs = [output for output in run.made().values() if output.grad_fn is not None]
         if not outputs:
