@@ -1,1 +1,1 @@
-"""Exact tick-tock over the whole batches of one update."""
+"""Overlaps each batch's forward with the previous batch's backward (tick-tock), within one accumulated update."""

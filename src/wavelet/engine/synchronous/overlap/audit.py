@@ -1,8 +1,8 @@
 """The two trials that overlapping needs: counting the work of a batch, and auditing a pair of batches.
 
-Each batch has its own audits, which compare its features with the plain loop. So this one compares only the overlap:
-the same two batches run once after each other, with autograd's own accumulation, and once in their schedule. Both have
-the same numbers of threads, or their rounding would differ, which a deep BatchNorm network magnifies.
+Each batch has its own audits, which compare its features with the plain loop. So this audit tests only the overlap: the
+same two batches run once in sequence, with autograd's own accumulation, and once overlapped. Both runs have the same
+numbers of threads, or their rounding would differ, which a deep BatchNorm network magnifies.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ def measure_cost(workspace: Workspace, device: Device, context: BatchContext) ->
         with traceless(workspace, device, model.others.values()) as (sandbox, _, _), dropped:
             run_loss(model, workspace.options, move(context.batch, None, copy=True))
     except Refused as error:
-        if error.refusal.code is not Code.OWN_BACKWARD:  # up to a gradient penalty, most of the work has been counted
+        # A loss that calls autograd, as for a gradient penalty, has done most of its work by then.
+        if error.refusal.code is not Code.OWN_BACKWARD:
             raise
     return sandbox.cost(context.elements, dropped.bytes)
 
@@ -50,7 +51,7 @@ def audit_pair(
     schedule: Schedule,
     tolerance: float,
 ) -> None:
-    """Raise `Refused` unless the schedule gives two batches the results that they have without it."""
+    """Raise `Refused` unless two batches give the same results under ``schedule`` as they do in sequence."""
     in_turn = (action._replace(wave=None, after=()) for action in schedule.actions if action.kind != "weights")
     wanted = _outcomes(workspace, device, Streams(), pair, replace(schedule, waves=1, actions=tuple(in_turn)))
     if not all(outcome.is_finite for outcome in wanted):
@@ -79,7 +80,7 @@ def _outcomes(
         for choice, request, _ in pair
     ]
     work = OverlappedBatches(workspace, streams, trials, direct=schedule.waves > 1)
-    # The attempts watch the calls of modules themselves, and only one can.
+    # The attempts watch the calls of modules themselves, and there can be only one watcher.
     with traceless(workspace, device, model.others.values(), watches=False) as (sandbox, _, _), work:
         sandbox.end_forward()
         sandbox.ignore_gradients_of(model.parameters)
@@ -87,12 +88,12 @@ def _outcomes(
         if work.failure is not None:
             raise work.failure
         buffers = (buffer if buffer.is_floating_point() else _countable(buffer) for buffer in buffers_of(model))
-        # Any other leaf may be made anew by each forward, so that it has no counterpart in the other run.
+        # Compare only parameters. Each forward may create other leaves, which have no counterpart in the other run.
         of_both = BatchOutcome(0.0, {}, projection_of(model.parameters), kept(buffers, None), {}, None)
         losses = (attempt.gradient.shares.loss().item() for attempt in work.attempts)
         return [of_both, *(BatchOutcome(loss, {}, {}, (), {}, None) for loss in losses)]
 
 
 def _countable(buffer: Tensor) -> Tensor:
-    """`differences` leaves integers to rounding, but both sides run the same forwards here."""
+    """Cast an integer buffer so that `differences` compares it. Both runs have the same forwards, so it must match."""
     return buffer if buffer.is_complex() else buffer.double()

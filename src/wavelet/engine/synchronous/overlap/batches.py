@@ -1,8 +1,8 @@
 """Several whole batches as one piece of work for the executor, each with an `Attempt` of its own.
 
-1. Their gradients are added up in ``.grad``, apart from what that held before.
+1. The batches' gradients are summed in ``.grad``, whose earlier contents are set aside meanwhile.
 2. If a forward fails, its batch is undone and the later ones do not start. The earlier ones still count.
-3. If anything fails later, their gradients cannot be told apart, so all are undone.
+3. If a backward or a verification fails, the batches' gradients cannot be told apart, so all batches are undone.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class ChosenBatch(NamedTuple):
 
 
 class BesideBackward(PlannedFeature):
-    """The forward runs beside the backward of the batch before it."""
+    """The feature that marks a forward as overlapping the previous batch's backward. It forbids parameter writes."""
 
     name = Feature.OVERLAP
     is_verified = True
@@ -64,17 +64,17 @@ class BesideBackward(PlannedFeature):
 
 
 class OverlappedBatches:
-    """Implements `wavelet.waves.executor.Work`. As a context, it undoes at its end what was not committed.
+    """Overlapping batches as a `wavelet.waves.executor.Work`. Leaving its context undoes what was not committed.
 
     Args:
-        workspace, streams: the engine's.
-        batches: in their order.
-        direct: whether weight gradients may be computed apart from autograd.
+        workspace, streams: The engine's workspace, and the streams on which the batches run.
+        batches: The batches, in the order in which they run.
+        direct: Whether weight gradients may be computed outside autograd.
 
     Attributes:
-        attempts: of the batches whose forwards have succeeded.
-        failure: what the forward after those has raised, if it has.
-        gradients: knows the tensors that they train.
+        attempts: The attempts of the batches whose forwards have succeeded.
+        failure: The exception of the first forward that has failed, or None.
+        gradients: The earlier gradients of the tensors that the batches train, which are set aside.
     """
 
     on_complete: Callable[[Tensor], None] | None = None
@@ -116,7 +116,7 @@ class OverlappedBatches:
             attempt.verify()
 
     def commit(self) -> None:
-        """Let those batches count."""
+        """Keep the gradients and side effects of the batches whose forwards have succeeded."""
         self.gradients.merge(1.0)
         for attempt, batch in zip(self.attempts, self._batches, strict=False):
             attempt.commit()
@@ -140,11 +140,11 @@ class OverlappedBatches:
         return forwarded
 
     def last_loss(self, loss: Tensor) -> Tensor:
-        """Return it as it is, since no other rank waits for these batches."""
+        """Return the loss unchanged, since no other rank waits for these batches."""
         return loss
 
     def last_backward(self) -> AbstractContextManager[Any]:
-        """Do nothing, for the same reason."""
+        """Return an empty context, since no other rank waits for these batches."""
         return nullcontext()
 
     def _forward(self, index: int, turns: Turns, hazards: Hazards) -> Forwarded:
@@ -155,19 +155,20 @@ class OverlappedBatches:
             hazards.before_call(func, args, kwargs)
             gates.before_call()
 
-        clear_cached_weights()  # the batches would share their nodes
+        clear_cached_weights()  # cached weights would make the batches share autograd nodes
         choice = choice._replace(
             schedule=schedules.serial(1, torch.get_num_threads()),
             features=(*choice.features, BesideBackward()),
             before_call=before_call,
         )
         attempt = Attempt(self._workspace, choice, request, peers)
-        self._undo.enter_context(attempt)  # not undone before all backwards have ended, which read the buffers
+        self._undo.enter_context(attempt)  # undo it only after all backwards, since they read the buffers
         forwarded = attempt.gradient.forward(0, turns)
         graph = forwarded.graph
         if graph is not None and (obstacle := graph.obstacle()):
             raise Refused(*obstacle.of(Feature.OVERLAP))
-        if graph is not None and reaches_back(graph, gates.first_node):  # a backward that is undone would free it
+        # A backward would free the earlier graph, which cannot be undone.
+        if graph is not None and reaches_back(graph, gates.first_node):
             raise Refused(*_EARLIER_GRAPH)
 
         nodes = [] if graph is None else saved_by_nodes(graph, gates.first_node)

@@ -16,7 +16,7 @@ from wavelet.waves.schedules import Schedule
 
 
 class ManyBatches:
-    """Gives an ``overlapper`` as many of them as it takes."""
+    """Runs a list of batches, and passes as many as can overlap to the ``overlapper``."""
 
     def __init__(self, core: EngineCore, overlapper: Overlapper) -> None:
         self._core = core
@@ -32,8 +32,8 @@ class ManyBatches:
         """Run batches of one update. Only the first ``num_local`` may overlap, since a later one sends its gradient.
 
         Args:
-            together: overlaps as many as it can of the batches with these indexes, from the first on.
-            alone: runs the batch with an index, given how many may overlap.
+            together: A function that overlaps the longest possible prefix of the batches with the given indexes.
+            alone: A function that runs one batch, given its index and the number of batches that may overlap.
         """
         steps: list[Step] = []
         is_next_alone = False
@@ -53,7 +53,7 @@ class ManyBatches:
             else:
                 with self._core.call(), self._core.copying(batches[index:num_local]), noticing_other_threads():
                     steps += together(range(index, num_local))
-                is_next_alone = True  # it has failed, or is of another kind
+                is_next_alone = True  # the next batch has failed, or is of another kind
         return steps
 
     def contexts(self, batches: Sequence[Any], indexes: range) -> list[BatchContext]:
@@ -69,6 +69,6 @@ class ManyBatches:
     def overlap(
         self, contexts: Sequence[BatchContext], requests: Sequence[GradientRequest], begin: Callable[[], None] | None
     ) -> list[tuple[Shares, Schedule]]:
-        """Run as many of the first of those as can overlap. ``begin`` precedes each."""
+        """Run the longest prefix of the batches that can overlap. ``begin`` is called before each batch."""
         peers = (self._core.peers(context, begin, sends=False) for context in contexts)
         return self._overlapper.run(list(map(WaitingBatch, contexts, requests, peers)))

@@ -1,8 +1,8 @@
 """Deciding which of the batches of one update overlap, and running those.
 
 1. Each batch is chosen and audited by the `Runner`, as if it ran alone. Whole batches of one kind may then overlap.
-2. They do if the cost model predicts a gain or the options insist, and if an audit of two of them has passed.
-3. A batch that fails leaves no trace. The runner then takes it alone, and finds out what it must give up.
+2. They overlap if the cost model predicts a gain or the options force it, and if an audit of a pair has passed.
+3. A batch that fails leaves no trace. The runner then runs it alone, and finds out which feature to give up.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from wavelet.waves.stored import REFUSAL, ByKind, Key, StoredRecord, arguments_o
 from wavelet.waves.turns import NoProgressError
 
 FIRST_OVERLAPPED = 2
-"""The batches before this one run alone. Their forwards may set things up, and show what later ones change."""
+"""The number of the first batch that may overlap. Earlier forwards may set things up, and show what forwards change."""
 
 _ONE_WAVE = Refusal(Code.NOT_WANTED, "there is only one wave or one thread")
 _ONE_STREAM = Refusal(Code.NOT_WANTED, "a GPU needs streams='separate' for that")
@@ -63,9 +63,9 @@ class OverlapVerdict(StoredRecord):
     """What is known about overlapping the batches of one kind. It is saved with the engine.
 
     Args:
-        audits: when the next pair is audited. A refusal lasts until then.
-        refusal: why the batches run one after another, if they do.
-        cost: of a forward, if no check had measured it.
+        audits: The schedule for auditing the next pair. A refusal lasts until that audit.
+        refusal: The reason why the batches run one after another, or None.
+        cost: The cost of a forward. It is measured only if the gradient check has not done so.
     """
 
     audits: CheckSchedule = field(default_factory=CheckSchedule)
@@ -94,7 +94,7 @@ class OverlapVerdict(StoredRecord):
 
 
 class _RunsAlone(BaseException):
-    """Ends the choice of a batch that cannot overlap. It is no `Exception`, for which something would be given up."""
+    """Aborts the preparation of a batch that cannot overlap. An `Exception` would make the runner drop a feature."""
 
 
 class WaitingBatch(NamedTuple):
@@ -106,7 +106,7 @@ class WaitingBatch(NamedTuple):
 
 
 class Overlapper:
-    """Runs the forward of each batch beside the backward of the one before it, where that is right and pays."""
+    """Overlaps each batch's forward with the previous batch's backward, where that is correct and faster."""
 
     def __init__(self, runner: Runner, device: Device, waves: int) -> None:
         self._runner = runner
@@ -114,7 +114,7 @@ class Overlapper:
         self._model, self._options, *_ = runner.workspace
         self._is_cpu = isinstance(device, Cpu)
         self._waves = waves
-        # On a GPU the user has asked for two streams, and with microbatches=1 for whole batches.
+        # Skip the cost model if the user has asked for overlap: by two streams on a GPU, or by microbatches=1.
         self._predicts_gain = self._is_cpu and self._options.tuning.microbatches != 1
         self._streams = make_streams(device, self._options.streams)
         self.verdicts = ByKind(OverlapVerdict)
@@ -134,14 +134,14 @@ class Overlapper:
         return (verdict and verdict.standing_refusal()) or self._against_size(context)
 
     def note_alone(self, context: BatchContext, objection: Refusal | None) -> None:
-        """Count a batch that has just run alone, so that a refusal comes to its end, and say why it has."""
-        if self.verdicts and context.kind in self.verdicts:  # a tiny model never needs the kind
+        """Count a batch that has run alone, so that a refusal expires, and report why it did not overlap."""
+        if self.verdicts and context.kind in self.verdicts:  # this avoids computing the kind for a tiny model
             self.verdicts[context.kind].audits.count_batch()
         if objection is not None:
             self._runner.note_overlap(objection)
 
     def run(self, waiting: Sequence[WaitingBatch]) -> list[tuple[Shares, Schedule]]:
-        """Run as many of the first batches as can overlap. `objection` must have found nothing against the first."""
+        """Run the longest prefix of the batches that can overlap. `objection` must have accepted the first batch."""
         first = waiting[0].context
         alike = list(takewhile(lambda batch: batch.context.kind == first.kind, waiting))
         if len(alike) < 2 or self._runner.chooser.against_checks(first):
@@ -211,9 +211,9 @@ class Overlapper:
         return Refusal(Code.TORCH_INTERFACE, reason) if reason else None
 
     def _against_size(self, context: BatchContext) -> Refusal | None:
-        """Return why the cost model predicts no gain, if it is asked."""
+        """Return why the cost model predicts no gain, or None if it predicts one or is not consulted."""
         measured = self._cost_of(context) if self._predicts_gain else None
-        if measured is None or not cost.MIN_WORK:  # which `wavelet.testing.as_large_model` lifts
+        if measured is None or not cost.MIN_WORK:  # `wavelet.testing.as_large_model` sets MIN_WORK to 0
             return None
         threads = cost.wave_threads(is_on_gpu=False)
         is_large = cost.is_large(2 * context.elements * measured.per_element, threads)  # a pair at least
@@ -224,11 +224,11 @@ class Overlapper:
         return _SATURATED if measured.saturates_beside_another(context.elements, threads) else None
 
     def _needs_cost(self) -> bool:
-        """On a GPU no other check may have run, and an audit must know whether the forward casts to 16 bits."""
+        """Whether a forward's cost is needed: to predict the gain, or to tell an audit on a GPU about 16-bit casts."""
         return self._predicts_gain or (not self._is_cpu and self._options.tuning.audit is not None)
 
     def _has_16_bits(self, context: BatchContext) -> bool:
-        """A trainer puts its autocast inside the model's forward, where only a forward shows it."""
+        """Whether the forward computes in 16 bits, which includes an autocast that a trainer has put inside it."""
         measured = self._cost_of(context)
         return self._runner.chooser.fast_paths.has_16_bits(context) or (measured is not None and measured.casts_weights)
 
@@ -283,7 +283,7 @@ class Overlapper:
         return results
 
     def _note_failure(self, error: Exception, verdict: OverlapVerdict, choice: BatchChoice | None) -> None:
-        """Keep what an error says; ``choice`` is that of the forward that has raised it, if one has."""
+        """Update the verdict after an error. ``choice`` belongs to the batch whose forward raised, or is None."""
         if is_own_fault(error):
             if raises_faults():
                 raise error
@@ -296,7 +296,7 @@ class Overlapper:
         if choice is not None and refusal.code is Code.LOSS_CHANGED:
             for feature in choice.features:
                 feature.give_up(error, Retry())  # the next forward would no longer find the operator new
-        if blames_fast_path(error):  # which may be due to this one batch
+        if blames_fast_path(error):  # the failure may be due to this one batch
             refusal = refusal._replace(scope=Scope.UNTIL_RETRY)
         if refusal.code is Code.DIFFERENT_RESULT and verdict.audits.passed_at is not None:
             warn(
