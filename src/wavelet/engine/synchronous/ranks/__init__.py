@@ -1,1 +1,1 @@
-"""The other ranks: sending them the gradient, correcting it, and deciding together under FSDP2."""
+"""Distributed training in the synchronous engine: sending gradients, correcting them, and voting under FSDP2."""

@@ -26,16 +26,16 @@ from wavelet.waves.refusal import Refusal
 
 
 class LocalPeers(Peers):
-    """For the attempts that compute a correction, of which the other ranks must notice nothing."""
+    """Peers for an attempt that must not communicate, such as one that computes a correction."""
 
     is_local = True
 
 
 class Correction:
-    """Takes back the gradient of an attempt that has failed after it was sent, by leaving its opposite in ``.grad``.
+    """Cancels the gradient that a failed attempt has already sent, by computing its negative into ``.grad``.
 
     Attributes:
-        request: for the attempt that adds the right gradient.
+        request: The gradient request for the next attempt, which adds the right gradient.
     """
 
     def __init__(self, model: Model, failed: Attempt, refusal: Refusal) -> None:
@@ -80,7 +80,7 @@ class DdpPeers(Peers):
         self._has_any_failed = False
 
     def announce(self, alarms: Alarms, *, has_failed: bool) -> None:
-        if self._synchronizes and self._model.device.type == "cuda":  # reading the vote apart would be another wait
+        if self._synchronizes and self._model.device.type == "cuda":  # a separate read would wait for the GPU again
             self._vote(alarms, has_failed=has_failed)
 
     def finish(self, correction: Gradients | None) -> None:

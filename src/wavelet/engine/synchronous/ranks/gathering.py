@@ -1,4 +1,4 @@
-"""Whether a sharded model is gathered whole for a batch, so that it can run as microbatches.
+"""Decides whether to gather all weights of an FSDP2 model for a batch, so that the batch can run as microbatches.
 
 Gathering holds all weights and gradients, and microbatches hold fewer activations. It is done only where that takes no
 more memory than the largest whole batch has. For example, 300 MB of weights and as much of gradients need a batch whose
@@ -21,21 +21,21 @@ _FIRST_BATCH = Refusal(
 )
 _ON_OTHER_RANK = Refusal(Code.OTHER_RANK, "another rank keeps its batch whole under FSDP")
 _SAVED = 0.75
-"""The part of the activations that microbatches are expected to save, before they are known."""
+"""The share of the activations that microbatches are assumed to save, before their sizes are known."""
 _BACK_OFF = 4
-"""After objections the ranks wait for 0, 3, 15, ... batches, since each try may gather in vain."""
+"""The base of the backoff: after objections the ranks wait 0, 3, 15, ... batches, as each try may gather in vain."""
 
 
 @dataclass
 class Gathering:
-    """What decides whether the next batch gathers.
+    """The state that decides whether the weights are gathered for the next batch.
 
     Args:
-        per_element: the bytes of activations for each element of a batch, as a whole one has shown.
-        largest: the elements of this rank's largest batch so far.
-        wait: how many batches stay whole before the ranks try again; the same on all of them.
-        num_failures: how many tries in a row have met an objection.
-        refusal: why the last one has.
+        per_element: The bytes of activations for each element of a batch, as measured on a whole batch.
+        largest: The number of elements in this rank's largest batch so far.
+        wait: The number of batches that stay whole before the ranks try again. It is the same on all ranks.
+        num_failures: The number of consecutive tries to which some rank has objected.
+        refusal: The reason why the weights were not gathered at the last try.
     """
 
     per_element: float = 0.0
@@ -45,44 +45,44 @@ class Gathering:
     refusal: Refusal = _FIRST_BATCH
 
     def note_batch(self, elements: int) -> None:
-        """Count the size of a batch."""
+        """Update the size of the largest batch."""
         self.largest = max(self.largest, elements)
 
     def note_activations(self, activation_bytes: int, elements: int) -> None:
-        """Keep what a whole batch has held."""
+        """Record the activation memory of a whole batch."""
         self.per_element = activation_bytes / max(1, elements)
 
     def take_turn(self) -> bool:
-        """Whether the ranks try to gather for this batch. Otherwise it counts as one that they have waited."""
+        """Return whether the ranks try to gather for this batch. If not, count down the wait."""
         if not self.wait:
             return True
         self.wait -= 1
         return False
 
     def objection_before(self, model: Model) -> Refusal | None:
-        """Return why this rank does not even gather, if it does not."""
+        """Return this rank's objection to gathering, estimated before the microbatches are known, or None."""
         return None if self._fits(model, (1 - _SAVED) * self.largest) else _TOO_LARGE
 
     def objection_to(self, choice: BatchChoice, model: Model) -> Refusal | None:
-        """Return why this rank does not run the microbatches that it has found, if it does not."""
+        """Return this rank's objection to running the chosen microbatches with gathered weights, or None."""
         split = choice.split
         sizes = sorted(elements_of(microbatch.batch) for microbatch in split.microbatches)
-        if self._fits(model, sum(sizes[-choice.schedule.waves :])):  # each wave holds one
+        if self._fits(model, sum(sizes[-choice.schedule.waves :])):  # each wave holds one microbatch
             return None
         return split.refusal or _TOO_LARGE
 
     def note_objection(self, objection: Refusal | None) -> None:
-        """Wait, because this rank has made ``objection``, or another rank has made one."""
+        """Back off after an objection. ``objection`` is this rank's, or None if only another rank has objected."""
         self.refusal = objection or _ON_OTHER_RANK
         self.wait = _BACK_OFF**self.num_failures - 1
         self.num_failures += 1
 
     def note_success(self) -> None:
-        """Count a batch that runs gathered."""
+        """Reset the backoff, since a batch runs with gathered weights."""
         self.num_failures = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return plain values."""
+        """Return the fields as plain values, for a checkpoint."""
         return {
             "per_element": self.per_element,
             "largest": self.largest,
@@ -103,7 +103,7 @@ class Gathering:
         )
 
     def _fits(self, model: Model, elements: float) -> bool:
-        """Whether all weights, their gradients and so many elements' activations fit in the largest batch's memory."""
+        """Whether all weights and gradients, and the activations of ``elements``, fit the largest batch's memory."""
         held = 0
         for parameter in model.parameters:
             copies = 2 if parameter.requires_grad else 1

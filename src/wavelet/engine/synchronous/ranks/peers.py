@@ -1,4 +1,4 @@
-"""The other ranks, as the loop over a batch's attempts sees them. There is one object for each batch.
+"""Defines `Peers`, the hooks through which the attempts at one batch coordinate with the other ranks.
 
 Ranks must call their collectives in the same order, although only some of them may have to repeat a batch:
 
@@ -23,17 +23,18 @@ from wavelet.waves.refusal import Refusal
 
 
 class Peers:
-    """A rank that needs no other. `DdpPeers`, `ExchangePeers` and `ShardedPeers` override what they need.
+    """The hooks for a single rank. `DdpPeers`, `ExchangePeers` and `ShardedPeers` override them to communicate.
 
-    The methods are listed in the order in which the loop calls them.
+    Each batch has its own instance. The methods are listed in the order in which the runner calls them.
 
     Args:
-        on_begin: called once, when the batch is certain to run. An error before that leaves the engine as it was.
+        on_begin: A callback that runs once, when the batch is certain to run. An error before that leaves the engine as
+            it was.
 
     Attributes:
-        sends: whether other ranks get the gradient from the last backward on.
-        can_correct: whether they take a correction for a gradient that they already have.
-        is_local: whether the attempt must leave DDP out altogether.
+        sends: Whether the gradient is sent to other ranks, starting in the batch's last backward.
+        can_correct: Whether the other ranks accept a correction to a gradient that they already have.
+        is_local: Whether the attempt must bypass DDP altogether.
     """
 
     sends = False
@@ -44,7 +45,7 @@ class Peers:
         self._on_begin = on_begin
 
     def batch(self, retry: Retry) -> AbstractContextManager[Any]:
-        """Surround all attempts at the batch."""
+        """Return a context that surrounds all attempts at the batch."""
         return nullcontext()
 
     def imposed_choice(self, retry: Retry) -> BatchChoice | None:
@@ -56,16 +57,16 @@ class Peers:
         return choice
 
     def abandon_choice(self) -> None:
-        """Tell the ranks that still wait for this one's choice that it has raised."""
+        """Tell the ranks that are waiting in `agree_on` that this rank has raised an error while choosing."""
 
     def begin(self) -> None:
-        """Precede each attempt. Only the first call has an effect."""
+        """Call ``on_begin`` before the first attempt. The calls before later attempts do nothing."""
         on_begin, self._on_begin = self._on_begin, None
         if on_begin is not None:
             on_begin()
 
     def on_complete(self) -> Callable[[Tensor], None] | None:
-        """Return what to call with each parameter whose gradient is complete, if that is sent during the backward."""
+        """Return a callback for each parameter whose gradient is complete, or None if the backward sends none."""
         return None
 
     def inspect(self, loss: Tensor) -> None:
@@ -79,7 +80,7 @@ class Peers:
         return nullcontext()
 
     def announce(self, alarms: Alarms, *, has_failed: bool) -> None:
-        """Add a vote to the alarms of a GPU, before those are read."""
+        """On a GPU, add the ranks' vote on failure to ``alarms``, so that one wait for the GPU reads both."""
 
     def failure_of_any(self, failure: Refusal | None) -> Refusal | None:
         """Given this rank's failure, return the refusal with which all ranks repeat the batch, if they must."""

@@ -54,7 +54,7 @@ class RankSync(ExchangeRuntime):
         self._num_groups = len(optimizer.param_groups)
         self._listener: Callable[[int], None] | None = None
         self._complete: Callable[[Iterable[Tensor]], None] | None = None  # only during the last backward
-        self._sent_indexes: set[int] = set()  # of the gradients that the exchange has taken for this update
+        self._sent_indexes: set[int] = set()  # the parameters whose gradients the exchange has taken in this update
         self._correction: Gradients | None = None
 
         self._inverse_scale = 1.0
@@ -74,16 +74,16 @@ class RankSync(ExchangeRuntime):
         exchange.watch(self._describe, self._turns.fail)
 
     def peers(self, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> ExchangePeers:
-        """Return the other ranks, as the attempts at one batch see them."""
+        """Return the hooks through which the attempts at one batch communicate."""
         return ExchangePeers(self, batch, on_begin, sends=sends)
 
     @property
     def on_complete(self) -> Callable[[Tensor], None] | None:
-        """What to call with each complete gradient, if the exchange sends gradients during the backward."""
+        """The callback for a parameter whose gradient is complete, or None if nothing is sent during the backward."""
         return None if self._listener is None else self._completed
 
     def overlapped_bytes(self) -> int:
-        """Return how much the exchange can send during the last backward."""
+        """Return how many bytes the exchange can send during the last backward."""
         if self._listener is None:
             return 0
         return sum(
@@ -93,24 +93,24 @@ class RankSync(ExchangeRuntime):
         )
 
     def weigh(self, share: Share, counts: dict[str, float] | None = None) -> None:
-        """Say how much this rank's gradient counts, and what the loss of its batch may be a mean over."""
+        """Set the weight of this rank's gradient, and the counts, such as of tokens, that its loss may divide by."""
         self._share = share
         self._counts = counts or {}
 
     def unscale_by(self, inverse_scale: float) -> None:
-        """Say what gradients are multiplied by to undo the loss scale."""
+        """Set the factor by which gradients are multiplied to undo the loss scale."""
         self._inverse_scale = inverse_scale
 
     def count_batches(self, num_batches: int) -> None:
-        """Say how many batches have run, which other ranks are told if they wait for this one."""
+        """Set the number of batches that have run, which other ranks are told if they wait for this one."""
         self._num_batches = num_batches
 
     def send_embeddings_whole(self) -> None:
-        """Do as earlier releases did. Sending by rows makes other buckets, which sum in another order."""
+        """Send embedding gradients densely, as earlier releases did. Sending rows changes the order of the sums."""
         self._embeddings = []
 
     def check(self) -> None:
-        """Raise the failure of another rank."""
+        """Raise the error if another rank has failed."""
         if self._turns.failure is not None:
             raise self._turns.failure
 
@@ -118,7 +118,7 @@ class RankSync(ExchangeRuntime):
         """Announce an update to which this rank gives ``count`` batches.
 
         Raises:
-            ValueError: the model has other parameters than the ranks have agreed on.
+            ValueError: The model's parameters are no longer those that the ranks have agreed on.
         """
         if list(map(id, self._model.parameters)) != list(self._indexes):
             raise ValueError("the model's parameters have changed since the ranks met: make a new engine.")
@@ -135,7 +135,7 @@ class RankSync(ExchangeRuntime):
         return batch_count
 
     def begin_at_flush(self, count: int, trained: Sequence[bool]) -> bool:
-        """Announce an update with what this rank has left; returns False if no update is left to make."""
+        """Announce an update with this rank's ``count`` leftover batches. Return False if no update is left."""
         if not self._exchange.joins(self._wave):
             if count:
                 self.begin(count, trained)
@@ -168,7 +168,7 @@ class RankSync(ExchangeRuntime):
             self._complete = None
 
     def correct(self, correction: Gradients) -> None:
-        """Add to this rank's gradient. What belongs to parts that have been sent follows them in `finish`."""
+        """Add a correction to this rank's gradient. For gradients that were already sent, `finish` sends it."""
         sent = self._sent_indexes
         unsent_part = [None if index in sent else gradient for index, gradient in enumerate(correction)]
         add_gradients(self._parameters, unsent_part)
@@ -185,7 +185,7 @@ class RankSync(ExchangeRuntime):
 
     @contextmanager
     def agreed_settings(self) -> Iterator[None]:
-        """Give the optimizer the ranks' mean learning rate and other numbers, so that their weights stay equal."""
+        """Temporarily give the optimizer the ranks' mean hyperparameters, so that their weights stay equal."""
         numbers = self._exchange.numbers(self._wave)
         local_settings = read_hyper_parameters(self._optimizer)
         agreed_settings = local_settings if numbers is None else self._numbers.replaced(local_settings, numbers)
@@ -210,19 +210,19 @@ class RankSync(ExchangeRuntime):
         self.remember_weights()
 
     def settle(self) -> None:
-        """Let the ranks become equal, after their last updates."""
+        """Synchronize the ranks' models after their last updates."""
         self.buffers[:] = self._model.buffers.values()
         self._exchange.settle()
         self.remember_weights()
 
     def remember_weights(self, *, closely: bool = False) -> None:
-        """Note the weights as they are; ``closely`` also their values, since writing to ``.data`` leaves no trace."""
+        """Record the weights' versions. With ``closely``, also hash the values, to notice writes to ``.data``."""
         self._versions = [version_of(parameter) for parameter in self._parameters]
         needs_values = closely and not self._exchange.alike
         self._fingerprints = fingerprints(self._parameters) if needs_values else None
 
     def report_writes(self) -> None:
-        """Tell the exchange which weights the user has written to since, as it may keep copies of them."""
+        """Tell the exchange, which may keep copies, which weights the user has changed since `remember_weights`."""
         before = self._fingerprints or self._versions
         self.remember_weights(closely=self._fingerprints is not None)
         now = self._fingerprints or self._versions
@@ -248,7 +248,7 @@ class RankSync(ExchangeRuntime):
         return take_gradients(parameters)
 
     def release_sum(self, wave: int) -> None:
-        """Do nothing, because this runtime makes no predictions."""
+        """Do nothing, because this runtime does not predict weights."""
 
     def unscale_gradients(self, gradients: list[Tensor], wave: int) -> None:
         if self._inverse_scale != 1:
@@ -300,7 +300,7 @@ class RankSync(ExchangeRuntime):
 
 
 class ExchangePeers(Peers):
-    """The ranks of an exchange, for one batch. They get its gradient if it ``sends``."""
+    """Connects one batch to an exchange. With ``sends``, its last backward sends the gradient to the other ranks."""
 
     def __init__(self, ranks: RankSync, batch: Any, on_begin: Callable[[], None] | None, *, sends: bool) -> None:
         super().__init__(on_begin)

@@ -1,12 +1,13 @@
-"""Batches over FSDP2, where every forward communicates and so all ranks must decide alike.
+"""Runs batches under FSDP2, where every forward communicates, so all ranks must make the same decisions.
 
 The ranks vote before each batch, and it runs in the first of these ways that all can take:
 
-1. Under a budget it stays whole and is never gathered whole. What does not fit runs as microbatches inside each unit.
-2. It stays whole and skips tokens, and FSDP2 works as it does alone.
+1. Under a budget the batch stays whole, and the weights are never all gathered at once. What does not fit runs as
+   microbatches inside each FSDP unit.
+2. The batch stays whole and skips tokens, and FSDP2 works as it does without Wavelet.
 3. The weights are gathered once, each rank runs its own microbatches, and the gradient is reduce-scattered once.
-4. It stays whole, and has the fast kernels.
-5. It runs as in the plain loop.
+4. The batch stays whole, and uses the fast kernels.
+5. The batch runs as in the plain loop.
 
 Under a budget or with a fast path, the ranks also vote after each attempt, and all repeat the batch if one must.
 """
@@ -51,10 +52,10 @@ _FAILED_ELSEWHERE = Refusal(
 
 
 class Sharding:
-    """What the ranks of a sharded model share between batches.
+    """The collectives with which the ranks of a sharded model vote, and the state that lasts between batches.
 
     Attributes:
-        gathering: decides on the third way.
+        gathering: The state that decides whether all weights are gathered, so that a batch can run as microbatches.
     """
 
     def __init__(self, model: Model) -> None:
@@ -62,15 +63,18 @@ class Sharding:
         self.gathering = Gathering()
 
     def peers(self, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None) -> ShardedPeers:
-        """Return the other ranks, as the attempts at one batch see them."""
+        """Return the hooks through which the attempts at one batch communicate."""
         return ShardedPeers(self, runner, context, on_begin)
 
     def on_any_rank(self, flag: bool) -> bool:
-        """Vote. All ranks must call this equally often."""
+        """Return whether ``flag`` is true on any rank. This is a collective, so all ranks must call it."""
         return bool(sum_over_shards(torch.tensor(float(flag)), self._shard))
 
     def weigh(self, weight: float, counts: dict[str, float]) -> tuple[float, float]:
-        """Return what this rank's batch weighs, and the ranks' mean of that. A common count replaces ``weight``."""
+        """Return the weight of this rank's batch, and the mean weight over the ranks.
+
+        If the ranks agree on one of the ``counts``, such as the number of target tokens, it replaces ``weight``.
+        """
         offered = offer(counts)
         sums = sum_over_shards(torch.cat([offered.new_tensor([weight, 1]), offered]), self._shard)
         total, num_ranks = sums[:2].tolist()
@@ -78,16 +82,16 @@ class Sharding:
         return weight, total / num_ranks
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the entries that join those of the runner's decisions."""
+        """Return the entries to add to the runner's saved decisions."""
         return {"gathering": self.gathering.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore them. Earlier releases saved none."""
+        """Restore the result of `state_dict`. States from earlier releases lack these entries."""
         self.gathering = Gathering.from_state(state["gathering"]) if state.get("gathering") else Gathering()
 
 
 class _Mode(Enum):
-    """The ways above, with `WHOLE` for the last two, and `FREE` where the chooser decides as the options say."""
+    """How a batch runs. `WHOLE` covers ways 4 and 5 of the module's docstring, and `FREE` leaves it to the chooser."""
 
     BUDGET = auto()
     SKIPPING = auto()
@@ -97,7 +101,7 @@ class _Mode(Enum):
 
 
 class ShardedPeers(Peers):
-    """The ranks of a sharded model, for one batch."""
+    """Makes the ranks of an FSDP2 model agree on how one batch runs, and on whether to repeat it."""
 
     def __init__(
         self, sharding: Sharding, runner: Runner, context: BatchContext, on_begin: Callable[[], None] | None
@@ -199,7 +203,7 @@ class ShardedPeers(Peers):
         return _Mode.WHOLE if may_gather or may_have_fast_path else _Mode.FREE
 
     def _gathers(self) -> bool:
-        """Gather the weights if the ranks agree to."""
+        """Gather the weights if the ranks agree to, and return whether they did."""
         self._runner.keep_freed_memory()
         self.begin()  # the earlier gradients belong to the shards, which gathering hides
         self._gathering.note_batch(self._context.elements)
@@ -209,7 +213,7 @@ class ShardedPeers(Peers):
         return True
 
     def _may_gather(self) -> bool:
-        """On a GPU FSDP2 communicates beside the computation, which gathering would give up."""
+        """Whether gathering is an option. On a GPU it is not by default, since FSDP2 overlaps communication there."""
         count = self._context.tuning.microbatches
         may_split = self._model.device.type == "cpu" and not self._model.batch_norm()
         is_wanted = may_split if count == "auto" else count > 1
@@ -220,21 +224,21 @@ class ShardedPeers(Peers):
         return self._gathering.take_turn() and not self._any_objects(self._gathering.objection_before(self._model))
 
     def _any_objects(self, objection: Refusal | None) -> bool:
-        """Vote on gathering."""
+        """Vote on gathering, and return whether any rank objects."""
         if not self._sharding.on_any_rank(objection is not None):
             return False
         self._gathering.note_objection(objection)
         return True
 
     def _may_have_fast_path(self) -> bool:
-        """Whether the options and the model allow a whole batch one, which is the same on all ranks."""
+        """Whether the options and the model allow a whole batch a fast path. All ranks get the same answer."""
         stays_whole = not self._context.tuning.forces_microbatches or self._runner.planner is not None
         if not stays_whole or self._runner.released is not None or self._model.wrappers:
             return False
         return self._model.device.type == "cpu" and self._context.tuning.has_fast_path
 
     def _vote_on_skipping(self, retry: Retry) -> None:
-        """Find how the batch skips, if all ranks' do."""
+        """Choose a fast path that skips tokens, if every rank's batch can skip."""
         fast_paths = self._runner.chooser.fast_paths
         if self._sharding.on_any_rank(bool(self._objects_to_fast_path() or fast_paths.obstacle(self._context, retry))):
             return
@@ -253,7 +257,7 @@ class ShardedPeers(Peers):
             self._fast = fast_paths.with_skipping(self._context, retry)
 
     def _vote_on_kernels(self, retry: Retry) -> None:
-        """Find the kernels of a whole batch, if all ranks have any."""
+        """Choose the fast kernels for a whole batch, if every rank can use some."""
         fast_paths = self._runner.chooser.fast_paths
         fast = self._fast
         if not self._objects_to_fast_path():
@@ -271,7 +275,7 @@ class ShardedPeers(Peers):
         self._fast = fast
 
     def _objects_to_fast_path(self) -> bool:
-        """Whether this rank can have none, whatever a check or an audit would show."""
+        """Whether this rank cannot use a fast path, whatever a check or an audit would show."""
         context, model = self._context, self._model
         fast_paths = self._runner.chooser.fast_paths
         if context.kind not in fast_paths.verdicts and len(fast_paths.verdicts) >= MAX_KINDS:
